@@ -27,19 +27,19 @@ import graphs
 import numpy as np
 from graphs import filled, first
 
-#: The processes that work, in each system.
+#: The number of worker processes that each system gets.
 PROCESSES = 2
 
-#: A system that takes longer for all jobs has no figures for the rest of them.
+#: The time limit for one system to run all jobs. Jobs that it has not finished get no result.
 TURN_SECONDS_MAX = 300
 
-#: Ray asks outside addresses for its own, so no system gets a network.
+#: Ray contacts external hosts to learn its own address, so all systems run without a network.
 ISOLATED = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up; exec "$@"', "-"]
 
 START, SINGLE = "start, and the first result", "500 calls, one at a time"
 RUST = {"noop": "1,000,000 empty calls", "factorial": "10,000 factorials, 70 MB returned"}
 
-#: Seconds of each round, by job and system.
+#: The duration of each round in seconds, by job and then by system.
 Times = dict[str, dict[str, list[float]]]
 Function = Callable[[Any], Any]
 
@@ -60,7 +60,7 @@ def sum_of_row(array: Any, row: int) -> int:
     return int(array[row].sum())
 
 
-#: Each makes a function and its arguments. The clock starts after that.
+#: Each job has a factory for its function and arguments. The factory itself is not timed.
 JOBS: dict[str, Callable[[], tuple[Function, Sequence[Any]]]] = {
     "100,000 square roots": lambda: (math.sqrt, range(100_000)),
     "2,000 calls of 1 ms": lambda: (spin, [1e-3] * 2_000),
@@ -85,7 +85,7 @@ class System(NamedTuple):
 
 
 def batch_size(items: Sequence[Any]) -> int:
-    """The manuals of Ray, Dask and the pool ask the user for batches."""
+    """Choose a batch size for Ray, Dask and the process pool, whose manuals advise batching."""
     return max(len(items) // 200, 1)
 
 
@@ -232,7 +232,7 @@ def table(language: str, times: Times) -> str:
 
 
 def chart(times: Times) -> str:
-    """A dot for each peer and job, at its time over that of allhands, on a logarithmic axis."""
+    """Plot each peer's time for each job, relative to allhands, on a logarithmic axis."""
     colours = ["#c2410c", "#15803d", "#1d4ed8", "#a21caf"]
     peers = dict(zip(list(SYSTEMS)[1:], colours, strict=True))
     bottom = 40 + 26 * len(times)

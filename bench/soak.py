@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs many short programs on one cluster, and prints what its daemons hold meanwhile.
+"""Runs many short programs on one cluster, and prints the resource usage of its daemons.
 
     bench/soak.py --programs 3000 -- target/release/allhands-bench wide-results --tasks 20 -- ...
 
@@ -27,7 +27,7 @@ AT_ONCE, REPORTS = 3, 10
 
 
 def run(cluster: Cluster, commands: list[list[str]], took: dict[int, float], number: int) -> int:
-    """Runs one program, and returns its exit code. `took` has the last time of each command."""
+    """Runs one program, and returns its exit code. Records its duration in `took`."""
     chance, begun = random.Random(number), time.monotonic()
     which = chance.randrange(len(commands))
     command = ["ip", "netns", "exec", PROGRAM, *commands[which]]

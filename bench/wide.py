@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs commands on a cluster that is wide or far, in network namespaces of its own. Needs root.
+"""Runs commands on a cluster with many workers or high latency, in network namespaces. Needs root.
 
     bench/wide.py --workers 128 --slots 2 -- target/release/allhands-bench wide-naps
     bench/wide.py --round-trip-ms 60 -- target/release/allhands-bench wide-results -- COMMAND ...
@@ -36,7 +36,7 @@ def ip(line: str) -> None:
 
 
 def delay(ends: list[int], seconds: float) -> None:
-    """Passes each packet of one tun device to the other, so much later."""
+    """Forwards packets between two tun devices, with a delay of `seconds`."""
     held: collections.deque[tuple[float, int, bytes]] = collections.deque()
     while True:
         patience = max(held[0][0] - time.monotonic(), 0) if held else None
@@ -174,7 +174,7 @@ class Cluster:
 
 
 def spent(pid: int) -> tuple[float, int]:
-    """A process's seconds of processor, and the bytes that it has written to disk."""
+    """A process's CPU time in seconds, and the bytes that it has written to disk."""
     ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     counts = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     return (int(ticks[11]) + int(ticks[12])) / os.sysconf("SC_CLK_TCK"), int(counts["write_bytes"])

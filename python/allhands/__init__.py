@@ -5,7 +5,7 @@ Start with `Parallel` and `delayed` for many calls, `task` for single calls, `Ex
 futures, or `Memory` for caching. `with allhands.joblib():` runs existing joblib code unchanged.
 """
 
-# `_aliases` comes before any module of a subpackage.
+# `_aliases` must be imported first: its import hook loads the modules of the subpackages.
 from allhands import _aliases, _native, _plugin  # noqa: F401
 from allhands._errors import (
     ClusterError,
@@ -35,7 +35,7 @@ from allhands._task_context import Context, cancel_group, context
 
 __version__ = _native.VERSION
 
-# Without `joblib`, which would hide the module of that name.
+# `joblib` is left out, because `from allhands import *` would shadow the joblib package.
 __all__ = [
     "Cache",
     "ClusterError",

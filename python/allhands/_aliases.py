@@ -1,8 +1,9 @@
 """Lets the modules of subpackages keep their released names, such as `allhands._pickling`.
 
-Stored pickles and cache keys contain the names of our modules, and the release before reads what
-this one writes. So a module is loaded as `allhands._pickling`, whichever folder it is in, and
-`allhands._serialize._pickling` is a second name of it. No two files may have the same name.
+Stored pickles and cache keys contain the names of our modules, and the previous release must be
+able to read what this one writes. So a module is loaded as `allhands._pickling`, whichever
+subpackage it is in, and `allhands._serialize._pickling` is an alias. File names must therefore be
+unique across subpackages.
 """
 
 import sys
@@ -10,7 +11,7 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from typing import Any
 
-#: Each imports only those before it.
+#: A subpackage may import only the subpackages that precede it in this list.
 SUBPACKAGES = "_serialize", "_shipping", "_worker", "_submit", "_caching"
 
 
@@ -25,7 +26,7 @@ class _Aliases:
         return module
 
     def exec_module(self, module: Any) -> None:
-        # importlib has replaced it with that of the alias.
+        # importlib has replaced the module's spec with the alias's spec. Restore the original.
         module.__spec__ = module.__spec__.loader_state
 
 

@@ -6,13 +6,13 @@ from typing import Any
 from allhands._policy import Policy
 from allhands._submit import _session, _warnings
 
-#: joblib's classes of backends, by the names that stand for them.
+#: Maps the name of a backend class, such as "LokyBackend", to its short name, such as "loky".
 _NAMED = {
     f"{name.title()}Backend": name
     for name in ("allhands", "loky", "multiprocessing", "sequential", "threading")
 }
 
-#: Our own options, and those that joblib gives to every backend.
+#: The backend options that cause no warning: ours, and those that joblib passes to every backend.
 _KNOWN = {*Policy.__annotations__, "initializer", "initargs"}
 _KNOWN |= {"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"}
 
@@ -27,18 +27,19 @@ def configured() -> dict[str, Any]:
 
     with parallel_config() as config:
         given = {key: one for key, one in config.items() if one is not default_parallel_config[key]}
-    # joblib puts such a block around each of its calls, to keep nested ones from adding processes.
+    # joblib wraps each task in its own `parallel_config` block, so that nested calls start no more
+    # processes. The user did not choose that block's backend, so it is ignored.
     is_nested = getattr(given.get("backend"), "nesting_level", 0) and not given.get("n_jobs")
     return given | {"backend": None} if is_nested else given
 
 
 def kind_of(backend: Any) -> Any:
-    """Return the name of a backend that comes with joblib or with us, or else the backend."""
+    """Return the name of a built-in backend, such as "loky". Other backends are returned as is."""
     return _NAMED.get(type(backend).__name__, backend or "allhands")
 
 
 def options_of(backend: Any, given: dict[str, Any]) -> dict[str, Any]:
-    """Add to the `given` options those that a backend object has got from `parallel_config`."""
+    """Merge the options that `parallel_config` stored in `backend` with the `given` options."""
     options: dict[str, Any] = getattr(backend, "backend_kwargs", {}) | given
     if threads := getattr(backend, "inner_max_num_threads", None):
         env = dict.fromkeys(backend.MAX_NUM_THREADS_VARS, str(threads))
@@ -50,7 +51,7 @@ def options_of(backend: Any, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def may_use_threads(needs_processes: object) -> bool:
-    """Whether calls that prefer threads run in this process. If not, the program is told."""
+    """Whether calls with `prefer="threads"` can run in this process. Warns if they cannot."""
     if not needs_processes and _session.is_plain():
         return True
     _warnings.tell(

@@ -13,12 +13,14 @@ from typing import NamedTuple
 
 
 class Place(NamedTuple):
+    """Identifies the cached results that belong to one `Memory` location."""
+
     namespace: str
-    #: Empty if there is no folder.
+    #: The random marker that is stored in the directory, or "" if the directory does not exist.
     mark: str = ""
 
 
-#: The location of each object of this process that has one, by the object's id.
+#: The `location` of each live `Memory` and cached function in this process, keyed by `id()`.
 _locations: dict[int, str] = {}
 
 
@@ -45,6 +47,7 @@ def as_namespace(path: str) -> str:
 
 
 def place_of(path: str, *, may_make: bool) -> Place:
+    """Read the marker in the directory `path`. With `may_make`, create it if it is missing."""
     file, mark = Path(path, "joblib", "allhands", ".gitignore"), ""
     with suppress(OSError):
         if may_make and not file.exists():
@@ -52,7 +55,7 @@ def place_of(path: str, *, may_make: bool) -> Place:
             with tempfile.TemporaryDirectory(dir=file.parent.parent) as folder:
                 Path(folder, "new").mkdir()
                 Path(folder, "new", file.name).write_text(f"*\n# {os.urandom(8).hex()}\n")
-                # It fails if another process has been first.
+                # The rename fails harmlessly if another process has already created the marker.
                 os.rename(f"{folder}/new", file.parent)
     with suppress(OSError):
         mark = file.read_bytes()[-17:].strip().decode(errors="replace")

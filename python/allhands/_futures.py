@@ -43,7 +43,7 @@ def _finish() -> None:
 class Executor(futures.Executor):
     """A replacement for `concurrent.futures.ProcessPoolExecutor` that runs on the cluster.
 
-    Its processes are no forks of the program. As with joblib, these things stay behind:
+    Its processes are not forks of the program. As with joblib, tasks do not inherit:
 
     * what the top of the script has done, such as `np.seterr` or setting the decimal context;
     * the hash seed, and with it the order of sets of strings;
@@ -118,11 +118,11 @@ class Executor(futures.Executor):
                 "cannot create an Executor inside a task: waiting for its futures would block a "
                 "slot that they need. Instead, use allhands.Parallel or @allhands.task"
             )
-        # Its calls find nothing that others have left in a process.
+        # A unique variable gives this executor its own processes, free of other calls' state.
         env = {**settings.pop("env", {}), "ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
         env[_nesting.TASKS_MAX] = str(int(max_tasks_per_child or -1))
         if max_workers == 1:
-            # Programs keep their state in its one process.
+            # Programs rely on a single worker keeping its globals, so pin all calls to one process.
             env["ALLHANDS_AFFINITY"] = env["ALLHANDS_PYTHON_EXECUTOR"]
         self._dismissal = Dismissal() if _session.is_embedded() else None
         if self._dismissal:
@@ -139,14 +139,14 @@ class Executor(futures.Executor):
             is_like_fork=max_tasks_per_child is None and _start_method(mp_context) == "fork",
             **settings,
         )
-        # Its futures may outlive the executor.
+        # Keep the processes alive for pending futures, even if the executor is garbage-collected.
         caller.arrays.in_use[id(self._dismissal)] = self._dismissal
         self._pool = Pool(caller, 1 if max_workers == 1 else settings.get("n_jobs"))
         self._limit = max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
         self._may_chunk = not _policy.is_of_one_call(settings)
-        #: The calls of `map` that are reading their input.
+        #: The number of `map` calls that are currently reading their input iterables.
         self._maps = 0
         executor_pools.add(self._pool)
 
@@ -188,7 +188,7 @@ class Executor(futures.Executor):
             self._check_open()
             try:
                 if self._maps:
-                    # One that waits for its input has seen older contents.
+                    # An unfinished `map` may have stored copies of arrays that have since changed.
                     self._pool.caller.arrays.forget()
                 self._pool.caller.look_at_files()
                 return self._pool.submit(name_of(fn), (fn, args, kwargs))
@@ -267,7 +267,7 @@ class Executor(futures.Executor):
         def calls() -> Iterator[Call]:
             kwargs: dict[str, Any] = {}
             for row in zip(*iterables, strict=False):
-                # To read a row may have taken any time.
+                # The executor may have been shut down while the input iterator was blocking.
                 if self._is_shut_down:
                     self._check_open()
                 yield fn, row, kwargs
@@ -348,7 +348,7 @@ class Executor(futures.Executor):
     terminate_workers = kill_workers
 
     def __exit__(self, kind: type[BaseException] | None, *rest: object) -> None:
-        # The processes of a pool hear Ctrl-C themselves. Those of a cluster do not.
+        # Unlike a local process pool, workers do not receive Ctrl-C, so cancel their tasks.
         if kind is KeyboardInterrupt:
             self._pool.cancel(running=True)
         self.shutdown(wait=kind is not KeyboardInterrupt)

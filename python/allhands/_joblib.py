@@ -1,6 +1,7 @@
 """joblib's backend "allhands". Each of joblib's batches is one task.
 
-In turn, joblib runs the calls of our `Parallel` that need another backend.
+This module also does the reverse: `Delegate` lets joblib run the calls of an `allhands.Parallel`
+that selects another backend.
 """
 
 import multiprocessing
@@ -36,7 +37,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
 
-    #: Of the one `Parallel` that this backend serves.
+    #: The queue of batches for the one `joblib.Parallel` that this backend object serves.
     _pool: Pool | None = None
     _is_own = False
 
@@ -52,7 +53,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
             _warnings.ignore(_backends.INLINE, False, **self.backend_kwargs)
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         if not self._is_own and parallel is not None:
-            # All calls within a `with` share a backend, and each must abort only its own batches.
+            # Every `Parallel` in a `with` block gets the same backend object. Give each a private
+            # copy, so that aborting one does not cancel the batches of the others.
             own = type(self)(
                 nesting_level=self.nesting_level,
                 inner_max_num_threads=self.inner_max_num_threads,
@@ -77,7 +79,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         settings = self._settings | self._policy | cap(self._running_max)
         caller = Caller(as_memmap=True, lifetime=Lifetime.CALL, **settings)
         self._pool = Pool(caller, settings.get("n_jobs"))
-        # joblib reads its calls as batches end.
+        # joblib submits more batches as earlier ones finish, so the total is not known yet.
         self._pool.expect_more(True)
 
     def compute_batch_size(self) -> int:
@@ -89,7 +91,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         On a slow network, also send an extra batch to keep the workers busy.
         """
         parallel, pool = self.parallel, self._pool
-        # joblib would take the time behind those further batches for work, and keep its own short.
+        # Discount the time spent queueing behind the extra batches. joblib would count it as
+        # computation, and choose too small a batch size.
         super().batch_completed(batch_size, duration / (pool.surplus() if pool else 1))
         is_default = str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs"
         if is_default and pool and pool.is_starved():
@@ -108,7 +111,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     def submit(
         self, func: Any, callback: Callable[[Future], object] | None = None
     ) -> Future | None:
-        # A callback may still dispatch while its call is aborted.
+        # A completion callback may still submit a batch after the `Parallel` was aborted.
         pool = self._pool
         if pool is None:
             return None
@@ -142,7 +145,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
 
 class Delegate(Parallel):  # type: ignore[misc]
-    """Runs the calls of one of our `Parallel` objects, and tells that of their progress."""
+    """Runs the calls of an `allhands.Parallel` with joblib, and reports the progress back to it."""
 
     def run(self, owner: Any, calls: Iterable[Call]) -> Any:
         self._owner = owner
@@ -170,7 +173,7 @@ def _forked(call: Call) -> Any:
 
 
 def _picklable(value: object) -> Any:
-    """Leave to cloudpickle what plain pickle refuses: released programs may pass a lambda."""
+    """Wrap `value` for cloudpickle if plain pickle fails. Earlier releases accepted lambdas."""
     try:
         pickle.dumps(value, 5, buffer_callback=lambda _: False)
     except (pickle.PicklingError, AttributeError, TypeError):

@@ -58,7 +58,7 @@ class Detached:
     def __init__(self, name: str, keep: float | timedelta) -> None:
         _session.session()
         self._job = _native.Detached(name, seconds("keep", keep))
-        #: What `allhands.job` and the command `allhands` take.
+        #: The job's id, for `allhands.job()` and the command line.
         self.id = self._job.id
         self._executions: weakref.WeakSet[_OfJob[Any]] = weakref.WeakSet()
 
@@ -115,7 +115,7 @@ class Detached:
         True
         """
         self._job.leave()
-        # Their handles would keep the job attached to this program.
+        # Drop the executions' native handles, which would keep this program attached to the job.
         while self._executions:
             self._executions.pop()._own = None
         return self.id
@@ -276,7 +276,8 @@ def detached(name: str, keep: float | timedelta = timedelta(days=1)) -> Detached
     return Detached(name, keep)
 
 
-#: A job has one client at a time, and a notebook may still hold an execution of an earlier cell.
+#: The attached jobs, by id. They are reused because a job accepts only one client at a time, and a
+#: notebook may still be attached through an earlier cell.
 _attached: weakref.WeakValueDictionary[int, Job] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_attached.clear)
 

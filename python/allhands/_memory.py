@@ -24,7 +24,8 @@ T = TypeVar("T")
 
 Location: TypeAlias = str | os.PathLike[str] | None
 
-#: Says by "time", "duration" and "input_args" of a result whether it is still good.
+#: A callback that gets a cached result's "time", "duration" and "input_args", and returns whether
+#: the result is still valid.
 Validation: TypeAlias = Callable[[dict[str, Any]], bool]
 
 
@@ -55,7 +56,7 @@ def expires_after(*args: float, **kwargs: float) -> Validation:
 
 class _Namespace(NamedTuple):
     name: str
-    #: Whether it stands for a folder. A relative one is in the directory of each call.
+    #: Whether `name` is a directory path. A relative path is resolved again at each call.
     is_place: bool
 
     def __str__(self) -> str:
@@ -80,7 +81,8 @@ class _Namespace(NamedTuple):
 def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | None:
     if location is not None and not isinstance(location, _Namespace):
         location = _Namespace(os.fspath(location), True)
-        # Programs remove the folder, also if nothing was cached.
+        # Create the directory now: programs expect to be able to remove it even if nothing was
+        # cached.
         with suppress(OSError):
             location.place()
     if location is not None and location.is_place:
@@ -89,7 +91,7 @@ def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | N
 
 
 def _ignore(backend: object, mmap_mode: object, verbose: int, **others: object) -> None:
-    """Warn of joblib's options that have no effect. A task's imports would only repeat that."""
+    """Warn about joblib options that have no effect. Tasks do not repeat the program's warnings."""
     if _session.entered is None:
         _warnings.ignore("results are in its own cache", backend=backend != "local", **others)
         _warnings.ignore("large arrays are always 'c'", mmap_mode=mmap_mode and mmap_mode != "c")
@@ -132,7 +134,8 @@ class MemorizedResult(Generic[T]):
         """
         entry = self._entry()
         with closing(entry):
-            # A long result may still be on its way from another process.
+            # On a miss, reserving the key waits for a large result that another process is
+            # uploading.
             found = entry.read(entry.find() or entry.answer(entry.ask("reserve")))
         if found is None:
             raise KeyError(f"this result of {self._caching.name} is no longer in the cache")
@@ -163,7 +166,7 @@ class MemorizedResult(Generic[T]):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        # As release 0.1.0 has pickled it.
+        # Convert an object that release 0.1.0 pickled, which has no `_namespace`.
         if "_namespace" not in state and self._caching is None:
             self.__class__, vars(self)["_values"] = NotMemorizedResult, [state["_value"]]
         elif "_namespace" not in state:
@@ -247,7 +250,7 @@ class _PendingResult(Pending, MemorizedResult[Any]):
 class _Result(NamedTuple):
     value: Any
     metadata: dict[str, Any]
-    #: None if it is not cached.
+    #: A reference to the cache entry, or None if the result was not cached.
     reference: MemorizedResult[Any] | None = None
 
     def shelved(self) -> MemorizedResult[Any]:
@@ -291,7 +294,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
     ) -> None:
         super().__init__(func)
         if not isinstance(backend, str):
-            # The order of release 0.1.0.
+            # Accept positional arguments in the order that release 0.1.0 used.
             backend, ignore, cache_validation_callback = "local", backend, ignore
         _ignore(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
         self.ignore, self.mmap_mode, self._verbose = ignore or [], mmap_mode, verbose
@@ -447,7 +450,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         if (call := self._call(args, kwargs)) is None:
             return take(_Result(finish(self.func(*args, **kwargs)), {}))
         with closing(call.entry) as entry:
-            # The equal call may be a coroutine of the loop that this one blocks.
+            # Waiting for an equal call would deadlock if it runs on the event loop that we block.
             entry.must_not_wait |= is_async and _coroutines.is_in_loop()
             while other := entry.take_turn():
                 other.result()

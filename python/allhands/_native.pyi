@@ -324,43 +324,43 @@ def name_files(files: list[str], outputs: list[str]) -> list[tuple[str, str]]:
     """Register files for workers. Returns the variables that name their current version."""
 
 def named_by_variables() -> tuple[list[str], list[str], list[tuple[str, str]]]:
-    """What `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV` name."""
+    """Return the values of `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`, parsed."""
 
 def is_of_machine(name: bytes) -> bool:
-    """Whether a worker keeps its own value of this variable."""
+    """Whether an environment variable is machine-specific, like `HOME`, and so is not sent."""
 
 def assignments() -> int:
-    """How many variables were assigned since the start of this process."""
+    """Return how often this process has set an environment variable."""
 
 def assigned() -> list[str]:
-    """The variables that this process has set, even to the value that they had."""
+    """Return the environment variables that this process has set, even to an unchanged value."""
 
 def take_warnings() -> list[str]:
-    """The new warnings about the files and variables of tasks."""
+    """Return and clear the pending warnings about tasks' files and environment variables."""
 
 def enter_view() -> None:
-    """In a fork of a template: give the program's files their paths."""
+    """In a child of the fork server, mount the program's files at their original paths."""
 
 def note_variable(name: bytes) -> None:
-    """Note that a task has read a variable which is not set. `*` stands for all of them."""
+    """Record that a task has read an unset environment variable. `*` means that it read all."""
 
 def note_miss(path: str) -> None:
-    """Note that the program's own code depends on whether this file exists."""
+    """Record that the user's code has checked whether this file exists."""
 
 def note_pattern(folder: str, pattern: str) -> None:
     """Note that a task searches `folder` for a pattern of `glob`."""
 
 def note_command() -> None:
-    """Note that a task starts a command, whose files nobody sees."""
+    """Record that a task starts a subprocess, whose file accesses cannot be observed."""
 
 def skip_listing() -> None:
-    """Do not note the next folder that this thread lists."""
+    """Exclude this thread's next directory listing from the warnings about missing files."""
 
 def follow_loader() -> None:
-    """Also observe the shared libraries that were loaded since the last call."""
+    """Start observing the file accesses of shared libraries loaded since the last call."""
 
 def add_module(path: str, text: bytes) -> None:
-    """Write a module of the program to its path, if that is in a private folder and free."""
+    """Write a module's source to `path`, if that is in a private directory and does not exist."""
 
 def retire() -> None:
     """Make this executor process exit after its current task.

@@ -31,10 +31,10 @@ from allhands._worker import _nesting
 if TYPE_CHECKING:
     from allhands._caching._resume import Digests
 
-#: The values of neighbouring calls, or the exception of one, with the index of the first.
+#: The index of a call, with either its exception or the results of consecutive calls from there on.
 Piece = tuple[int, list[Any] | BaseException]
 
-#: A window that takes any number of calls.
+#: A limit on the calls in flight that is high enough never to be reached.
 ALL = 1 << 40
 
 NAME_BYTES_MAX = 128
@@ -150,7 +150,8 @@ class Parallel:
 
     n_dispatched_tasks = n_completed_tasks = 0
     n_tasks: int | None = None
-    # Cache keys contain an object's attributes, so it has this one only if it needs it.
+    # This default is on the class, because a new instance attribute would change existing cache
+    # keys.
     _backend: Any = None
 
     def __init__(
@@ -215,7 +216,7 @@ class Parallel:
         if keep is not None and name is None:
             raise ValueError("cannot keep the results of a run without a name: pass name= too")
         self._name, self._keep = name, None if keep is None else seconds("keep", keep)
-        #: After so many failed calls the first exception is raised.
+        #: The number of failed calls at which the first exception is raised. None means never.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
         _policy.read("Parallel", policy, _policy.SharedPolicy)
         _warnings.ignore("workers end idle processes", idle_worker_timeout=idle_worker_timeout)
@@ -238,7 +239,7 @@ class Parallel:
         }
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the progress, which would change the cache key of a call that has this."""
+        """Omit the progress counters, which must not affect cache keys that hash this object."""
         progress = "n_tasks", "n_dispatched_tasks", "n_completed_tasks"
         return {name: value for name, value in vars(self).items() if name not in progress}
 
@@ -374,7 +375,7 @@ class Parallel:
             is_wanted = self._prefers_threads and (self.n_jobs != 1 or not self._is_inline())
             return is_wanted and _backends.may_use_threads(needs) and "threading"
         lack = self._needs_tasks() and "name, on_error, fail_after or options such as retries"
-        # joblib would refuse these, which released programs may use.
+        # joblib would reject these combinations, but earlier releases of allhands accepted them.
         if kind == "multiprocessing" and (
             self.return_as != "list" or _session.entered or not _session.is_plain()
         ):
@@ -395,7 +396,7 @@ class Parallel:
         options = self.verbose, self.timeout, self.pre_dispatch, self.batch_size, self._temp_folder
         settings = dict(self._settings)
         if settings["initializer"] is None:
-            # Another backend may refuse these.
+            # Third-party backends may reject these two options, so omit them when they are unused.
             del settings["initializer"], settings["initargs"]
         return Delegate(self.n_jobs, backend, return_as, *options, **settings).run(self, calls)
 
@@ -479,7 +480,8 @@ class Parallel:
         if self._settings["initializer"]:
             self._settings["initializer"](*self._settings["initargs"])
 
-    # The three ways to run calls are sent how long they may wait. They end with an empty list.
+    # The next three generators each run the calls and yield lists of outcomes. They receive the
+    # timeout for each wait through `send()`, and yield an empty list when they are done.
 
     def _inline(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
         self._prepare_inline()
@@ -517,7 +519,7 @@ class Parallel:
         caller = self._caller(is_single=False, size=size)
         digests = self._digests(caller)
         name = self._name if digests or not self._is_named() else None
-        # What was not sent cannot go on without the program.
+        # A resumable run is sent ahead like a list, since only sent calls outlive the program.
         ahead = self._ahead(is_listed or bool(digests), size)
         run = _native.Run(caller.run_options(), name, self._keep, ahead)
         is_complete = False
@@ -535,13 +537,13 @@ class Parallel:
                 return has_more
 
             has_more = feed()
-            # The program may not ask for a result soon, so the first window is sent whole.
+            # A generator may not be read for a while, so send as many calls as allowed now.
             while has_more and self.return_as != "list" and run.room():
                 has_more = feed()
             timeout = yield []
             while has_more or outcomes.are_expected():
                 if some := outcomes.read():
-                    # The slots get their next calls before the program has these results.
+                    # Send more calls before yielding, so that workers stay busy in the meantime.
                     if has_more and all(type(piece) is list for _, piece in some):
                         has_more = feed()
                     timeout = yield some
@@ -558,7 +560,7 @@ class Parallel:
             is_complete = True
             yield []
         finally:
-            # The program has got no result of a list that is incomplete.
+            # The caller gets none of an incomplete list's results, so keep the run resumable.
             if self.return_as == "list" and not is_complete:
                 run.fail()
             run.cancel()
@@ -607,13 +609,13 @@ class Parallel:
         Returns (limit per core, overall limit, whether the limit may be raised automatically).
         """
         batches = self._pre_dispatch()
-        # Nobody sees how far a list was read.
+        # Unlike a generator, a list can be read to its end at once without side effects.
         if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
             return 0, ALL, True
         if batches is not None:
             return 0, batches * (size or 1), size is None
         if _session.in_task():
-            # Only Python knows the slots there.
+            # Inside a task, the Rust extension does not know the number of slots.
             return 0, 2 * (size or 1) * _session.effective_n_jobs(self.n_jobs), True
         return 2 * (size or 1), 0, True
 
@@ -660,7 +662,7 @@ class _Outcomes:
 
 def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:
     with closing(chunks):
-        # Work begins with the call, not when the first result is asked for.
+        # `Parallel.__call__` consumes this item, to start the work before any result is requested.
         yield next(chunks)
         yield from chain.from_iterable(chunks)
 
@@ -671,7 +673,7 @@ def _progress(verbose: int, calls: Iterable[Call]) -> Iterator[Callable[[int], o
         yield lambda _: None
         return
     with warnings.catch_warnings():
-        # A notebook without ipywidgets gets a bar of text, which is no reason to warn.
+        # Silence tqdm's warning that it falls back to a text bar in a notebook without ipywidgets.
         warnings.simplefilter("ignore")
         from tqdm.auto import tqdm
 

@@ -47,7 +47,7 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
     return context
 
 
-#: Count the imports since this package's, and the reloads among them.
+#: The numbers of imports and of reloads since allhands was imported. A reload counts as both.
 imports = reloads = 0
 
 

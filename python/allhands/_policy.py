@@ -108,7 +108,7 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
 
 
 def among(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Like `read`, but leave other options aside."""
+    """Like `read`, but ignore the entries of `options` that are not scheduling options."""
     return read(
         owner, {name: one for name, one in options.items() if name in Policy.__annotations__}
     )

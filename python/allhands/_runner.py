@@ -32,7 +32,7 @@ from allhands._worker import _ending, _exceptions, _lookups, _nesting, _output, 
 from allhands._worker._prelude import Loaded
 from allhands._wrapper import as_scheduled
 
-#: The types of which the extension encodes small values.
+#: The Rust extension can encode small values of these types without pickle.
 MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
 
 
@@ -40,7 +40,7 @@ def main() -> None:
     _workspace.activate()
     _template.serve()
     _workspace.enter()
-    # The last words of a process that crashes are in the error of its task.
+    # On a fatal error, print the stack. The worker includes that output in the task's error.
     faulthandler.enable(all_threads=False)
     if requests := _native.stack_requests():
         for number in requests[1]:
@@ -67,7 +67,7 @@ def main() -> None:
 def _become_child() -> None:
     """Make `multiprocessing` report this process as a child process, not the main one."""
     process: Any = multiprocessing.process
-    # Nothing closes the pipe: the parent is alive for as long as this process is.
+    # `multiprocessing` takes a closed pipe to mean that the parent died, so this one stays open.
     process._parent_process = process._ParentProcess("MainProcess", os.getppid(), os.pipe()[0])
     process.current_process().name = _output.process_name(os.getpid())
 
@@ -91,12 +91,12 @@ def _for_child(place: _script.Place, parcel: Parcel) -> Any:
     return _script.find(place) or unpack(parcel)
 
 
-#: An outcome. Of an exception also its text, and whether it may be tried again.
+#: A pickled result or exception. An exception comes with (its message, whether to retry the call).
 Ended: TypeAlias = tuple[Parcel, tuple[str, bool] | None]
-#: The same for a call of a batch, with the buffers of its value.
+#: Like `Ended`, but for a call in a batch: it also has the result's out-of-band buffers.
 EndedRow: TypeAlias = tuple[Parcel, list[memoryview], tuple[str, bool] | None]
 
-#: Batches whose preludes stay unpickled.
+#: The maximum number of batches whose unpickled function and globals are kept in memory.
 BATCHES_MAX = 8
 
 
@@ -116,10 +116,11 @@ class _Runner:
         self._settings: _settings.Modules | None = None
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
         self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
-        #: Of an `Executor(1)` that expects one process, until its program is told of this one.
+        #: The id of the `Executor(max_workers=1)` that this process serves. The first task reports
+        #: and clears it, so that the program can detect a replaced process.
         self._affinity = os.environ.get("ALLHANDS_AFFINITY") if self._tasks_left < 0 else None
         self._batches: dict[bytes, Loaded] = {}
-        #: Held while a call of a batch is unpickled: threads may run several.
+        #: Serializes the unpickling of calls, because several threads may run calls of one batch.
         self._loading = threading.RLock()
         #: The batch that this process is set up for.
         self._ready: Loaded | None = None
@@ -243,7 +244,7 @@ class _Runner:
     def _initialize(self, parcel: Parcel) -> None:
         (function, args, _), *_ = _load(parcel, unpack_call)
         self._adopt_settings()
-        # What the initializer calls must not run it again.
+        # Set the flag first, so that nested calls from the initializer do not run it again.
         self._is_initialized, _nesting.thread.depth = True, 1
         try:
             _installer.prepare(partial(function, *args))
@@ -310,7 +311,7 @@ def _pack_result(value: object, captured: _output.Said, arrays: Arrays, *limit: 
 
 @lru_cache(maxsize=64)
 def _array_result(kind: type, shape: tuple[int, ...], dtype: str, order: str) -> bytes:
-    """The pickle of a result that is one array, without its buffer. Most calls return the same."""
+    """Pickle an array result without its data. Cached, since most calls return the same layout."""
     array = Reduced(kind, shape, dtype, pickle.PickleBuffer(bytearray()), 0, None, order)
     return pickle.dumps((array, None), 5, buffer_callback=lambda _: False)
 

@@ -104,7 +104,8 @@ class Task(Wrapper, Generic[P, T]):
         self._policy["may_share"] = inspect.iscoroutinefunction(function)
         self._policy["delay"] = seconds("delay", options.get("delay", 0))
         self._policy["defer"] = options.get("defer")
-        #: The object that it is a method of, as its first argument.
+        #: `(instance,)` if this task is a bound method, or else empty. It is prepended to the
+        #: arguments.
         self._bound: tuple[object, ...] = ()
 
     def options(self, **options: Unpack[_Options]) -> "Task[P, T]":
@@ -131,12 +132,12 @@ class Task(Wrapper, Generic[P, T]):
         8
         """
         changed: Task[P, T] = Task(self.func, **(self._options | options))
-        # A call names the task that its module has, whose function finds its globals there.
+        # Calls pickle the original task, which workers can import along with its module's globals.
         changed._travels_as, changed._bound = self._travels_as or self, self._bound
         return changed
 
     def __get__(self, instance: object, owner: type | None = None) -> "Task[..., T]":
-        # A class may also just hold a task.
+        # A task may be a plain class attribute, so bind it only if it takes `self` or `cls`.
         first = [*parameters(self.func).parameters][:1]
         is_method = first == ["self"] or (first == ["cls"] and isinstance(instance, type))
         if instance is None or self._bound or not is_method:
@@ -226,7 +227,7 @@ class Task(Wrapper, Generic[P, T]):
 
     def _run_nested(self, defaults: dict[str, Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run with this task's own options, and otherwise with those of the calling task."""
-        # The calling task keeps these while it waits.
+        # The calling task holds its custom resources, such as GPUs, while it waits for this one.
         if "resources" in defaults and (custom := defaults["resources"][2]):
             raise ValueError(
                 f"cannot pass the resources {custom} on to {self._name}, which has options of its "
@@ -259,7 +260,7 @@ class Task(Wrapper, Generic[P, T]):
             return None
         newer = getattr(sys.modules.get(self.__module__), getattr(self, "__qualname__", ""), None)
         if isinstance(newer, Task) and newer.func is not self.func:
-            # `task(shop.price)` has options of its own.
+            # A task that wraps another task, as in `task(shop.price)`, must keep its own options.
             return None if isinstance(self.func, Task) else newer
         return None
 
@@ -288,11 +289,12 @@ class Task(Wrapper, Generic[P, T]):
         if awaited and isinstance(self._wait, list):
             given = parameters(self.func).bind(*args, **kwargs).arguments
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
-        # Nobody knows yet what an execution among the arguments will be.
+        # A call that takes an `Execution` cannot be cached, because that value is not known yet.
         if self._caching is None or executions:
             return caller.send(named(self._name, None), call, text, awaited, job=job)
         key = self._caching.key(self.func, args, kwargs)
-        # A result that was cached without its files is of no use.
+        # Output paths are part of the key: a result cached without them could not restore the
+        # files.
         outputs = _session.outputs()
         if key.released is not None and not outputs:
             call = packed(_recall_or_invoke, key.released)

@@ -9,7 +9,7 @@ from allhands._submit import _pool, _session
 
 T = TypeVar("T")
 
-#: By task: the place of the running call, if the task is a chunk of several.
+#: For each task that runs a chunk of several calls: the index of the call that is running.
 _places: dict[str | None, int] = {}
 
 

@@ -15,21 +15,22 @@ from itertools import islice
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
-#: What the history keeps of a text, and what is left of that beside a function's name.
+#: The size limits for a text in the job history, and for the arguments after a function's name.
 TEXT_BYTES_MAX = 1024
 ARGUMENTS_BYTES_MAX = 900
 
 ARGUMENTS_MAX = 16
 LETTERS_MAX = 80
-#: Of a container: its first items, and its levels.
+#: How many items of a container are shown, and how many levels of nesting.
 ITEMS_MAX = 6
 DEPTH_MAX = 3
-#: Of a model, and of the settings that a search tries.
+#: How many fields are shown for an estimator, a record or a grid search's `parameters`.
 PARAMETERS_MAX = 24
-#: Values that one argument may spell out.
+#: The maximum number of nested values that are shown for one argument.
 VALUES_MAX = 64
 
-#: The innermost frames of a traceback. A long message leaves them this much room.
+#: How many of a traceback's innermost frames are shown, and the bytes reserved for them when the
+#: error message is long.
 FRAMES_MAX = 12
 FRAMES_BYTES_MIN = 400
 
@@ -48,7 +49,7 @@ def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) 
     whole = None
     if kwargs:
         for key, value in islice(kwargs.items(), ARGUMENTS_MAX):
-            # They are all that tells the calls of scikit-learn's searches apart.
+            # Calls in a scikit-learn search differ only in this argument, so show more of it.
             if key == "parameters" and type(value) is dict:
                 whole = len(shown)
                 shown.append(f"{key}={_argument(value, PARAMETERS_MAX)}")
@@ -134,7 +135,8 @@ def _argument(value: object, items: int = ITEMS_MAX) -> str:
     try:
         return _Speller().value(value, DEPTH_MAX, items)
     except Exception:
-        # It is not what the name of its class promises, or another thread changes it.
+        # The class may only share its name with a known one, or another thread may be mutating the
+        # value.
         return f"<{type(value).__name__}>"
 
 
@@ -179,7 +181,8 @@ class _Speller:
                 return str(value)
             if value.dtype.kind == "U":
                 return self.value(str(value), depth)
-        # Lazy arrays and frames are not among these: they may compute their shapes.
+        # Libraries with lazy arrays are not listed, because reading `shape` could start a
+        # computation.
         if library in ("numpy", "pandas", "scipy", "torch") and hasattr(kind, "shape"):
             shape = "×".join(map(str, value.shape)) or "()"  # noqa: RUF001
             if name == "DataFrame":
@@ -194,7 +197,7 @@ class _Speller:
         elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
             named = list(zip(kind._fields, value, strict=True))
         elif fields := getattr(kind, "__dataclass_fields__", None):
-            # A field without `repr` may be a secret.
+            # Skip fields declared with `repr=False`, which may hold secrets.
             own = getattr(value, "__dict__", {})
             named = [(key, own[key]) for key, one in fields.items() if one.repr and key in own]
             if not named:

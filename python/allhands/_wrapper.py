@@ -18,9 +18,10 @@ class Wrapper:
             raise TypeError(f"expected a function, not {function!r}: pass options as keywords")
         functools.update_wrapper(self, function, updated=())
         if "__annotations__" in vars(self):
-            # An object that a call shares with a global makes them one pickle, at the second try.
+            # Copy the dict. If a call and a global shared it, they would have to be pickled again,
+            # together.
             self.__annotations__ = dict(self.__annotations__)
-        #: The function itself, which runs where it is called.
+        #: The undecorated function, which runs in the calling process.
         self.func = function
 
     def __reduce_ex__(self, protocol: Any) -> Any:
@@ -33,9 +34,9 @@ class Wrapper:
 
 
 def as_scheduled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return what an executor calls when `function` is that of a task which has got its slot.
+    """Return the callable with which an executor runs `function` in the current task.
 
-    Calling a `@task` itself would submit another task, which lacks the policy of this one.
+    A `@task` is unwrapped: calling it would submit a second task, without this task's options.
     """
     if type(function) is functools.partial and isinstance(function.func, Wrapper):
         return functools.partial(as_scheduled(function.func), *function.args, **function.keywords)
@@ -50,7 +51,7 @@ def parameters(function: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(function)
     except ValueError:
-        # Some that are built in do not say.
+        # Some built-in functions have no signature.
         return inspect.signature(lambda *args, **kwargs: None)
 
 

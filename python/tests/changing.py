@@ -1,4 +1,4 @@
-"""Generates programs whose tasks change what they get, for `differential.py --peer joblib`.
+"""Generates programs whose tasks mutate their inputs, for `differential.py --peer joblib`.
 
 They run with `batch_size=1`, where joblib's results do not depend on timing. What a task loads
 lazily is the same for all calls of a `Parallel`, so the longer life that it has here cannot show.
@@ -7,12 +7,12 @@ lazily is the same for all calls of a `Parallel`, so the longer life that it has
 import random
 
 RUNS_IN_A_PROGRAM = 8
-#: To start the processes takes far longer than a program, so a seed stands for a row of programs.
+#: Starting processes takes far longer than running a program, so each seed generates several.
 PROGRAMS_OF_A_SEED = 5
-#: For the same reason, a long run puts so many seeds into one script.
+#: For the same reason, a long run puts this many seeds into one script.
 SEEDS_IN_A_SCRIPT = 8
 
-#: `allhands.py` of the run with joblib.
+#: A fake `allhands` module that forwards to joblib, which produces the expected output.
 STAND_IN = "from contextlib import nullcontext as joblib\nfrom joblib import Parallel, delayed\n"
 
 PRELUDE = """

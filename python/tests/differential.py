@@ -27,10 +27,10 @@ from pathlib import Path
 import changing
 
 SCENES_IN_A_PROGRAM = 14
-#: A program that takes longer hangs.
+#: A program that runs for longer than this is assumed to hang.
 SECONDS_MAX = 120
 
-#: `allhands.py` of the run without allhands.
+#: A sequential fake of the `allhands` module, which produces the expected output.
 STAND_IN = '''
 import concurrent.futures, copy, functools, inspect, sys
 
@@ -205,8 +205,8 @@ heard, log = [], logging.getLogger("orders")
 log.addHandler(Listener())
 """
 
-#: Each may call only those before it, so none recurses. The first two read no module of the
-#: program, whose text is no part of the key of a function that names it.
+#: Each function may call only earlier ones, so none recurses. The first two use no module of the
+#: program, because a module's source is not part of a function's cache key.
 FUNCTIONS = ["f0", "f1", "f2", "f3", "f4"]
 SCRIPT_ONLY = FUNCTIONS[:2]
 
@@ -258,12 +258,12 @@ FILES = {
 
 
 class Program(random.Random):
-    """The text of a script as it grows, and the choices that make it."""
+    """Builds the source of a random script."""
 
     def __init__(self, seed):
         super().__init__(seed)
         self.text, self.scene, self.count = PRELUDE, "", 0
-        # These cost an import or processes, so only some programs have them.
+        # These features need a slow import or more processes, so only some programs use them.
         self.has_joblib, self.has_pool = self.random() < 0.2, self.random() < 0.5
         self.has_numpy = self.random() < 0.05
         if self.has_pool:
@@ -320,7 +320,7 @@ class Program(random.Random):
         self.add(f"print({self.scene!r}, {', '.join(expressions)})")
 
     def around(self, change, expression):
-        """A change shows only if something from before it could have been kept."""
+        """Makes calls before and after a change, so that stale state would show."""
         self.show(expression)
         self.add(change)
         self.show(expression)
@@ -463,7 +463,7 @@ def loaded_once(p):
 
 @scene
 def initializers(p):
-    # Each one starts processes.
+    # Each initializer starts new processes, which is slow.
     if p.random() < 0.6:
         return changed_globals(p)
     p.add("""
@@ -688,7 +688,7 @@ def cached_data(p):
 
 @scene
 def cached_function(p):
-    """Its results outlast changes of globals, also where later scenes call it."""
+    """Cached results stay valid when globals change, even for calls in later scenes."""
     name, known_as = p.fresh("slow"), p.choice(FUNCTIONS[len(SCRIPT_ONLY) :])
     p.add(f"@memory.cache\ndef {name}(n):\n    return {p.formula(known_as)}")
     p.add(f"{known_as} = {name}")
@@ -801,7 +801,7 @@ def arrays(p):
 def generate(seed):
     """The files of a program, by their paths."""
     p = Program(seed)
-    # What these define is what the other scenes call.
+    # These scenes define the functions that the other scenes call.
     scenes = SCENES + [definitions] * 3 + [arrays] * 3 * p.has_numpy
     for chosen in [definitions, *p.choices(scenes, k=SCENES_IN_A_PROGRAM - 1)]:
         p.scene = chosen.__name__
@@ -842,7 +842,7 @@ def run(folder, files):
 
 
 def difference(seeds, parent=None, peer="inline"):
-    """How the two runs of the script of `seeds` differ, if they do. Then its folder stays."""
+    """Runs a script with and without allhands. On a difference, reports it and keeps the files."""
     seed = f"{seeds[0]}..{seeds[-1] + 1}" if seeds[1:] else seeds[0]
     folder = Path(tempfile.mkdtemp(prefix=f"differential-{seed}-", dir=parent))
     make, stand_in = PEERS[peer]

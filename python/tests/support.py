@@ -1,4 +1,4 @@
-"""What tests and the benchmark share."""
+"""Test clusters, and helper functions for tests and their tasks."""
 
 import functools
 import json
@@ -13,12 +13,12 @@ import textwrap
 import time
 from pathlib import Path
 
-#: The command that has come with the wheel.
+#: The `allhands` command that was installed from the wheel.
 COMMAND = Path(sys.executable).with_name("allhands")
 
 UNSHARE = ["unshare", "--map-root-user", "--mount"]
 
-#: Covers the folders before `--`, and runs the rest without the rights of root.
+#: A shell script that hides the directories before `--`, and runs the rest as an ordinary user.
 HIDE = """
     while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
     exec unshare --map-user=1000 --map-group=1000 "$@"
@@ -91,7 +91,7 @@ class HiddenCluster(DevCluster):
         data = self.folder / "data" / name
         data.mkdir(parents=True)
         if trees:
-            # A worker fetches what is missing.
+            # A failure is harmless: the worker fetches any files that are missing.
             subprocess.run(["cp", "--archive", "--link", trees, data], check=False)
         add = [COMMAND, "init", self.folder, "--add", f"worker:{name}"]
         subprocess.run(add, check=True, capture_output=True)
@@ -107,14 +107,14 @@ class HiddenCluster(DevCluster):
 
     def __exit__(self, *exception):
         for worker in self._workers:
-            # It would wait for its tasks otherwise.
+            # A graceful shutdown would wait for the worker's tasks.
             worker.kill()
             worker.wait()
         super().__exit__()
 
 
 def remove(folder):
-    """Removes a folder with workers' read-only copies. Their files may be others' too."""
+    """Removes a read-only tree without changing its files' modes, which hard links share."""
     subprocess.run(
         ["find", folder, "-type", "d", "-exec", "chmod", "u+rwx", "{}", "+"], check=False
     )
@@ -143,26 +143,26 @@ class Laptop:
         command = [self.python, "program.py"]
         ended = subprocess.run(command, cwd=self.project, env=env, capture_output=True, text=True)
         assert ended.returncode == 0, ended.stderr
-        # Only a slow transfer is announced.
+        # Drop the progress notice, which appears only if the transfer is slow.
         self.stderr = re.sub("allhands: sending .*\n", "", ended.stderr)
         return ended.stdout
 
 
 def until(condition):
-    """The timeout of the test ends a wait in vain."""
+    """Polls until `condition()` is true. The test's timeout is the only limit."""
     while not condition():
         time.sleep(0.01)
     return True
 
 
 def meet(folder, number, count):
-    """Ends when `count` of these run at once."""
+    """A barrier for tasks: returns once `count` calls are running at the same time."""
     (folder / str(number)).touch()
     return until(lambda: len(list(folder.iterdir())) == count)
 
 
 def alone(folder):
-    """Fails if two of these run at once."""
+    """Raises if another call of this function is running at the same time."""
     (folder / "taken").mkdir()
     time.sleep(0.02)
     (folder / "taken").rmdir()
@@ -170,7 +170,7 @@ def alone(folder):
 
 
 def fail_if_first(folder):
-    """The first of these to start fails, and the others hang. Calls may start out of order."""
+    """The first call to start raises, and the others hang. Calls may start out of order."""
     try:
         (folder / "first").mkdir()
     except FileExistsError:

@@ -1,4 +1,4 @@
-"""Arrays are mapped, and sent once."""
+"""Large arrays are sent once, and memory-mapped by tasks."""
 
 import array
 import os
@@ -34,7 +34,7 @@ def matrix():
 
 @pytest.fixture
 def stored(monkeypatch):
-    """The lengths of what this process stores."""
+    """The sizes of the buffers that this process stores during the test."""
     lengths, put = [], Arrays.put
     monkeypatch.setattr(
         Arrays, "put", lambda self, data, **how: lengths.append(len(data)) or put(self, data, **how)
@@ -62,7 +62,7 @@ def test_stored_copy_of_an_array_is_removed_when_the_array_is_freed(cluster):
     assert call(where, long)[0] == 2
     if cluster == "embedded":
         until(lambda: not os.path.exists(path))
-        # Its executor lets go of it for the next array.
+        # The executor unmaps the old array when it receives the next one.
         while call(where, long.copy())[2] != pid:
             pass
         until(lambda: path not in Path(f"/proc/{pid}/maps").read_text())
@@ -192,7 +192,7 @@ def test_arrow_table_passed_to_concurrent_calls_is_stored_once():
     table, arrays = pyarrow.table({"n": numbers}), Arrays()
     first, second = (pack(table, arrays)[1] for _ in range(2))
     assert (first == second, arrays.stored_bytes) == (True, numbers.nbytes)
-    # The table has no copy of the numbers.
+    # The table shares the memory of `numbers`, so this changes the table too.
     numbers[1] = -1
     assert unpack(pack(table, Arrays()))["n"][1].as_py() == -1
 

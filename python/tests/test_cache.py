@@ -172,7 +172,8 @@ def test_equal_cached_calls_run_the_function_once(memory, tmp_path, length):
     @memory.cache
     def slow():
         (tmp_path / uuid4().hex).touch()
-        # It needs a slot, while its waiters have them all.
+        # This nested call needs a slot, although tasks waiting for this result have taken all
+        # slots.
         return Parallel()([delayed(time.sleep)(0.3)]), bytes(length)
 
     with ThreadPoolExecutor() as threads:
@@ -323,7 +324,7 @@ def test_forced_rerun_of_a_cached_coroutine_uses_the_awaiting_event_loop(memory)
         first = asyncio.create_task(passed.call(1, gate))
         others = asyncio.gather(passed.call_and_shelve(2, gate), passed.call(3, gate))
         await asyncio.sleep(0)
-        # The equal call cannot go on while this one blocks the loop.
+        # `first` has the same key, but cannot finish while this call blocks the event loop.
         assert passed.call(1, Ready())[0] == 1
         gate.set_result(10)
         shelved, (value, _) = await others

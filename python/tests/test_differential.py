@@ -1,4 +1,4 @@
-"""Some of the programs of `differential.py`, other ones on each kind of cluster."""
+"""Runs some random programs from `differential.py`, with other seeds for each kind of cluster."""
 
 import differential
 import pytest

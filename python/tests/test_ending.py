@@ -7,7 +7,7 @@ from allhands._worker import _ending
 
 
 def test_process_that_is_dismissed_while_it_starts_is_retired_once_it_runs(monkeypatch):
-    # The first request comes before there is an executor to retire.
+    # The first `retire` has no effect, as in a process that is still starting.
     effects = [_ending.note_end, lambda: None]
     monkeypatch.setattr(_ending, "_has_left", False)
     monkeypatch.setattr(_ending._native, "retire", lambda: effects.pop()())

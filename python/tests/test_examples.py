@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples"
-#: Pages of the manual, and the fixtures of their clusters.
+#: The manual's pages whose examples need a remote cluster, each with the fixture that provides it.
 NEED_A_CLUSTER = {"detached": "sharing", "gpus": "with_gpu"}
 OF_THE_DAG = [
     "the squares add up to 328350, 0 were made here",

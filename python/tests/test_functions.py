@@ -1,4 +1,4 @@
-"""Functions bring the submodules that cloudpickle would find."""
+"""A pickled function includes the same submodules as with plain cloudpickle."""
 
 import concurrent.futures.thread
 import xml.dom.minidom

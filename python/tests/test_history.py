@@ -1,4 +1,4 @@
-"""What the command says of Python programs."""
+"""What `allhands jobs`, `job` and `explain` report about Python programs."""
 
 import json
 import os

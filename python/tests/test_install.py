@@ -22,7 +22,7 @@ def script(path, text):
 
 @pytest.fixture
 def clone(tmp_path):
-    """A repository with the files of this one, and nothing that was built."""
+    """A git repository with a copy of this one's source files, and no build output."""
     clone = tmp_path / "clone"
     listed = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     for name in subprocess.check_output(listed, cwd=ROOT, text=True).split("\0"):
@@ -37,7 +37,7 @@ def clone(tmp_path):
 
 @pytest.mark.parametrize("address", ["{}/python", "git+file://{}#subdirectory=python"])
 def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, address):
-    # An optimised build takes ten minutes, so this cargo delivers the files under test.
+    # An optimised build takes ten minutes, so a fake cargo copies the binaries under test.
     script(
         tmp_path / "cargo",
         f"""[ "$1 $2" = "build --release" ] || exec {shutil.which("cargo")} "$@"
@@ -69,7 +69,7 @@ def test_python_next_to_the_worker_binary_is_found_when_tasks_run_as_another_use
         except allhands.TaskError as error:
             print(error)
     """
-    # The user of tasks cannot enter pytest's folders, nor perhaps that of the real Python.
+    # The unprivileged user cannot enter pytest's directories, and perhaps not the real Python's.
     with tempfile.TemporaryDirectory() as folder, DevCluster(tmp_path, 1) as dev:
         os.chmod(folder, 0o711)
         python = Path(folder, f"python{allhands._shipping._launcher.PYTHON}")

@@ -1,4 +1,4 @@
-"""Values that behave differently never share a cache key, and released keys stay."""
+"""Values that behave differently never share a cache key, and keys are stable across releases."""
 
 import collections
 import dataclasses
@@ -23,7 +23,7 @@ def key(value):
 
 
 def defined(text, **given):
-    """`it`, as a script or a notebook cell defines it."""
+    """Runs `text` like a script or notebook cell. Returns the variable `it` that it defines."""
     exec(text, given := {"__name__": "__main__", **given})
     return given["it"]
 
@@ -69,7 +69,7 @@ def made_class(content):
 TRIES = "def it(x):\n try:\n  x = x.strip()\n{}  return int(x)\n{}"
 CATCH = " except ValueError:\n  return 0\n"
 
-#: No two of them behave alike.
+#: Factories of values that all behave differently, and so must all have different keys.
 LEAVES = [
     *(lambda one=one: one for one in (None, 0, 1, True, 0.0, -0.0, 1.0, "1", b"1", (), Side.BUY)),
     *(lambda t=t: np.zeros(2, t) for t in ("i4", "f4", ">i4", "M8[s]", "m8[s]", "M8[ms]")),
@@ -101,7 +101,7 @@ LEAVES = [
     lambda: super(Child, Child()).run,
 ]
 
-#: Each holds one value, in its own way.
+#: Functions that each wrap a value in a different kind of container.
 HOLDERS = [
     lambda x: [x],
     lambda x: (x, 2),
@@ -141,7 +141,7 @@ def test_only_equal_values_share_a_cache_key(seed):
             try:
                 digest = key(build(recipe)).digest
             except Exception as error:
-                # A value may be refused, but only as one that cannot be pickled.
+                # Hashing may fail, but only with a pickling error.
                 assert "pickle" in repr(error).lower(), recipe  # noqa: PT017
                 continue
             assert recipes.setdefault(digest, recipe) == recipe
@@ -162,7 +162,7 @@ def test_closures_over_unpicklable_values_have_different_cache_keys():
 #: joblib pickles a dtype with the default protocol, which Python 3.14 has changed.
 IS_PICKLE_5 = pickle.DEFAULT_PROTOCOL == 5
 
-#: With the start of the keys that release 0.1.0 has made of them.
+#: Values, each with a prefix of the key that release 0.1.0 computed for it.
 RELEASED = [
     ({"b": [1, 2.5], "a": (None, b"x")}, "ca88296b1ff4502b"),
     ({None, "a"}, "4331c51a0d2f5521"),

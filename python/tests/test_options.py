@@ -1,4 +1,4 @@
-"""joblib's options mean what they mean there, or the program is told."""
+"""Each of joblib's options either works as in joblib or causes a warning."""
 
 import os
 import pickle

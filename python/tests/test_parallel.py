@@ -88,7 +88,7 @@ def test_nested_calls_run_even_if_their_callers_occupy_every_core(parallel, retu
         return sum(parallel(return_as=return_as)(delayed(leaves)(depth - 1) for _ in range(5)))
 
     assert leaves(3) == 125
-    # Tasks have waited in these processes, and new ones still get the main thread.
+    # Later tasks in these processes must still run on the main thread, which `signal.signal` needs.
     parallel(batch_size=1)([delayed(signal.signal)(signal.SIGUSR1, signal.SIG_DFL)] * 20)
 
 

@@ -1,4 +1,4 @@
-"""The tests of joblib and of CPython, with allhands in the place of what they test."""
+"""Runs the test suites of joblib and CPython against the allhands equivalents of their classes."""
 
 import os
 import re
@@ -26,7 +26,8 @@ def private(name):
 
 PARALLEL_EXCEPTIONS = {"test_error_capture[allhands]": private("_workers")}
 
-#: `store_backend` is joblib's way to the folder.
+#: The expected failures, with their reasons. Most read the cache's directory through
+#: `store_backend`.
 MEMORY_EXCEPTIONS = {
     "TestAutoGitignore::test_memory_creates_gitignore": FOLDER,
     "test__get_items": FOLDER,
@@ -137,7 +138,7 @@ def test_memory_class_passes_the_joblib_test_suite(tmp_path):
 
 
 def cpythons_suite():
-    """Its files, by their paths within the package `test`. Older versions have only one."""
+    """Returns the source of CPython's futures tests, by path. Older versions have a single file."""
     python = f"python{sysconfig.get_python_version()}"
     for library in Path(sysconfig.get_path("stdlib")), DEBIAN / python:
         folder = library / "test"

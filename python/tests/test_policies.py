@@ -1,4 +1,4 @@
-"""Every way to call takes the engine's policies."""
+"""Scheduling options, such as retries and timeouts, work with every calling interface."""
 
 import operator
 import os

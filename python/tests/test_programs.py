@@ -197,7 +197,7 @@ def test_forked_child_gets_its_own_cluster_connection(program):
 
 
 def test_calls_work_in_a_notebook(tmp_path, project, monkeypatch):
-    # A kernel that sees this variable does not show what is written to its descriptors.
+    # If this variable is set, ipykernel does not capture output written to file descriptors.
     monkeypatch.delenv("PYTEST_CURRENT_TEST")
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
     kernel = KernelManager(transport="ipc", ip=str(tmp_path / "k"))

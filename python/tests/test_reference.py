@@ -59,5 +59,5 @@ def test_docstring_examples_pass(tmp_path):
 
 
 def test_docstring_examples_of_detached_jobs_pass_on_a_remote_cluster(project, sharing):
-    # For other workers, each of the ten jobs would pack this large environment anew.
+    # These workers share the disk. Otherwise each of the ten jobs would pack the environment again.
     run_examples(DETACHED, project, ALLHANDS_CLUSTER=str(sharing.folder))

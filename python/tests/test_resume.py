@@ -1,4 +1,4 @@
-"""Named runs, which a program takes up again."""
+"""A restarted program resumes a `Parallel(name=...)`."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Each call of a `Parallel` or a `map` is a task, however its function and arguments travel."""
+"""Each call of a `Parallel` or `map` is its own task, whichever way it is encoded."""
 
 import dataclasses
 import functools

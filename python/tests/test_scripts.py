@@ -4,7 +4,7 @@ import pytest
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
-#: `there` makes a call in one process, which is always the same.
+#: A script prefix that defines `there`, which runs every call in the same executor process.
 THERE = """
         import allhands
         executor = allhands.Executor(1)

@@ -1,4 +1,4 @@
-"""How long a task's changes last: the manual's four rules, and an `Executor`'s modules."""
+"""How long a task's changes to globals last, and which module state an `Executor` copies."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""On workers without the program's folder, tasks lose no file, variable or line silently."""
+"""Files, variables and output reach or leave remote tasks intact, or the program gets a warning."""
 
 import hashlib
 import os
@@ -23,18 +23,18 @@ def laptop(project, dev):
 
 @pytest.fixture(params=["dev", "relocating"])
 def either(project, request):
-    """A laptop whose files have the same paths on workers, and one whose files have others."""
+    """A `Laptop` for each kind of worker: one keeps the files' paths, and one relocates them."""
     return Laptop(project, request.getfixturevalue(request.param).folder)
 
 
 def warnings(laptop):
-    """The texts of those that the last program has given."""
+    """The messages of the warnings that the last program printed."""
     lines = laptop.stderr.splitlines()
     return [line.partition("Warning: ")[2] for line in lines if "Warning: " in line]
 
 
 def advice(laptop):
-    """What the warnings say to name."""
+    """The paths that the warnings suggest adding to `ALLHANDS_FILES`."""
     return sorted(warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(laptop))
 
 
@@ -524,7 +524,7 @@ def test_library_that_is_found_by_an_absolute_path_travels(laptop, project, way)
 @needs_compiler
 @pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
 def test_python_that_starts_only_with_a_library_path_runs_tasks(project, request, workers):
-    """As one from `module load`. This stands in for it, and becomes the real one."""
+    """Imitates a Python from `module load`: a wrapper needs a library and execs Python."""
     laptop = Laptop(project, request.getfixturevalue(workers).folder)
     real = laptop.python.with_name("real")
     real.symlink_to(Path(sys.executable).resolve())

@@ -18,7 +18,7 @@ LOCK = threading.Lock()
 
 @task
 def double(n):
-    # A task of a module has that module's globals, which need not be pickled.
+    # The worker imports this module, so the unpicklable global `LOCK` need not be sent.
     with LOCK:
         return 2 * n
 

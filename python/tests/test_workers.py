@@ -1,4 +1,4 @@
-"""What only a cluster of workers has: other environments, and faults."""
+"""Behaviour specific to remote workers: different Python environments, and failures."""
 
 import json
 import subprocess
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support import COMMAND, DevCluster, until
 
-#: `check` has put the wheel there, and what it depends on.
+#: `python/check` puts the allhands wheel and its dependencies in this directory.
 WHEELS = Path(__file__).parents[2] / "target/python/wheels"
 
 TRY = """
@@ -34,7 +34,7 @@ def installed(program, sharing):
 
 @pytest.fixture
 def uv(tmp_path):
-    """Variables with which a worker's uv finds a package `greeting`, and asks no index."""
+    """Environment variables that let a worker's uv install a package `greeting` offline."""
     with zipfile.ZipFile(tmp_path / "greeting-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("greeting.py", "WORD = 'hello'")
         wheel.writestr(
@@ -189,7 +189,7 @@ def test_reduce_recomputes_a_lost_nondeterministic_result(program, project, tmp_
 
     with DevCluster(tmp_path, 1, "--apart") as dev, ThreadPoolExecutor() as threads:
         run = threads.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
-        # Calls 0 to 16, and the task that combines the first sixteen.
+        # Wait for calls 0 to 16, and for the task that combines the first sixteen results.
         until(lambda: run.done() or ended() == 18)
         (project / "committed").touch()
         assert run.result().stdout == "3\n"

@@ -1,4 +1,4 @@
-"""Arrays whose lengths and offsets fit no size of page."""
+"""Arrays whose lengths and offsets are not aligned to any page size."""
 
 import numpy as np
 from allhands import Parallel, delayed

@@ -21,7 +21,7 @@ def eventually(look):
 
 
 def launch(playwright):
-    """The machine's own Chromium."""
+    """Launches the system's Chromium, so that Playwright need not download one."""
     return playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
 
 
@@ -42,7 +42,7 @@ class Cluster:
         for child in self.children:
             child.kill()
             child.wait()
-        # Workers would wait for their tasks.
+        # Kill the workers: a graceful shutdown would wait for their tasks.
         for name in ["worker-1", "worker-2"]:
             self.kill(name)
         self.dev.terminate()
@@ -77,13 +77,13 @@ class Cluster:
         return {job["job"] for job in listed["jobs"] + listed["over"]}
 
     def start(self, shape, number):
-        """The number of a new job."""
+        """Starts the example `shapes`, and returns the id of its job."""
         before = self.jobs()
         self.spawn([BUILD / "examples/shapes", shape, str(number)])
         return eventually(lambda: self.jobs() - before).pop()
 
     def over(self, job):
-        """Its summary, once it is over."""
+        """Waits until the job has ended, and returns its summary."""
         return eventually(lambda: [one for one in self.ask("jobs")["over"] if one["job"] == job])[0]
 
     def run(self, shape, number):

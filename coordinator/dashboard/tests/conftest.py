@@ -19,7 +19,7 @@ def browser(playwright):
 
 @pytest.fixture
 def page(browser):
-    """A page whose script must not fail."""
+    """A browser page. An uncaught JavaScript error fails the test."""
     context = browser.new_context(ignore_https_errors=True)
     context.set_default_timeout(PATIENCE_S * 1000)
     errors = []
@@ -31,6 +31,6 @@ def page(browser):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """With one coordinator, so that no leader changes on a busy machine."""
+    """A cluster with one coordinator, so that the leader cannot change on a busy machine."""
     with Cluster(tmp_path_factory.mktemp("pages"), coordinators=1) as cluster:
         yield cluster

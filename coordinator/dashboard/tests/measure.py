@@ -1,4 +1,4 @@
-"""The dashboard's figures of bench/README.md. No test: it prints them.
+"""Measures and prints the dashboard's figures for bench/README.md. This is not a test.
 
 cargo build --release --bin allhands --example shapes
 BUILD=target/release target/dashboard/bin/python coordinator/dashboard/tests/measure.py
@@ -21,13 +21,13 @@ SCROLL = f"""async () => {{
 
 
 def drawn_ms(page, url):
-    """From the request to the first frame after the page is loaded."""
+    """The milliseconds from the request to the first frame after the page is loaded."""
     page.goto(url)
     return page.evaluate("new Promise(done => requestAnimationFrame(() => setTimeout(() => done(performance.now()))))")
 
 
 def frame_ms(page):
-    """All that the page's thread does for a frame: script, style, layout, paint."""
+    """The main thread's time per frame, including script, style, layout, paint."""
     session = page.context.new_cdp_session(page)
     session.send("Performance.enable")
     page.evaluate(SCROLL)
@@ -40,7 +40,7 @@ def history_bytes(cluster):
 
 
 def noop_seconds(cluster, streams):
-    """Of ten million calls, so that each stream speaks meanwhile."""
+    """Times ten million empty calls, which is long enough for every event stream to send updates."""
     url = cluster.url(cluster.ask("status")["leader"])
     opened = [urlopen(f"{url}/changes") for _ in range(streams)]
     begun = time.monotonic()

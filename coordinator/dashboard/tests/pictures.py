@@ -1,4 +1,4 @@
-"""Takes the pictures of the dashboard in docs/pictures. No test: look at them afterwards.
+"""Takes the pictures of the dashboard in docs/pictures. Nothing checks them, so review them afterwards.
 
 cargo build --bin allhands --example shapes
 target/dashboard/bin/python coordinator/dashboard/tests/pictures.py

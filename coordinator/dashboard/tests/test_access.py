@@ -1,4 +1,4 @@
-"""Who may look, and who may cancel."""
+"""Who may view the dashboard, and who may cancel jobs in it."""
 
 import http.client
 import ssl

@@ -13,7 +13,7 @@ def test_open_pages_survive_the_loss_of_the_leader(tmp_path, page):
         leader = cluster.ask("status")["leader"]
         of_leader = page.context.new_page()
         of_leader.goto(f"{cluster.url(leader)}/jobs/{job}")
-        # It is live once it has fetched itself.
+        # The page's first refresh shows that its live updates have started.
         of_leader.wait_for_event("request", lambda request: request.resource_type == "fetch")
         page.goto(f"{cluster.url(leader % 3 + 1)}/jobs/{job}")
         expect(page.locator("td[data-unit=each]").last).to_contain_text(" s")

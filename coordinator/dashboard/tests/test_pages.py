@@ -145,7 +145,7 @@ def test_perfetto_can_read_the_exported_trace(cluster, page, survey, tmp_path):
     begun = sorted(flow for one in packets for flow in one.track_event.flow_ids)
     assert begun and begun == sorted(flow for one in packets for flow in one.track_event.terminating_flow_ids)
 
-    # A stand-in that speaks as Perfetto's page does.
+    # A fake page that implements Perfetto's message protocol.
     stand_in = """<script>onmessage = ({data, source}) => data === "PING"
         ? source.postMessage("PONG", "*") : document.title = data.perfetto.buffer.byteLength</script>"""
     page.context.route("https://ui.perfetto.dev/", lambda route: route.fulfill(body=stand_in, content_type="text/html"))

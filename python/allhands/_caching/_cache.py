@@ -19,7 +19,8 @@ from allhands._wrapper import parameters, source_of
 if TYPE_CHECKING:
     from allhands._caching._hashing import Key
 
-#: The release whose results this one still reads. Another value would empty every cache.
+#: The version of the cache format, which is hashed into every key. Changing it would invalidate all
+#: cached results.
 FORMAT = "0.1.0"
 
 results_of = functools.cache(_native.Results)
@@ -55,9 +56,9 @@ class Caching:
         if version is None:
             version = "" if is_edited(module) else source_of(function)
         declared = str(version)
-        # The line of a lambda may have several.
+        # Source text does not identify a lambda, because one line may contain several lambdas.
         self._described = _code(function) if declared and "<lambda>" not in self.name else None
-        # A result may hold bytecode.
+        # The Python version is hashed too, because a pickled result may contain bytecode.
         digest = hashlib.sha256(ascii((_launcher.PYTHON, FORMAT, form, declared)).encode()).digest()
         max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
         self._version = int.from_bytes(digest[:16]), max_age_ms
@@ -90,6 +91,7 @@ def _code(function: Callable[..., Any]) -> tuple[str, str] | None:
 
 
 def is_usable() -> bool:
+    """Whether the current thread can use the result cache."""
     if _session.entered is not None:
         return _session.in_task()
     session = _session.session()

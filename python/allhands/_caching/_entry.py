@@ -20,22 +20,28 @@ from allhands._submit import _session
 from allhands._submit._calls import SECONDS
 from allhands._worker import _nesting
 
-#: How long a task keeps its slot while it waits for the cache. To free it takes another process.
+#: How long a task keeps its slot while it waits for the cache. Freeing the slot at once would be
+#: costly, because the next task in that slot needs another process.
 LINGER_SECONDS = 0.5
 
-#: How long the program waits for a worker to take a long result. That needs a free slot.
+#: How long the program waits for a large result to be uploaded to a worker. The upload cannot start
+#: until a slot is free.
 UPLOAD_SECONDS = 2.0
 
-#: The calls that threads of this process ask for or compute.
+#: The cache entries that a thread of this process is looking up or computing. Each has a future
+#: that completes when that thread is done.
 _turns: dict[str, Future[None]] = {}
 os.register_at_fork(after_in_child=_turns.clear)
 
 
 class Entry:
+    """The cache entry of one call."""
+
     def __init__(self, function: _native.Function, name: str, key: str) -> None:
         self._results, self._name, self._key = results_of(function), name, key
         self._id = f"{name} {key}"
-        #: As when a caller of this call computes it.
+        #: True if waiting for another caller would deadlock, as in a recursive call with the same
+        #: key.
         self.must_not_wait = self._id in _nesting.computing.get()
         self._turn: Future[None] | None = None
         self._reserving: _native.Execution | None = None
@@ -67,7 +73,7 @@ class Entry:
         except TaskCancelledError:
             raise
         except TaskError:
-            # It was lost with its workers.
+            # The workers that stored the result are gone, so this counts as a cache miss.
             return None
         if upload := self._uploads.get((self._results, self._key)):
             return upload[1]

@@ -28,10 +28,11 @@ from allhands._shipping._code import code_frame, code_text
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper
 
-#: Of a function or class: what it held after a cached call had changed that, and before.
+#: The side effects that cached calls had on a function or class. Maps each part of its state, such
+#: as "closure", to the values (after the call, before the call).
 _drifts: weakref.WeakKeyDictionary[Any, dict[str, tuple[Any, Any]]] = weakref.WeakKeyDictionary()
 
-#: Values that cannot be hashed, by their ids, each with a name that no other value ever has.
+#: Maps the `id()` of each unpicklable value to the value and a unique random name to hash instead.
 _opaque: dict[int, tuple[object, str]] = {}
 
 
@@ -50,13 +51,14 @@ class Key:
         self._watched: list[tuple[Any, str, Callable[[], Any], Any]] = []
         self.is_sound = True
         scope = _Scope(self)
-        # What a closure, a partial or a method holds is an argument too.
+        # The function is hashed too, because values captured by a closure, a partial or a bound
+        # method affect the result as arguments do.
         if by_code or not isinstance(function, FunctionType):
             released = scope.digest((arguments, function))
         else:
             released = scope.digest((arguments, scope.closure(function)))
         self.digest = scope.with_notes(released)
-        #: Another key, under which release 0.1.0 may have stored the right result.
+        #: A fallback key under which release 0.1.0 may have cached a valid result for this call.
         self.released = released if scope.notes and self.is_sound else None
 
     def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
@@ -101,7 +103,7 @@ class _Scope:
     `within` holds the functions and classes that are being hashed, to stop at reference cycles.
     """
 
-    #: The dicts whose order counts.
+    #: For dicts of this type, the order of the items affects the hash.
     ordered: type[dict[Any, Any]] = OrderedDict
 
     def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
@@ -138,7 +140,7 @@ class _Scope:
         is_own = self.is_own or self.key.is_own(function)
 
         def read() -> tuple[list[str], list[object]]:
-            # `lambda x, n=n:` holds a value too.
+            # Default arguments can capture values just as closures do, as in `lambda x, n=n:`.
             values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
             values += _script.cells(function).values()
             inner, is_global = self.inner(function, is_own), "<" not in function.__qualname__
@@ -163,7 +165,8 @@ class _Scope:
         with suppress(Exception):
             return hashlib.sha256(cloudpickle.dumps(value)).hexdigest()
         if not is_global and type(value).__module__ not in ("_thread", "threading"):
-            # It has no equal in another process, but its parts may change in this one.
+            # The value cannot be pickled, so it gets a name unique to this process. Its contents
+            # are hashed too, because they may change between calls.
             name = _opaque.setdefault(id(value), (value, os.urandom(16).hex()))[1]
             parts = getattr(value, "__dict__", value)
             parts = [*parts.items()] if isinstance(parts, dict) else parts
@@ -187,7 +190,8 @@ class _Scope:
         code, held = function.__code__, []
         if not any(one is function for one in self.within):
             held = self.closure(function)
-            # Nobody edits a library, and what it makes holds what matters in its closure.
+            # Installed libraries are assumed not to be edited, and to keep a function's state in
+            # its closure. Only the user's own functions need more hashing.
             if not is_installed(code.co_filename):
                 if not (self.key.is_described and function is self.key.function):
                     self.notes.append(code_frame(code))
@@ -306,7 +310,7 @@ def _hasher(has_numpy: bool) -> Any:
         def __init__(self, scope: _Scope) -> None:
             super().__init__("sha256")
             self.coerce_mmap, self._scope = True, scope
-            #: The tuples that pickle has made itself.
+            #: The argument and state tuples that `__reduce__` returned, which are not user data.
             self._made: tuple[object, ...] = ()
 
         def reducer_override(self, part: Any) -> Any:
@@ -324,7 +328,7 @@ def _hasher(has_numpy: bool) -> Any:
             if isinstance(part, memoryview):
                 return list, ([part.format, part.shape, bytes(part)],)
             if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
-                # The order of its items differs from process to process.
+                # A frozenset's iteration order differs between processes. joblib sorts a plain set.
                 return list, (["frozenset", set(part)],)
             if type(part) is _script.MEMOIZED and not scope.is_by_name(part):
                 return list, (["memoized", part.__wrapped__],)
@@ -351,7 +355,7 @@ def _hasher(has_numpy: bool) -> Any:
             elif type(value) is set and _sorted(value) is None:
                 return self._unordered(value, value) or value
             elif isinstance(value, MethodType):
-                # joblib takes only its name: `super().run` has that of `self.run`.
+                # joblib hashes a method by name, so it would confuse `super().run` with `self.run`.
                 named = getattr(value.__self__, getattr(value, "__name__", ""), None)
                 if getattr(named, "__func__", None) is not value.__func__:
                     self._unsound(value.__func__)
@@ -362,7 +366,7 @@ def _hasher(has_numpy: bool) -> Any:
         def _note_numpy(self, value: Any) -> Any:
             np = self.np
             if type(value) in (list, tuple) and not any(one is value for one in self._made):
-                # A dtype leaves no mark among its neighbours.
+                # joblib's hash of a sequence ignores the positions of the dtypes in it.
                 places = [at for at, one in enumerate(value) if isinstance(one, np.dtype)]
                 if places and len(places) < len(value) and not _is_header(value):
                     self._unsound(places)
@@ -396,7 +400,8 @@ def _hasher(has_numpy: bool) -> Any:
             if _sorted(key for key, _ in listed) is None:
                 if digests := self._unordered([key for key, _ in listed], listed):
                     listed = list(enumerate(digests))
-                # joblib reads the items twice, and finds none the second time in an iterator.
+                # joblib iterates twice over unsortable items. If they came from an iterator, the
+                # second pass was empty, so the key of release 0.1.0 did not cover them.
                 self._scope.key.is_sound &= iter(items) is not items
             super()._batch_setitems(listed, *rest)
 

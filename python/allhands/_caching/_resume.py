@@ -22,21 +22,21 @@ from allhands._shipping import _launcher
 from allhands._shipping._code import code_frame, code_text
 from allhands._shipping._sources import is_installed, loaded_text
 
-#: Code with one of these names may import any module, or reads variables.
+#: Names which suggest that code imports modules dynamically, or reads environment variables.
 _IMPORTERS = frozenset({"import_module", "__import__"})
 _VARIABLE_READERS = frozenset({"environ", "getenv"})
 
 
 class _Described(NamedTuple):
-    #: Held, so that no other object gets its id.
+    #: The hashed object. This reference keeps its `id()` from being reused.
     value: object
     digest: str
     uses: list[Any]
-    #: The names and strings in its code.
+    #: The identifiers and string constants in the object's code.
     words: set[str]
 
 
-#: Definitions as they were at one moment, by their ids.
+#: The hashes of functions and classes at one point in time, keyed by `id()`.
 Moment = dict[int, _Described]
 
 
@@ -47,7 +47,8 @@ class Digests:
     """
 
     def __init__(self, shared: object) -> None:
-        #: Executors import these, so the program's later changes do not reach them.
+        #: The hashes of importable functions and classes. They are computed only once, because
+        #: executors import their own copies and never see the program's later changes.
         self._imported: Moment = {}
         self._sources: dict[str, tuple[str, set[str]]] = {}
         self._shared = self.of((_launcher.PYTHON, shared), {})
@@ -104,6 +105,8 @@ class _Walk(Key):
 
 
 class _Whole(_Scope):
+    """Hashes a value, and lists the functions and classes in it for separate hashing."""
+
     key: _Walk
     ordered = dict
 
@@ -121,7 +124,8 @@ class _Whole(_Scope):
 
     def describe(self, definition: Any) -> list[object]:
         parts: list[object] = [definition.__module__, definition.__qualname__]
-        # A library's decorator gives its wrapper the name of the program's module.
+        # A wrapper made by a library's decorator has library code, but its `__module__` names the
+        # user's module, whose source must be hashed.
         home = definition.__module__ or ""
         modules = {home} if _script.namespace(home) is None else set()
         if isinstance(definition, type):
@@ -138,7 +142,7 @@ class _Whole(_Scope):
             self.key.words.update(_script.attribute_names(code), *map(_strings, constants))
         elif _script.is_importable(definition):
             values = {}
-        # A module's own objects need not be picklable. Its text stands for those.
+        # An imported module's objects may be unpicklable. Then its source is hashed instead.
         is_imported = _script.namespace(module) is None and "<" not in definition.__qualname__
         for name, value in values.items():
             if is_imported and _is_random(value):
@@ -207,7 +211,7 @@ def _imports(code: CodeType) -> set[str]:
         names = {module.name for module in pkgutil.iter_modules(own)}
     for inner in _script.codes(code):
         steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
-        # The level is loaded first, then the names that follow `import`.
+        # The level of a relative import is loaded two instructions before `IMPORT_NAME`.
         for level, step in zip(steps, steps[2:], strict=False):
             if step.opname == "IMPORT_NAME":
                 names.add("" if level.argval else step.argval.partition(".")[0])

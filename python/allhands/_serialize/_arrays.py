@@ -19,25 +19,29 @@ from allhands._native import Array, Copies, Map, address_of
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-#: Longer arrays are stored, as in joblib.
+#: Larger arrays are stored outside the pickle and memory-mapped. The limit is joblib's.
 INLINE_BYTES_MAX = 1 << 20
 
-#: NumPy's codes of the numbers that have one format on all processors.
+#: The NumPy type codes of the numeric types that have the same format on all processors.
 _NUMBERS = "?bhilqBHILQefdFD"
 
-#: A shorter part of what is stored already costs less as a copy than as a handle.
+#: A smaller slice of a stored array is cheaper to copy than to send as a reference.
 PART_BYTES_MIN = 16 << 10
 
-#: Without a cluster a longer array is copied to a plain file: nobody needs its hash.
+#: Without a cluster, arrays of at least this size are written to plain files, to avoid hashing
+#: them.
 PLAIN_BYTES_MIN = 32 << 20
-#: The same for the arguments of one call. In globals, the hash tells that nothing has changed.
+#: The same threshold for a call's arguments. It is lower than for globals, whose hashes are useful
+#: for detecting that they have not changed.
 PLAIN_ARGUMENT_BYTES_MIN = 1 << 20
 
-#: The copies of the program's last arrays, by `id`, for as long as these live. They take disk.
+#: The stored copies of recently sent arrays, keyed by the original's `id()`. A copy is dropped with
+#: its original, or when the limits on disk use below are exceeded.
 recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
 RECENT_MAX, RECENT_BYTES_MAX = 16, 2 << 30
 
-#: The copies of other buffers, by length and a sample, for as long as calls hold them.
+#: The stored copies of other buffers that calls still use, keyed by length and a sample of the
+#: bytes.
 in_flight: weakref.WeakValueDictionary[object, Array] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=in_flight.clear)
 
@@ -91,15 +95,17 @@ class Arrays:
         self.writable = writable
         self.stored_bytes = 0
         self.plain_bytes_min = PLAIN_BYTES_MIN
-        #: How many calls the program expects to run at once, if it has said so.
+        #: The program's `n_jobs` or `max_workers`, or 0 if it has given none.
         self.workers = 0
         self._as_memmap = as_memmap
         self._parts = parts
         self._folder = folder
         self.same_machine = same_machine
-        #: By their ids: objects that the calls name without holding them.
+        #: Keeps alive the objects that calls refer to only indirectly, such as locks. Keyed by
+        #: `id()`.
         self.in_use: dict[int, object] = {}
-        #: The buffer of each copy in use. While it is held, no other has its address.
+        #: Maps each stored copy to its source buffer, which keeps that buffer's address from being
+        #: reused.
         self._copied: weakref.WeakKeyDictionary[Array, memoryview] | None = None
         self._stored: dict[int, tuple[weakref.ref[Any], Array]] = {}
         self._opened: dict[mmap.mmap, Array | None] = {}
@@ -121,7 +127,7 @@ class Arrays:
         except ClusterError:
             if not recent:
                 raise
-        # The store may be full.
+        # The store may be full, so drop the cached copies and try again.
         recent.clear()
         return Array.put(content)
 
@@ -139,7 +145,7 @@ class Arrays:
         copied = self._copied.get(array) if array else None
         is_same = copied is not None and address_of(copied) == address_of(view)
         if array is None or not (is_same or array.equals(view)):
-            # A pickle is made again to find changes, and only a hash says that there are none.
+            # `bytes` are pickles, whose hashes are compared later to detect changed values.
             array = in_flight[key] = self.put(view, needs_hash=isinstance(content, bytes))
         if isinstance(content, memoryview):
             self._copied[array] = view
@@ -155,7 +161,7 @@ class Arrays:
             source = self._store(view, lambda: view.cast("B") if view.c_contiguous else bytes(view))
         else:
             source = bytes(view)
-        # ctypes spells out the native byte order, which `cast` does not take.
+        # ctypes prefixes formats with the native byte order, which `memoryview.cast` rejects.
         return _view, (source, self.writable, view.format.removeprefix("<"), view.shape)
 
     def reduce_ndarray(self, array: NDArray[Any]) -> Any:
@@ -170,7 +176,7 @@ class Arrays:
         kind = np.memmap if is_file or self._as_memmap else np.ndarray
         if (is_file or isinstance(root.base, Map)) and (part := self._part(array, root, kind)):
             return part
-        # A task that writes to its copy of a file must get an error.
+        # A copy of an `np.memmap` is read-only, because writes would silently miss the file.
         writable = self.writable and not (is_file and self._parts)
         if array.nbytes <= self.inline_bytes_max and not (is_file and self._parts):
             return NotImplemented
@@ -215,9 +221,9 @@ class Arrays:
     def _store(self, owner: object, content: Callable[[], bytes | memoryview]) -> Array:
         key, stored = id(owner), self._stored
         if key not in stored:
-            # Neither the array nor its copy is kept for longer than the caller keeps the array.
+            # A weak reference, so that the stored copy is dropped when the caller drops the array.
             gone = weakref.ref(owner, lambda _: stored.pop(key, None))
-            # A folder that the program has named is empty after its calls, as with joblib.
+            # Keep no copies in a user's `temp_folder`: joblib leaves it empty after the calls.
             is_kept = self._folder and not self._folder.parent
             stored[key] = gone, self._reuse(owner, content()) if is_kept else self.put(content())
         return stored[key][1]
@@ -240,7 +246,8 @@ class Arrays:
                 recent.pop(other, None)
         return array
 
-    # The callbacks in `_stored` are a cycle, which would keep the copies until a collection.
+    # The callbacks in `_stored` form a reference cycle. Breaking it frees the copies without
+    # waiting for the garbage collector.
     __del__ = forget
 
 
@@ -261,7 +268,7 @@ def plain_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | None:
     if kind.__name__ != "ndarray" or kind.__module__ != "numpy":
         return None
     dtype, flags, base = value.dtype, value.flags, value.base
-    # The pickler decides about views of files and of read-only data.
+    # Memory maps and read-only arrays need the full pickler, so they are excluded here.
     is_own = flags.writeable and (base is None or (type(base) is kind and base.base is None))
     if is_own and flags.forc and value.size and dtype.char in _NUMBERS and dtype.isbuiltin == 1:
         return kind, value.shape, dtype.str, "C" if flags.c_contiguous else "F"
@@ -302,7 +309,7 @@ def _buffer(source: Any, writable: bool) -> Any:
         return source.map(writable)
     if isinstance(source, bytes):
         return bytearray(source) if writable else source
-    # It was attached. Pickle wraps it if the sender's was read-only.
+    # This is an out-of-band buffer. Pickle wraps it in a memoryview if the original was read-only.
     return source.obj if isinstance(source, memoryview) else source
 
 

@@ -1,7 +1,8 @@
-"""Reduces a function as cloudpickle does, without a look at every imported module.
+"""Pickles functions as cloudpickle does, but finds the submodules that they use faster.
 
-A function that says `xml.dom` after `import xml.dom` needs that submodule on the worker too. To
-find those, cloudpickle scans `sys.modules`, which can take longer than the rest of a `submit`.
+A function that uses `xml.dom` after `import xml.dom` needs that submodule on the worker too. To
+find such submodules, cloudpickle scans all of `sys.modules`, which can take longer than the rest of
+a `submit`.
 """
 
 import sys
@@ -28,7 +29,8 @@ def submodules(code: CodeType, used: Iterable[object]) -> list[ModuleType]:
     return found
 
 
-# A copy, so that other users of cloudpickle keep the original.
+# A copy of cloudpickle's function that calls our `submodules`. Patching the original would affect
+# other users of cloudpickle.
 _state_of = FunctionType(
     cloudpickle._function_getstate.__code__,
     vars(cloudpickle) | {"_find_imported_submodules": submodules},

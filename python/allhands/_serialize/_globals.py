@@ -31,7 +31,7 @@ from allhands._serialize._pickling import (
     unless_known,
 )
 
-#: Stands for the call among the keys.
+#: A placeholder key that represents the call itself, where other keys name globals.
 _CALL: Key = "", ""
 
 
@@ -40,15 +40,19 @@ class Lifetime(enum.Enum):
 
     #: Until the program changes that global, as in an `Executor`.
     PROCESS = enum.auto()
-    #: The same, but what fills a `None` or `{}` also goes when another global of its call changes.
+    #: Like `PROCESS`, but a global that is `None` or `{}` in the program is also reset when another
+    #: global that the call uses changes.
     UNTIL_CHANGE = enum.auto()
-    #: At most until the `Parallel` ends. Calls on threads cannot have copies of their own.
+    #: At most until the `Parallel` ends. This is for calls on threads, which must share their
+    #: globals.
     ROUND = enum.auto()
-    #: Until the call ends, as in joblib. What fills a `None` or `{}` stays as for `ROUND`.
+    #: Until the call ends, as in joblib. A global that is `None` or `{}` in the program lasts until
+    #: the `Parallel` ends.
     CALL = enum.auto()
 
 
-#: In the program: each pickle's digest and the ids of its values when last sent, and its number.
+#: Maps each group of globals to its state when the program last sent it (the pickle's digest and
+#: the values' ids) and its version number.
 _sent: dict[tuple[Key, ...], tuple[object, int]] = {}
 _changes = itertools.count()
 
@@ -60,7 +64,8 @@ class Sender:
         self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
         self.round = os.urandom(8) if lifetime in (Lifetime.ROUND, Lifetime.CALL) else b""
         self.is_pool = lifetime is Lifetime.PROCESS and is_program
-        #: The globals that its initializer uses, and the values of those that it assigns.
+        #: `prepared` lists the globals that the initializer uses. For those that it assigns,
+        #: `replaced` has the program's value and version.
         self.prepared: list[Key] = []
         self.replaced: dict[Key, tuple[object, Version]] = {}
 
@@ -111,15 +116,19 @@ class _Entangled(BaseException):
 
 
 class _Part(NamedTuple):
+    """The pickle of one group of globals, or of the call."""
+
     parcel: Parcel
-    #: The globals that its functions use, and those that it names.
+    #: The other globals that the pickle, or a function in it, refers to.
     uses: list[Key]
     has_memo: bool
-    #: The globals whose values it holds without pickling them.
+    #: The globals whose values are in the pickle only as references by name.
     held: list[Key]
 
 
 class _Packer:
+    """Makes one attempt to pickle a call and its globals, grouped as `groups` says."""
+
     def __init__(
         self, sender: Sender, call: object, groups: dict[Key, tuple[Key, ...]], is_initializer: bool
     ) -> None:
@@ -127,11 +136,11 @@ class _Packer:
         self._is_initializer = is_initializer
         #: The globals that an initializer's functions assign.
         self.assigned: set[Key] = set()
-        #: In the order in which they are unpickled.
+        #: The pickle of each group of globals, in the order in which they must be unpickled.
         self.parts: dict[tuple[Key, ...], _Part] = {}
         self._begun: list[tuple[Key, ...]] = []
         self._absent: dict[Key, None] = {}
-        #: By its id: an object whose identity matters, and a global that holds it.
+        #: Maps the `id()` of each mutable object to the object and the global that contains it.
         self._held: dict[int, tuple[object, Key]] = {}
         self._call_memo: dict[int, tuple[int, object]] = {}
         self.is_shared = self.has_class = False
@@ -147,7 +156,8 @@ class _Packer:
             (own, self._version(own, part), part.parcel, self._inputs(own, part, own[0] in lazy))
             for own, part in self.parts.items()
         ]
-        # An initializer belongs to no round, so that the next one finds its processes.
+        # An initializer's pickle omits the id of the run, so that the next `Parallel` sends the
+        # same pickle and reuses the initialized processes.
         round, prepared = (b"", self.assigned) if self._is_initializer else (self.sender.round, ())
         kept = lazy if round and self.sender.lifetime is Lifetime.CALL else None
         whole = Reduced(
@@ -184,7 +194,7 @@ class _Packer:
             else:
                 parcel = pickler.pack(values if len(keys) > 1 else self._call, inline_bytes_max)
         except Exception as error:
-            # Python 3.14 adds notes too.
+            # Python 3.14's pickle adds notes of its own, so search for ours by its prefix.
             notes = getattr(error, "__notes__", ())
             if keys[0] != _CALL and not any(note.startswith(IN_GLOBAL) for note in notes):
                 error.add_note(f"{IN_GLOBAL} {keys[0][1]!r}")
@@ -206,7 +216,7 @@ class _Packer:
                     raise _Entangled(_CALL, self._held[shared][1])
 
     def _is_shared_with_call(self, value: object, holder: Key) -> bool:
-        # A pool's arguments are copies, which cannot replace what its initializer has set.
+        # In a process pool, arguments are copies. They must not replace an initialized global.
         is_kept = self._is_initializer or self.sender.is_pool or holder in self.sender.prepared
         return type(value) is object or not is_kept
 
@@ -244,14 +254,15 @@ class _Packer:
         return self._version(self._group(key), self.parts[self._group(key)])
 
     def _version(self, keys: tuple[Key, ...], part: _Part) -> Version:
-        # Executors have another object than the one that the program may have changed.
+        # The initializer has rebound this global on workers, so mutations of the program's own
+        # object must not produce a new version.
         replaced = self.sender.replaced.get(keys[0])
         if replaced and len(keys) == 1 and replaced[0] is _value(keys[0]):
             return replaced[1]
         digest = digest_of(part.parcel, *(repr(self.version_of(key)).encode() for key in part.held))
         if not self.sender.is_program:
             return digest, None
-        # An equal value that is assigned anew is a change too: `results = []`.
+        # Compare ids as well, because assigning an equal value, as in `results = []`, is a change.
         now = digest, [id(_value(key)) for key in keys]
         before, number = _sent.get(keys, (None, 0))
         if before != now:
@@ -259,7 +270,7 @@ class _Packer:
         return now[0], number
 
     def _inputs(self, keys: tuple[Key, ...], part: _Part, is_lazy: bool) -> list[Key]:
-        """Return the globals whose change by the program empties those in `keys`.
+        """Return the globals whose changes invalidate the state that is cached in `keys`.
 
         For a `functools.cache`, they are those that its function uses, directly or not.
         """
@@ -307,7 +318,8 @@ class _CallPickler(ArgumentPickler):
 
         for key in held:
             self._packer.need(key, self._keys[0])
-            # No hook is called for a list or a dict, so the memo of both sides gets them first.
+            # `reducer_override` is not called for lists and dicts. So preload the object into the
+            # memo of both the pickler and the unpickler.
             lookup = pickletools.optimize(pickle.dumps(Reduced(as_arrived, *key), 3))
             self._file.write(lookup.removesuffix(pickle.STOP) + pickle.MEMOIZE + pickle.POP)
         self.memo = {id(value): (at, value) for at, value in enumerate(map(_value, held))}
@@ -319,13 +331,14 @@ class _CallPickler(ArgumentPickler):
             return NotImplemented
         kind = type(value)
         if kind is object:
-            # A cache or a lazy global may hold this sentinel.
+            # A sentinel must keep its identity when globals are reloaded, since a cache may hold
+            # it.
             return outlasting, (next(self._lasting), Reduced(object))
         if not isinstance(value, DEFINITIONS):
             if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
                 from allhands._serialize import _multiprocessing
 
-                # A fork shares it.
+                # A global array in shared memory stays shared, as it would in a forked process.
                 if self._keys[0] != _CALL and (
                     view := _multiprocessing.reduce_view(value, self.arrays)
                 ):

@@ -19,39 +19,43 @@ from typing import Any, TypeAlias
 from allhands._serialize import _script
 from allhands._serialize._pickling import PLAIN, Parcel, unfilled, unpack
 
-#: A script, and the name of a global in it.
+#: Identifies a global: (the script's module name, the variable's name).
 Key: TypeAlias = tuple[str, str]
 
-#: A digest, and the number of the program's change. The calls of tasks have no such number.
+#: A global's version: (its pickle's digest, a counter of the program's changes). The counter is
+#: None in calls that a task submits.
 Version: TypeAlias = tuple[bytes, int | None]
 
 _OUTDATED: Version = b"", None
 
-#: A copy of these is as good as new.
+#: Values of these types never need to be unpickled again: the first copy can be reused.
 _CONSTANT = PLAIN | {str, bytes, ModuleType}
 
 #: The version of each global, or None if the sender had no such global.
 _installed: dict[Key, Version | None] = {}
-#: The value of each as it was unpickled. A task may have assigned another.
+#: The value of each global as it was unpickled. A task may have rebound the global since.
 _arrived: dict[Key, Any] = {}
-#: The length of each global that arrived as a container.
+#: The original length of each global that is a dict, list or set, to detect added items.
 _lengths: dict[Key, int | None] = {}
-#: Of a global that remembers results: the globals whose change makes it forget them.
+#: Maps each global that caches results to the globals whose changes invalidate that cache.
 _inputs: dict[Key, set[Key]] = {}
-#: The round that has used each global last.
+#: For each global, the id of the last `Parallel` run that used it.
 _rounds: dict[Key, bytes] = {}
-#: The globals and classes that are the initializer's.
+#: The globals and classes that the initializer has set up. They are not reset between calls.
 _prepared: set[Key | type] = set()
-#: The values and versions of those that a nested call has replaced with its caller's.
+#: The initializer's values and versions of globals that a nested call has overwritten with its
+#: caller's values. The next call restores them.
 _displaced: dict[Key, tuple[object, Version | None]] = {}
-#: The caches and sentinels in each global, by their order. They outlast its renewals.
+#: The `functools` caches and sentinels inside each global, numbered in pickling order. They are
+#: reused when the global is unpickled again.
 _lasting: dict[Key, dict[int, object]] = {}
 _installing = threading.RLock()
 
-#: Of what is being unpickled: whether it is renewed, and what outlasts that.
+#: Describes the value being unpickled: (whether it is being reset, its caches and sentinels to
+#: reuse).
 _current: ContextVar[tuple[bool, dict[int, object]]] = ContextVar("current")
 
-#: Counts the changes that calls have brought to the globals.
+#: Counts how often `install` has changed a global, so that callers can detect stale functions.
 assignments = 0
 
 
@@ -97,7 +101,7 @@ def install(
 
 
 def _strays() -> list[Key]:
-    """Return the globals that no call has brought: tasks have set them through `globals()`."""
+    """Return the globals that the program never sent, which tasks created through `globals()`."""
     keys = [("__main__", name) for name in _namespace(("__main__", "")) if name[:2] != "__"]
     return [
         key
@@ -127,17 +131,18 @@ def _install_part(
         for key in keys if is_alone else ():
             if key in _prepared and version[1] is None:
                 _displaced[key] = _namespace(key).get(key[1]), _installed.get(key)
-            # A large value is not in memory twice.
+            # Drop the old value before unpickling, so that a large value is never in memory twice.
             _remove([key])
         lasting = _lasting[first] = _lasting.get(first, {}) if is_current else {}
         _assign(keys, _unpack(parcel, is_renewed, lasting), version)
 
 
 def prepare(initialize: Callable[[], object]) -> None:
-    """Run an initializer, and exempt from renewal what it has set.
+    """Run an initializer, and record the globals that it sets, so that they are never reset.
 
-    Only plain data shows that it is unchanged. Any other object that the initializer has got may
-    now hold something that no pickle shows, such as a connection.
+    Only plain data, such as a list of numbers, can be checked for changes. Any other object that
+    the initializer could reach counts as changed: it may now hold state that a pickle would not
+    show, such as a connection.
     """
     before = {key: (value, _pickled(value)) for key, value in _arrived.items()}
     initialize()
@@ -179,7 +184,7 @@ def _outdate(changed: set[Key]) -> None:
 
 def _has(key: Key, version: Version) -> bool:
     if key not in _installed and key[1] in _namespace(key):
-        # A task has set it through `globals()`.
+        # A task has created this global through `globals()`, so keep its value.
         _installed[key] = version
     own = _installed.get(key)
     if own is None or own[0] != version[0]:
@@ -217,6 +222,7 @@ def _namespace(key: Key) -> dict[str, Any]:
 
 
 def as_arrived(script: str, name: str) -> Any:
+    """Return the value that a global had when it was unpickled, even if a task has rebound it."""
     key = script, name
     return _arrived[key] if key in _arrived else _namespace(key)[name]
 
@@ -226,9 +232,10 @@ def outlasting(number: int, new: object) -> object:
     return _current.get((False, {}))[1].setdefault(number, new)
 
 
-#: The attributes that each class had when it last arrived: a pickle of each that is plain data.
+#: The attributes that the program last sent for each class. Plain data is kept in serialized form
+#: for comparison, and other values as None.
 _attributes: weakref.WeakKeyDictionary[type, dict[str, bytes | None]] = weakref.WeakKeyDictionary()
-#: Those that Python or a metaclass has given it.
+#: The names of the attributes that Python or a metaclass gave each class when it was created.
 _innate: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
 
 
@@ -239,7 +246,7 @@ def refill(cls: type, how: tuple[Any, Any]) -> None:
     is_renewed = _current.get((False, None))[0] and cls not in _prepared
     before, innate = _attributes.get(cls, {}), _innate.setdefault(cls, {*vars(cls)})
     now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}
-    # cloudpickle also leaves out what a base has too.
+    # Remove the attributes that were not sent. cloudpickle also omits those equal to a base's.
     for name in vars(cls).keys() - now.keys() - {"__module__", "__doc__"}:
         if name in before or (is_renewed and name not in innate and not name.endswith("__")):
             type.__delattr__(cls, name)

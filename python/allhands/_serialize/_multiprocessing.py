@@ -38,7 +38,8 @@ _SERVED = (
 )
 
 _objects: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-#: Where each process serves its objects.
+#: The socket address on which proxies reach this process. It is keyed by process id because of
+#: forks.
 _addresses: dict[int, str] = {}
 _lock = threading.Lock()
 
@@ -83,7 +84,7 @@ def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
     """
     needed, slots = min(barrier.parties, workers), _native.slots() if workers else 0
     if needed > slots:
-        # The program may wait there too.
+        # Wake any thread of the program that is already waiting at the barrier.
         barrier.abort()
         raise ClusterError(
             f"the Barrier would deadlock: it needs {needed} tasks, but only {slots} run at once. "

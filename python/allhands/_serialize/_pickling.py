@@ -33,20 +33,21 @@ from allhands._wrapper import Wrapper
 
 Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
 
-#: Values that need nothing of `pack`.
+#: Values of these types need none of the special handling in `pack`.
 PLAIN = frozenset({type(None), bool, int, float})
 
-#: What has a name of its own in a module.
+#: The types of functions and classes, which can be looked up by name in a module.
 DEFINITIONS = (FunctionType, type, _script.MEMOIZED, Wrapper)
 
-#: Of the copy of a definition that a result brings for a receiver who lacks it.
+#: The size limit for a class or function definition that is sent with a result, in case the
+#: receiver does not have it.
 SPARE_BYTES_MAX = 1 << 20
 
-#: Begins the note of an error that names the global which cannot be pickled.
+#: The prefix of the exception note that names an unpicklable global.
 IN_GLOBAL = "in the global"
 
-#: By their ids: functions and classes that most pickles name. It takes longer to find out that one
-#: is pickled by name than to pickle a small call.
+#: Library functions and classes that are known to be pickled by name, keyed by `id()`. They are
+#: cached because cloudpickle's check takes longer than pickling a small call.
 BY_NAME: dict[int, object] = {}
 _LIBRARIES = frozenset({"allhands", "builtins", "cloudpickle", "copyreg", "numpy"})
 
@@ -60,7 +61,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.arrays, self._file = arrays, file or io.BytesIO()
         self._named: tuple[list[Array], list[Execution]] = [], []
         self._buffers: list[Array] = []
-        # Not a method: the cycle would keep the pickled values until a collection.
+        # A bound method as callback would form a reference cycle, and delay freeing the pickled
+        # values.
         super().__init__(self._file, 5, functools.partial(_is_inline, arrays, self._buffers))
 
     def pack(self, value: object, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
@@ -112,17 +114,17 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         That is `__qualname__`, `__slots__` and the attributes of enum members. Also keep the
         script's metaclass and `__init_subclass__` from running again on unpickling.
         """
-        # A cache that the first pickle of an instance leaves.
+        # Drop the cache that pickle adds to a class when it first pickles an instance.
         state[0].pop("__slotnames__", None)
         if make.__name__ == "_make_skeleton_class":
             args[3]["__qualname__"] = cls.__qualname__
-            # A `NamedTuple` refuses them.
+            # A `NamedTuple` does not allow `__slots__` to be set.
             if "__slots__" in vars(cls) and not issubclass(cls, tuple):
                 args[3]["__slots__"] = vars(cls)["__slots__"]
             if _hooks(cls.__mro__[1:]) or _is_of_script(type(cls)):
                 args = (Reduced(functools.partial, _unannounced, type(cls)), *args[1:])
         elif issubclass(cls, enum.Enum):
-            # What `__init__` has given to the members.
+            # Keep the attributes that the enum's `__init__` has set on its members.
             own = {one._name_: _public(vars(one)) for one in cls.__members__.values()}
             state = state[0], (state[1], own)
             rest = None, None, functools.partial(_fill_enum, rest[-1])
@@ -201,7 +203,8 @@ def _marshalled(code: CodeType, _identity: int) -> bytes:
     try:
         return marshal.dumps(code, 2)
     except ValueError:
-        # From Python 3.14 on a slice may be a constant. Later versions depend on reference counts.
+        # From Python 3.14, a constant may be a slice, which marshal format 2 cannot hold. Newer
+        # formats are only a fallback, because their output depends on reference counts.
         return marshal.dumps(code)
 
 
@@ -263,6 +266,8 @@ class _ResultPickler(_CopyPickler):
 
 
 class Bounded(io.BytesIO):
+    """A buffer that raises `OverflowError` when it would exceed `SPARE_BYTES_MAX`."""
+
     def write(self, data: Any, /) -> int:
         if self.tell() + memoryview(data).nbytes > SPARE_BYTES_MAX:
             raise OverflowError
@@ -278,6 +283,7 @@ def unless_known(cls: type, make: Any, args: Any) -> tuple[Any, Any]:
 
 
 def _class(identity: str, make: Callable[..., type], args: tuple[Any, ...]) -> Any:
+    """Return the class with this cloudpickle id. If it is unknown, create it without attributes."""
     cls = CLASS_OF_ID.get(identity)
     if cls is None:
         unfilled.add(cls := make(*args))
@@ -285,6 +291,7 @@ def _class(identity: str, make: Callable[..., type], args: tuple[Any, ...]) -> A
 
 
 def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
+    """Set the attributes of a class that `_class` has just created. Others stay unchanged."""
     if cls in unfilled:
         unfilled.remove(cls)
         how[0](cls, how[1])
@@ -338,7 +345,8 @@ class _ReferringPickler(_ResultPickler):
 def dumps(value: object, known: dict[int, Any] | None = None) -> bytes:
     """Pickle a value to self-contained bytes: even large arrays stay inside the pickle.
 
-    `known` has persistent ids, by the ids of objects that the receiver has already.
+    `known` maps the `id()` of each object that the receiver already has to a persistent id, which
+    is pickled in its place.
     """
     pickler = (_ReferringPickler if known else _ResultPickler)(Arrays(math.inf))
     pickler.known = known
@@ -362,7 +370,7 @@ def unpack(parcel: Parcel, buffers: Iterable[Any] | None = None) -> Any:
 
 
 def digest_of(parcel: Parcel, *more: bytes) -> bytes:
-    """Return a digest by which this process can tell whether it has packed the same before."""
+    """Hash a parcel, to detect changes. Digests are comparable only within this process."""
     data, arrays, executions = parcel
     named = [one.fingerprint() for one in arrays] + [one.id().encode() for one in executions]
     return hashlib.blake2b(b"".join([data, *named, *more]), digest_size=16).digest()
@@ -389,6 +397,7 @@ def _inner(data: bytes | None, first_buffer: int, writable: bool) -> Any:
 
 
 def _named(is_execution: bool, place: int) -> Array | Execution:
+    """Return the array or execution handle at index `place` in the parcel being unpickled."""
     _, arrays, executions = _unpacking.get()
     return executions[place] if is_execution else arrays[place]
 

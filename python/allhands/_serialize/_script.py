@@ -15,13 +15,13 @@ from typing import Any, TypeAlias
 
 import cloudpickle
 
-#: A script, and the names that lead from it to a function or class.
+#: Locates a function or class: (the script's module name, the parts of its qualified name).
 Place: TypeAlias = tuple[str, tuple[str, ...]]
 
 #: The type of a function with `functools.cache`.
 MEMOIZED: type[Any] = type(functools.cache(int))
 
-#: Namespaces that are not those of a module of this process.
+#: The globals of scripts that have no module object in this process, by script name.
 _received: dict[str, dict[str, Any]] = {}
 
 
@@ -48,15 +48,16 @@ def receive(script: str, package: str | None) -> dict[str, Any]:
 
 def script_of(function: FunctionType) -> str | None:
     """The name of the script whose globals a function uses, or None."""
-    # IPython's `%run` removes the name.
+    # IPython's `%run` removes `__name__` from the globals.
     name = function.__globals__.get("__name__") or (
         "__main__" if function.__module__ == "__main__" else None
     )
     if name == "__mp_main__":
-        # In a child that multiprocessing has spawned, `__main__` has only a copy of these.
+        # In a child that multiprocessing has spawned, `__main__` has only a copy of the real
+        # globals.
         _received["__main__"] = function.__globals__
     if name == "__main__" and namespace(name) is not function.__globals__:
-        # A file that IPython's `%run` or `runpy` has run.
+        # The function comes from a file that IPython's `%run` or `runpy` ran with separate globals.
         _received[name := f"__run_{id(function.__globals__)}__"] = function.__globals__
     return _canonical(name) if namespace(name) is function.__globals__ else None
 
@@ -99,7 +100,7 @@ def global_names(code: CodeType) -> tuple[str, ...]:
     """The globals that a function reads or writes, including its nested definitions."""
     uses = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME")
     names = [one.argval for one in dis.get_instructions(code) if one.opname in uses]
-    # pandas looks up `@name`, and `eval` any name.
+    # Strings can refer to globals too: `@name` in a pandas query, and any name in `eval`.
     lookup = r"[^\W\d]\w*" if {"eval", "exec", "globals"} & {*names} else r"(?<=@)[^\W\d]\w*"
     for constant in code.co_consts:
         if isinstance(constant, str) and {"eval", "exec", "globals", "query"} & {*code.co_names}:
@@ -116,7 +117,7 @@ def assigned_names(code: CodeType) -> tuple[str, ...]:
 
 
 def codes(code: CodeType) -> list[CodeType]:
-    """`code` and all that is nested in it. Cache keys depend on the order."""
+    """Return `code` and all code objects nested in it. Cache keys depend on their order."""
     inner = (codes(one) for one in code.co_consts if isinstance(one, CodeType))
     return [code, *chain.from_iterable(inner)]
 

@@ -1,4 +1,4 @@
-"""Digests of what an object holds, to find out whether it has changed."""
+"""Hashes the state of an object, to detect whether it has changed."""
 
 import copyreg
 import hashlib
@@ -9,17 +9,19 @@ from contextlib import suppress
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-#: To pickle objects of these packages would run a lazy query, or show only a cache.
+#: Objects from these packages are not inspected: pickling one could run a lazy database query, or
+#: would capture only a cache.
 UNTOUCHED = frozenset({"allhands", "django", "_pytest", "weakref", "_weakrefset"})
 
 
 class _StatePickler(pickle.Pickler):
-    """Writes what pickle would. What pickle refuses, such as a lock, counts by its type alone."""
+    """Pickles a value for hashing. An unpicklable object, such as a lock, adds only its type."""
 
     def __init__(self, write: Callable[[Any], None], is_own: Callable[[Any], bool]) -> None:
         super().__init__(SimpleNamespace(write=write), 5)
         self._is_own = is_own
-        #: For each class, the ids of its library's globals: objects like `os.environ`.
+        #: For each class, the ids of the globals of its library module. Such singletons, like
+        #: `os.environ`, are not inspected.
         self._singletons: dict[int, set[int]] = {}
 
     def reducer_override(self, value: Any) -> Any:
@@ -47,7 +49,7 @@ class _StatePickler(pickle.Pickler):
 
 
 class _PortablePickler(_StatePickler):
-    """Leaves out what differs between processes: the order of sets, and which texts are shared."""
+    """Omits what differs between processes: the order of sets, and the identity of strings."""
 
     def persistent_id(self, value: Any) -> Any:
         if type(value) is set or type(value) is frozenset:
@@ -56,10 +58,11 @@ class _PortablePickler(_StatePickler):
 
 
 def digest_of(value: object, is_own: Callable[[Any], bool], is_portable: bool = False) -> bytes:
-    """Return a digest of the pickle of `value`, or nothing if it is nested too deeply for one.
+    """Return a digest of the pickle of `value`, or `b""` if it is nested too deeply to pickle.
 
-    `is_own` says whether a function or class is the program's. Such a function counts with its
-    defaults, attributes and closure. `is_portable`: another process compares it, which is slower.
+    `is_own` says whether a function or class belongs to the user's program. Such a function is
+    hashed with its defaults, attributes and closure. `is_portable` makes the digest comparable
+    between processes, which is slower.
     """
     digest, kind = hashlib.sha256(), _PortablePickler if is_portable else _StatePickler
     with suppress(Exception):

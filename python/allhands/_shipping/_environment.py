@@ -14,13 +14,13 @@ from pathlib import Path
 from allhands import _native
 from allhands._shipping._sources import SECRET, is_installed, may_import
 
-#: The variable that names the tree of the environment.
+#: The environment variable that tells workers which snapshot of the Python installation to use.
 PYTHON_TREE = "ALLHANDS_PYTHON_TREE"
 
-#: The variable with what activating a conda environment has set, and that environment's prefix.
+#: The environment variable that carries a conda environment's prefix and its activation variables.
 ACTIVATION = "ALLHANDS_PYTHON_ACTIVATION"
 
-#: The share of the time that may go into watching the data files of editable packages.
+#: The maximum fraction of time spent polling the data files of editable packages for changes.
 WATCHING_SHARE = 0.05
 
 #: How deep an editable package may lie in namespace packages, as in `google.cloud.storage`.
@@ -47,7 +47,8 @@ class Environment:
         """Whether the environment may have changed. Cheap enough to run for every call."""
         if self._editable and (begun := time.monotonic()) >= self._next_look:
             data = {package: _data_times(package) for package in self._editable}
-            # A new name means new processes, and any other program may write to its package.
+            # Ignore packages that this program does not use. Other programs may write to them, and
+            # each new snapshot restarts the executor processes.
             if any(data[one] != self._data[one] and may_import(one) for one in data):
                 self._data = data
             self._next_look = begun + (time.monotonic() - begun) / WATCHING_SHARE
@@ -57,7 +58,7 @@ class Environment:
     def variables(self, reloads: object) -> dict[str, str]:
         self._times = {folder: _time(folder) for folder in _package_folders()}
         packages = {folder: _names(folder) for folder in self._times}
-        # A package may be replaced by another build of the same version.
+        # Include the mtime of each package's metadata, to detect a reinstall of the same version.
         installed = {
             (folder, name, name.endswith("-info") and _time(f"{folder}/{name}"))
             for folder, names in packages.items()
@@ -155,11 +156,11 @@ def _name(packages: list[str], editable: list[str]) -> str:
     installed += [f"{sys.prefix}/pyvenv.cfg", f"{sys.base_prefix}/include/{version}"]
     library = [os.path.dirname(os.__file__)]
     library += [one for one in map(str, sys.path) if one.endswith("/lib-dynload")]
-    # Packages put their other data files there, and libraries that they load by name.
+    # Packages also install data files and dynamically loaded libraries under these prefixes.
     prefixes = [sys.prefix] if sys.prefix != sys.base_prefix else []
     prefixes += [sys.base_prefix] if is_conda() else []
     shared = [f"{prefix}/{name}" for prefix in prefixes for name in ("lib", "share", "ssl")]
-    # The commands of a system are not the program's.
+    # Send the `bin` directory of a private Python installation, but not the system's in `/usr`.
     prefixes += [sys.base_prefix] if not prefixes and not sys.prefix.startswith("/usr") else []
     installed += [f"{prefix}/{name}" for prefix in prefixes for name in ("bin", "libexec")]
     roots = installed, library, [*packages, *shared], editable
@@ -169,7 +170,7 @@ def _name(packages: list[str], editable: list[str]) -> str:
 
 
 def _activation() -> str:
-    """Encode the variables that conda has set for this environment, as far as it is active."""
+    """Encode the environment variables that `conda activate` has set, if any, as JSON."""
     prefix, names = Path(sys.base_prefix), {"CONDA_DEFAULT_ENV"}
     for script in prefix.glob("etc/conda/activate.d/*.sh"):
         with suppress(OSError):
@@ -204,7 +205,7 @@ def _editable(folder: str, names: set[str]) -> Iterator[str]:
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
                     yield from _packages_in(os.path.join(folder, line.rstrip()))
             for path in _named_paths(text) if is_hook else ():
-                # setuptools names a single module without its ending.
+                # setuptools lists a single-file module without its `.py` suffix.
                 path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
                 is_module = path.endswith((".py", ".so")) or _is_package(path)
                 yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
@@ -226,7 +227,8 @@ def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
             if not namespaces and stem.isidentifier() and not SECRET.search(stem):
                 yield path
         elif name.isidentifier() and os.path.isdir(path):
-            # Beside `src`, a folder of modules may be one of scripts.
+            # Without `__init__.py`, only a directory under `src` counts. Others may just hold
+            # scripts.
             has_modules = "src" in Path(path).parts[-2 - namespaces : -1] and any(
                 one.endswith((".py", ".so")) for one in _names(path)
             )

@@ -16,7 +16,8 @@ from typing import Any
 from allhands._shipping._sources import Files, loaded_text
 from allhands._shipping._workspace import add_module, moved
 
-#: So many modules get their files at once, for the commands of tasks. Others do when imported.
+#: Up to this many modules are written to disk in advance, for the subprocesses of tasks. The rest
+#: are written when they are imported.
 MODULES_WRITTEN_MAX = 1000
 
 
@@ -56,7 +57,7 @@ class Importer:
                     file = Path(folder, "new", module.replace(".", "/") + end)
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(text)
-                # Another executor may have been first.
+                # The rename fails harmlessly if another executor has already created the directory.
                 with suppress(OSError):
                     os.rename(f"{folder}/new", mirror)
         sys.path[:] = [*(one for one in sys.path if one != self._mirror), mirror]
@@ -70,7 +71,7 @@ class Importer:
         file, text = self.files[name]
         add_module(name, file, text)
         here = moved(name, file)
-        # Tracebacks show the program's path, unless only the other leads to a file.
+        # Tracebacks show the original path, unless the file exists only at its relocated path.
         is_moved = not os.path.exists(file) and os.path.exists(here)
         loader = _Loader(name, here if is_moved else file, text)
         spec = importlib.util.spec_from_file_location(name, here, loader=loader)
@@ -104,7 +105,7 @@ class _Loader(SourceFileLoader):
         with suppress(OSError):
             if Path(self.path).read_bytes() == self._text:
                 return super().get_code(fullname)
-        # Tracebacks and `inspect` would show the file that this machine has.
+        # Make tracebacks and `inspect` show the sent source, not a different file on this machine.
         lines = importlib.util.decode_source(self._text).splitlines(keepends=True)
         linecache.cache[self.path] = len(self._text), None, lines, self.path
         return compile(self._text, self.path, "exec", dont_inherit=True)

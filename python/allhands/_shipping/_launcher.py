@@ -15,7 +15,8 @@ from allhands._shipping import _environment
 
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
-# Any Python 3 can read this. Pickled functions are bytecode, which crashes another version.
+# The startup code of an executor. It must run on any Python 3, so that it can report a version
+# mismatch: pickled functions contain bytecode, which would crash another version.
 _CODE = """\
 import os, sys
 sys.path[:] = {path}
@@ -36,15 +37,17 @@ import allhands._runner
 allhands._runner.main()
 """
 
-# The program's installed entries in its order, the interpreter's own, and the worker's.
-# A worker that has neither the files nor a copy sets no root.
+# An expression for an executor's `sys.path`: the program's package directories in their order, then
+# the interpreter's defaults, then the worker's packages. The root variable is unset if the worker
+# has neither the program's environment nor a copy of it.
 _PATH = """list(dict.fromkeys(filter(None, [
     *[root + os.fsdecode(one)
         for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
         for one in bytes.fromhex(os.environ["ALLHANDS_PYTHON_TREE_PATH"]).split(b"\\0")],
     *sys.path, *os.environ.pop("ALLHANDS_PYTHON_OWN", "").split(":")])))"""
 
-# Prints the folders of packages, if this Python was set up for the program.
+# Code that prints the package directories of a worker's own Python, if that has the program's
+# version and allhands is installed in it.
 _OWN_PACKAGES = """\
 import importlib.util, sys
 if "%d.%d" % sys.version_info[:2] == "{python}" and importlib.util.find_spec("allhands"):
@@ -72,7 +75,7 @@ def script(metadata: str, is_portable: bool) -> tuple[str, bool]:
     variables = {
         "interpreter": sys.executable,
         "version": PYTHON,
-        # The cluster takes equal scripts for one program, with one platform.
+        # Identical scripts count as one program with one platform, so include the architecture.
         "machine": "any" if is_portable else os.uname().machine,
         "metadata": metadata,
         "constraints": constraints,

@@ -3,9 +3,10 @@
 A *setting* is a module's global, or an attribute of one, that was assigned since the import or
 whose pickle has changed. An executor imports the modules, and then applies the settings.
 
-An import may compute values from what the script has changed before it. So an executor repeats the
-script's *assignments* between its imports. Other changes cannot be dated: after those it compares
-the later modules with the program's, and warns.
+An import may compute values from settings that the script changed earlier. So an executor replays
+the script's assignments between its imports. For other changes, such as `list.append`, the order
+relative to the imports is unknown. The executor then compares the modules imported later with the
+program's, and warns if they differ.
 """
 
 import dis
@@ -27,56 +28,62 @@ from allhands._serialize._globals import has_identity
 from allhands._serialize._pickling import Bounded, Parcel, dumps, unpack
 from allhands._serialize._state import UNTOUCHED, digest_of
 
-#: A module, a global in it, and the attributes that lead on from that.
+#: The path to a value, such as `("config", "Limits", "size")`: a module, a global, then attributes.
 Path: TypeAlias = tuple[str, ...]
 
-#: For each module in the order of their imports: the id and the digest that each value then had.
+#: For each module, in import order: the id and digest of each of its values just after the import.
 _marks: dict[str, dict[Path, tuple[int, bytes]]] = {}
 
-#: The modules that the script has imported, each with the pickles of the assignments before that.
+#: The modules that the script imported, each with the pickled assignments made before its import.
 _of_script: dict[str, dict[Path, bytes]] = {}
-#: The ids of the values in each module, holder and small dict, after the script's last import.
+#: The ids of the values in each module, object and small dict, as of the script's last import.
 _ids: dict[Path, dict[str, int]] = {}
-#: Each import of the script looks through the dicts up to this length.
+#: Dicts with up to this many items are checked for assignments whenever the script imports a
+#: module.
 ITEMS_MAX = 1000
-#: How many more of `_ids` may be looked through. A script may import hundreds of modules.
+#: How many more entries of `_ids` may be checked. It bounds the cost for a script with hundreds of
+#: imports.
 _looks_left = 10_000
 
 _importing: set[str] = set()
-#: The modules that were reloaded, or imported when no looks were left.
+#: The modules for which the preceding assignments are unknown, because they were reloaded or were
+#: imported after `_looks_left` ran out.
 _undated: set[str] = set()
 
-#: False in an executor, which needs no marks.
+#: False in an executor process, which does not track changes to its modules.
 is_program = True
 
 #: In an executor: the settings and digests of the modules that it has yet to import.
 _waiting: list["Setting"] = []
 _expected: dict[str, dict[Path, bytes]] = {}
-#: Whether the program has changed anything that the imports here have not.
+#: Whether the program has made any change that this executor's own imports did not reproduce.
 _is_changed = False
 
 _ABSENT: Any = object()
 
-#: The digest of an object whose attributes, which have their own digests, are all that it holds.
+#: A placeholder digest for an object whose attributes are hashed one by one and are its whole
+#: state.
 _OF_HOLDER = b"attributes"
 
 
 class Setting(NamedTuple):
-    #: All that lead to the value.
+    #: All paths under which the value can be reached.
     paths: list[Path]
-    #: The pickle, or why there is none. None if the program has deleted the value.
+    #: The pickled value, an error message if pickling failed, or None if the program deleted it.
     pickled: bytes | str | None
     digest: bytes
-    #: Whether it is still the object that the import made. Others may hold that too.
+    #: Whether the object was mutated rather than replaced. Other references to it must see the
+    #: change.
     is_in_place: bool
 
 
 class Modules(NamedTuple):
     names: list[str]
-    #: Those that each process imports, as in `_of_script`.
+    #: The modules that each process imports at once, each with the assignments to replay before it.
     imports: dict[str, dict[Path, bytes]]
     settings: list[Setting]
-    #: Of the modules whose import may see other values in an executor.
+    #: The expected digests of the values in modules whose import may give other results in an
+    #: executor.
     digests: dict[str, dict[Path, bytes]]
     filters: list[Any]
 
@@ -91,7 +98,7 @@ class _WatchedSpec(ModuleSpec):
 
 
 def watch(spec: ModuleSpec) -> None:
-    """Mark a module's globals once it is imported, to detect the program's later changes."""
+    """Record a module's globals once it is imported, to detect the program's later changes."""
     if type(spec) is ModuleSpec and spec.name.partition(".")[0] != "allhands":
         spec.__class__ = _WatchedSpec
         if _globals(spec.name).get("__spec__") is spec:
@@ -99,7 +106,7 @@ def watch(spec: ModuleSpec) -> None:
 
 
 def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
-    """Mark a module's globals after its reload, to detect the program's later changes to them.
+    """Record a module's globals after its reload, to detect the program's later changes to them.
 
     `is_patched`: IPython's `%autoreload` is loaded. Unlike with a plain reload, functions imported
     earlier by `from module import name` then get the new code too.
@@ -109,7 +116,8 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
     def exec_module(module: ModuleType) -> None:
         del loader.exec_module
         _undated.add(spec.name)
-        # `from … import` has kept these, and an executor would import the new ones.
+        # Names bound by `from … import` keep their old values here, while an executor would import
+        # the new ones. Treat them as assigned, so that they are sent.
         for name, marks in [] if is_patched else list(_marks.items()):
             for key, value in list(vars(module).items()):
                 if _globals(name).get(key, marks) is value:
@@ -123,7 +131,7 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
 
 
 def _mark(spec: ModuleSpec) -> None:
-    """Note that the import of a module begins or has ended."""
+    """Handle the start or end of an import: record the module's values, or apply settings."""
     name, is_outermost = spec.name, _importing <= {spec.name}
     begins, ends = getattr(spec, "_initializing", False), name in _importing
     (_importing.add if begins else _importing.discard)(name)
@@ -139,13 +147,13 @@ def _mark(spec: ModuleSpec) -> None:
     holders += [at for at, one, digest in items if type(one) is dict or digest == _OF_HOLDER]
     _ids.update({holder: _ids_in(holder) for holder in dict.fromkeys(holders)})
     if ends and is_outermost and name in _of_script:
-        # What imports assign, they assign in executors too.
+        # Discard the assignments that the import itself made: it will repeat them in executors.
         _assigned()
     return None
 
 
 def _is_import_of_script() -> bool:
-    """Whether the script asks for the running import, and not a package that it has called."""
+    """Whether the current import comes from the script, and not from a library that it called."""
     is_direct = True
     for frame, _ in traceback.walk_stack(sys._getframe()):
         name, code = str(frame.f_globals.get("__name__")), frame.f_code
@@ -156,7 +164,7 @@ def _is_import_of_script() -> bool:
 
 
 def _assigned() -> list[Path]:
-    """Return what has got another value since the last call."""
+    """Return the paths that were assigned a new value since the last call."""
     global _looks_left
     _looks_left -= len(_ids)
     paths: list[Path] = []
@@ -175,12 +183,12 @@ def _ids_in(holder: Path) -> dict[str, int]:
 
 
 def _pickled(paths: list[Path]) -> dict[Path, bytes]:
-    """Pickle the values at `paths`. A pickle is empty if that fails, or once all are too long."""
+    """Pickle the values at `paths`. A pickle is empty on failure, or beyond the size limit."""
     pickles, file = dict.fromkeys(paths, b""), Bounded()
     for path in paths:
         start = file.tell()
         with suppress(Exception):
-            # A package gets its submodule only after the import of that.
+            # Skip submodules: Python assigns them to their package at the end of their import.
             if _find(path) is sys.modules.get(".".join(map(str, path)), _ABSENT):
                 del pickles[path]
             else:
@@ -206,12 +214,12 @@ def _is_own(definition: Any) -> bool:
 
 
 def _items(module: str, is_portable: bool = False) -> Iterator[tuple[Path, Any, bytes]]:
-    """Yield the values of a module with their digests. A holder precedes its attributes."""
+    """Yield (path, value, digest) for a module's globals, and then for their attributes."""
     holders: list[tuple[Path, Any]] = [((module,), _globals(module))]
     for outer, namespace in holders:
         for name, value in list(namespace.items()):
             path, kind = (*outer, name), type(value)
-            # The names with "@" are those of pytest's assertions.
+            # pytest's assertion rewriting adds globals whose names start with "@".
             if str(name).startswith(("__", "@")) or kind is ModuleType:
                 continue
             if issubclass(kind, type):
@@ -252,7 +260,7 @@ def of_program(is_like_fork: bool) -> Modules | None:
 
 
 def _doubtful(modules: list[str], settings: list[Setting]) -> dict[str, dict[Path, bytes]]:
-    """Return digests of the modules that may have been imported after a change without a date."""
+    """Return digests of the modules whose import may depend on a change that cannot be replayed."""
     sent = {path for one in settings for path in one.paths}
     changed = {at[0] for one in settings if one.is_in_place or not one.pickled for at in one.paths}
     digests, is_late = {}, bool(_importing)
@@ -272,7 +280,7 @@ def _changes(modules: list[str]) -> list[Setting]:
     assigned = {path for path, (one, _) in now.items() if marks.get(path, [0])[0] != id(one)}
     deleted = [path for path in marks if path not in now]
     whole = assigned.union(deleted)
-    # These have got an assigned value by `from … import` since.
+    # Used to recognize modules that later copied an assigned value with `from … import`.
     imported = {(path[1:], id(now[path][0])) for path in assigned if len(path) == 2}
     changed: dict[tuple[int, bool], list[Path]] = {}
     known: dict[int, Path] = {}
@@ -286,12 +294,14 @@ def _changes(modules: list[str]) -> list[Setting]:
             known.setdefault(id(value), path)
         whole.update([] if is_in_place else [path])
     settings = [Setting([one], None, b"", False) for one in deleted if one[:-1] not in whole]
-    # A change of a part may be all that has changed in its holder, or in a function's defaults.
+    # Apply inner values first and functions last. That may already bring the containing object, or
+    # a function's defaults, up to date.
     order = {key: (type(now[at][0]) is FunctionType, -len(at)) for key, (at, *_) in changed.items()}
     for identity, is_in_place in sorted(order, key=order.__getitem__):
         paths = changed[identity, is_in_place]
         value, digest = now[paths[0]]
-        # A module that was imported after the change has seen none.
+        # The object seems unchanged in modules imported after the mutation. Include their paths
+        # too.
         if is_in_place and identity in known:
             del known[identity]
             paths = [path for path, (one, _) in now.items() if one is value and path not in whole]
@@ -305,14 +315,15 @@ def _changes(modules: list[str]) -> list[Setting]:
 
 
 def import_modules(parcel: Parcel) -> Modules:
-    """Import the modules that `of_program` has named, each after the assignments before it."""
+    """Import the program's modules, replaying the assignments that preceded each import."""
     modules: Modules = unpack(parcel)
     _marks.update({name: {} for name in modules.names})
-    # The settings start from the values that the imports have made.
+    # Undo the replayed assignments afterwards: settings are relative to the freshly imported state.
     with ExitStack() as undo:
         for name, assigned in modules.imports.items():
             for path, pickled in assigned.items():
-                # If this fails and the import needs it, the digests differ.
+                # A failure that affects the import is reported later, when the digests are
+                # compared.
                 with suppress(Exception):
                     place = _find(path[:-1]), path[-1]
                     undo.callback(_put, *place, _put(*place, pickle.loads(pickled)))
@@ -329,7 +340,7 @@ def adopt(modules: Modules) -> None:
     _expected.update(modules.digests)
     _catch_up()
     for action, text, category, module, row in reversed(modules.filters):
-        # The program decides about the other warnings when they arrive.
+        # Other warnings are always forwarded, and the program applies its own filters to them.
         text, module = (getattr(one, "pattern", one) or "" for one in (text, module))
         warnings.filterwarnings(
             "error" if action == "error" else "always", text, category, module, row
@@ -338,12 +349,13 @@ def adopt(modules: Modules) -> None:
 
 def _catch_up() -> None:
     """Apply the settings of the modules that are imported by now, and compare their digests."""
-    # To unpickle a setting may import a module, which must not come here meanwhile.
+    # Unpickling a setting may import a module. This entry keeps that from re-entering this
+    # function.
     _importing.add(__name__)
     try:
         while ready := next((one for one in _waiting if _imported(one.paths)), None):
             paths, at = _imported(ready.paths), _waiting.index(ready)
-            # A later import finds an object that is changed in place.
+            # A mutation is applied only once: modules imported later get the same object.
             rest = [path for path in ready.paths if path not in paths and not ready.is_in_place]
             _waiting[at : at + 1] = [ready._replace(paths=rest)] if rest else []
             try:

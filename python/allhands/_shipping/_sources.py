@@ -23,24 +23,26 @@ from allhands._serialize import _script
 from allhands._shipping import _settings
 from allhands._shipping._code import code_text
 
-#: Path and text, by the name of the module.
+#: Maps the name of a module to its file's path and its source.
 Files: TypeAlias = dict[str, tuple[str, bytes]]
 
-#: Of modules that the program has not imported, and of the names that are looked through to find
-#: them: its folders may hold anything.
+#: Limits on collecting modules that the program has not imported: their total size, and the number
+#: of directory entries to scan. The program's directories may be arbitrarily large.
 UNIMPORTED_BYTES_MAX = 16 << 20
 UNIMPORTED_NAMES_MAX = 20_000
 
-#: Modules with these names travel only if the program has imported them, or its text has the word.
+#: Modules with these names may hold credentials. They are sent only if the program imports them or
+#: mentions the name in its source.
 SECRET = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
 
-#: The paths of those that have stayed, by their names.
+#: The modules that were not sent because they match `SECRET`, as a map from name to path.
 withheld: dict[str, str] = {}
 
-#: The attribute of a module's spec that has its text, or None if the file was edited unseen.
+#: The attribute of a module's spec in which we keep its source. The value is None if the file was
+#: edited before we could read it.
 _TEXT = "_allhands_text"
 
-#: The attribute with the text from before a reload, until it is known whether that has failed.
+#: The attribute that keeps the source from before a reload, in case the reload fails.
 _EARLIER = "_allhands_earlier_text"
 
 AUTORELOAD = "IPython.extensions.autoreload"
@@ -151,7 +153,7 @@ def _has_failed(name: str, text: bytes, path: str) -> bool:
     """Whether a reload failed, so that the loaded functions do not match the source `text`."""
     codes = _codes(text, path)
     names, texts = {one.co_qualname for one in codes}, {*map(code_text, codes)}
-    # A reload leaves the functions that the new text lacks.
+    # Ignore functions that were removed from the source: a reload does not delete them.
     loaded = [one for one in _loaded_codes(name, path) if one.co_qualname in names]
     return not codes or any(code_text(one) not in texts for one in loaded)
 
@@ -199,11 +201,12 @@ class Sources:
         self._travel = travel
         self._seen: dict[str, object] = {}
         self._own: dict[str, ModuleSpec | None] = {}
-        #: What `_autoreloaded` said of each own module when its text was taken.
+        #: The mtime that `%autoreload` reported for each module when we read its source.
         self._times: dict[str, float] = {}
         self._staying = {"allhands"}
         self._folders: set[str] = set()
-        #: The unimported modules that may hold credentials, each with its path and telling word.
+        #: The unimported modules that may hold credentials: their paths, and the word that matched
+        #: `SECRET`.
         self._secrets: dict[str, tuple[str, bytes]] = {}
         self._room, self._names = UNIMPORTED_BYTES_MAX, UNIMPORTED_NAMES_MAX
 
@@ -266,7 +269,8 @@ class Sources:
         text = _text(name, spec)
         was_edited = text is None and hasattr(spec, _TEXT)
         if was_edited or ("." not in name and not _is_importable(spec)):
-            # One that was loaded by its path, as Airflow loads a DAG, is treated like `__main__`.
+            # A module loaded by its path, such as an Airflow DAG, is pickled by value like
+            # `__main__`.
             cloudpickle.register_pickle_by_value(sys.modules[name])
             text = _UNKNOWN.format(path=ascii(path)[1:-1]).encode() if was_edited else None
         if text is not None:
@@ -282,7 +286,8 @@ class Sources:
         for name, path in self._modules(folder, prefix):
             with suppress(OSError):
                 if path.endswith(".so"):
-                    # A package with compiled parts travels with the environment, or as files.
+                    # A package with extension modules is sent with the environment or `files`, not
+                    # as source.
                     self._staying.add(name.partition(".")[0])
                 elif secret := SECRET.search(name):
                     self._secrets[name] = path, secret[1].encode()

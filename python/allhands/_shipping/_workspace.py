@@ -1,7 +1,7 @@
-"""The program's environment and files, as a process for tasks finds them on a worker.
+"""Sets up an executor process to use the worker's copy of the program's environment and files.
 
-They have the program's paths if the worker can mount them there. Otherwise it *relocates* them:
-`/usr/lib/x` becomes `ROOT/usr/lib/x`. `worker/src/workspace.rs` has the other side.
+The files keep their original paths if the worker can mount them there. Otherwise it *relocates*
+them: `/usr/lib/x` becomes `ROOT/usr/lib/x`. The worker's side is in `worker/src/workspace.rs`.
 """
 
 import functools
@@ -22,22 +22,23 @@ from typing import Any
 from allhands import _native
 from allhands._shipping._environment import ACTIVATION, PYTHON_TREE, is_conda
 
-#: The root of the relocated environment. Empty if its files have their own paths.
+#: The path prefix of the relocated Python environment, or "" if it has its original paths.
 PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE}_ROOT", "")
 
-#: Whether the environment is a copy, whichever paths it has.
+#: Whether this process runs in a copy of the program's Python environment, relocated or not.
 IS_COPY = bool(PYTHON_ROOT or os.environ.get(f"{PYTHON_TREE}_COPY"))
 
-#: Likewise the root of the program's directory and files. `enter` sets this and the next two.
+#: The path prefix of the program's relocated files, or "". `enter` sets this variable and the next
+#: two.
 files_root = ""
 
 #: The folder of this process's workspace. Empty if the worker sees the program's directory.
 folder = ""
 
-#: Why the worker relocates, if it does.
+#: The reason why the worker cannot mount files at their original paths, for error messages.
 relocates = ""
 
-#: The `PATH` that a worker gives, unless the program has asked for another.
+#: The default `PATH` of tasks, which applies unless the program sets its own.
 _STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
 
 #: The audit events of the functions that find nothing in a missing folder, without an error.
@@ -50,14 +51,14 @@ def is_on_cluster() -> bool:
 
 
 def activate() -> None:
-    """Make the environment active, for the commands that tasks start."""
+    """Activate the virtualenv or conda environment, for the subprocesses that tasks start."""
     if not is_on_cluster():
         return
     if sys.prefix != sys.base_prefix:
         os.environ.setdefault("VIRTUAL_ENV", sys.prefix)
     if is_conda():
         os.environ.setdefault("CONDA_PREFIX", sys.base_prefix)
-    # A worker that uses its own Python sets no root.
+    # The root variable is unset if the worker uses its own Python instead of the program's.
     if ACTIVATION in os.environ and f"{PYTHON_TREE}_ROOT" in os.environ:
         prefix, variables = json.loads(os.environ[ACTIVATION])
         for name, value in variables.items():
@@ -72,7 +73,7 @@ def activate() -> None:
 
 
 def enter() -> None:
-    """Take up this process's own workspace. A fork has another than its template."""
+    """Enter this process's workspace. Each child of the fork server has a workspace of its own."""
     global files_root, folder, relocates
     _native.enter_view()
     files_root = os.environ.get("ALLHANDS_FILES_TREE_ROOT", "")
@@ -85,27 +86,27 @@ def enter() -> None:
 
 
 def change_directory(path: str) -> None:
-    """Go to a directory of the program."""
+    """Change to the worker's counterpart of the program's working directory `path`."""
     with suppress(OSError):
-        # The program has gone there after this process was started.
+        # The directory is missing if the program changed to it after this process started.
         if folder and not os.path.isdir(files_root + path):
             os.makedirs(f"{folder}/root{path}")
     with suppress(OSError):
         os.chdir(files_root + path)
     if files_root or folder:
-        # Packages with compiled parts do not travel as text.
+        # Packages with extension modules are not sent as source, so they are imported from here.
         sys.path.append(files_root + path)
 
 
 def add_module(name: str, path: str, text: bytes) -> None:
-    """Give a module of the program a file. numba's cache and many other tools need one."""
+    """Write a module of the program to disk. numba's cache and other tools need a real file."""
     if folder and not _is_in_environment(name, path):
         with suppress(OSError):
             _native.add_module(os.path.normpath(path), text)
 
 
 def _is_in_environment(name: str, path: str) -> bool:
-    # The environment has nothing of what lies beside a single module.
+    # Only packages count: the environment's copy lacks the data files next to a top-level module.
     is_in_package = "." in name or path.endswith("/__init__.py")
     return bool(PYTHON_ROOT) and is_in_package and os.path.exists(PYTHON_ROOT + path)
 
@@ -121,7 +122,7 @@ def moved(name: str, path: str) -> str:
 
 
 def is_relocated(path: str) -> bool:
-    """Whether the absolute `path` is that of a file of the program which has another here."""
+    """Whether the program's file at the absolute `path` has a different path on this worker."""
     return any(root and os.path.exists(root + path) for root in (files_root, PYTHON_ROOT))
 
 
@@ -134,7 +135,7 @@ def relocation() -> str:
 
 
 def explain(error: BaseException) -> None:
-    """Add the cause to the error of a task that has used a path which is relocated."""
+    """Add an explanatory note to a `FileNotFoundError` that was caused by relocation."""
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str | os.PathLike):
         path = os.fsdecode(error.filename)
         if os.path.isabs(path) and is_relocated(os.path.dirname(path) if files_root else path):

@@ -1,20 +1,20 @@
-# What a worker starts for a Python program: it becomes the interpreter of the environment that the worker has
-# brought, or else finds or makes one.
-# `_launcher.py` writes the variables before it.
+# A worker runs this script to start an executor for a Python program. It execs the interpreter in
+# the worker's copy of the program's environment. Without a copy, it finds or installs one.
+# `_launcher.py` prepends the variables that the script uses.
 set -eu
 
-# Exit code 78 makes the worker report this message alone.
+# With exit code 78, the worker reports only this message as the task's error.
 refuse() {
     echo "${ALLHANDS_PYTHON_TREE_ERROR:-$1}" >&2
     exit 78
 }
 
-# The worker may have come with the wheel: then the package, and perhaps uv, are beside it.
-# One of an earlier release does not say where it is.
+# If the worker was installed from the wheel, Python and perhaps uv are in its directory. Workers of
+# earlier releases do not set ALLHANDS_WORKER_COMMAND.
 beside_worker=$(dirname "${ALLHANDS_WORKER_COMMAND:-$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)}")
 find_program() { PATH=$(dirname "$interpreter"):$beside_worker:$PATH command -v "$1"; }
 
-# The worker's copy of the environment has the program's paths, or else lies below `root`.
+# The worker's copy of the environment is either at the original paths or under the prefix `root`.
 root=${ALLHANDS_PYTHON_TREE_ROOT:-}
 tree=${ALLHANDS_PYTHON_TREE_COPY:-$root}
 of_program=$interpreter
@@ -25,14 +25,14 @@ if [ -n "$tree" ]; then
     # Tasks may import packages that were installed only on the workers.
     own=$([ -z "$interpreter" ] || "$interpreter" -c "$own_packages" 2>/dev/null) || true
     export ALLHANDS_PYTHON_OWN="${ALLHANDS_COVERED_PACKAGES:-}:$own" PYTHONUSERBASE="$root$user_base"
-    # All copies share their bytecode, by the program's paths.
+    # All copies of environments share one bytecode cache, which is keyed by the original paths.
     export PYTHONPYCACHEPREFIX="${tree%/*}/bytecode${tree#"$root"}"
     [ -z "$ALLHANDS_PYTHON_TREE_LIBRARIES" ] || export LD_LIBRARY_PATH="$ALLHANDS_PYTHON_TREE_LIBRARIES${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
-    # Conda has written its own path into the files that would find these.
+    # Conda hard-codes its original prefix in the default paths of certificates and time zones.
     [ -z "$conda" ] || export SSL_CERT_FILE="${SSL_CERT_FILE:-$root$conda/ssl/cacert.pem}" PYTHONTZPATH="${PYTHONTZPATH:-$root$conda/share/zoneinfo}"
     interpreter=$root$of_program
 elif [ -n "$metadata" ]; then
-    # The user of tasks may have no home.
+    # The default is in /var/tmp, because the user that runs tasks may have no home directory.
     home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
     (umask 077 && mkdir -p "$home") || refuse "cannot create $home: set ALLHANDS_ENVIRONMENTS to another folder"
     [ "$(stat -c %u "$home")" = "$(id -u)" ] || refuse "$home belongs to another user: remove it"
@@ -53,10 +53,10 @@ elif [ -n "$metadata" ]; then
     fi
     interpreter=$folder/bin/python
 elif [ "$interpreter" = "$of_program" ] && [ -n "${ALLHANDS_LIBRARY_PATH:-}" ]; then
-    # A Python from `module load` finds its libraries only so.
+    # A Python from an HPC `module load` needs LD_LIBRARY_PATH to find its shared libraries.
     export LD_LIBRARY_PATH="$ALLHANDS_LIBRARY_PATH${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 fi
 
 [ -n "$interpreter" ] || refuse "this worker has no Python: install Python $version and allhands on it"
-# The worker knows its executor by the number of this process.
+# `exec` keeps the process id, by which the worker recognizes its executor.
 exec "$interpreter" -c "$code"

@@ -30,14 +30,16 @@ from allhands._worker import _exceptions, _nesting
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
-#: How long a single call ran. It follows the pickle, so that equal long results are equal arrays.
+#: The format of a call's duration. It is appended after the pickle rather than put inside it, so
+#: that equal large results are stored as identical arrays.
 SECONDS = struct.Struct("<d")
 
-#: Of the results of one call: as many as the workers that the cluster lets it lose.
+#: How often a call is resubmitted after its result was lost. It matches the cluster's limit on lost
+#: workers per task.
 LOSSES_MAX = 3
 
-#: The policies that a `@task` with options of its own gets from the `Parallel` or `Executor` that
-#: calls it. The others act on the call that waits for it.
+#: The options that a `@task` with options of its own inherits from the `Parallel` or `Executor`
+#: that calls it. All other options apply only to the outer task, which waits for it.
 HANDED_DOWN = ("idempotent", "priority", "queue_timeout", "record", "resources", "timeout")
 
 NO_INITIALIZER: Parcel = b"", [], []
@@ -128,20 +130,23 @@ class Caller:
         self._setup: Setup | None = None
         self._at_start: dict[str, str] | None = None
         self._has_own_processes = has_own_processes
-        # The callers in a chain share these globals.
+        # Deeply nested calls share a process with their waiting callers, so globals must not be
+        # reset.
         lifetime = Lifetime.PROCESS if _nesting.is_deep() else lifetime
         self.renews = lifetime is Lifetime.CALL
         self._cap = None if lifetime is Lifetime.UNTIL_CHANGE else _native.Cap()
         option = "max_workers" if has_own_processes else "n_jobs"
-        #: Gives up the slots that were added for these calls.
+        #: A function that removes any extra slots that were added for these calls.
         self.release = _slots.provide(self, option, workers, options.get("resources", [1])[0])
         self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
-        #: The settings, and the generation of the program's code that they are for.
+        #: The program's pickled changes to its modules. `_code` is the reload count when they were
+        #: taken.
         self._settings: list[Parcel] = []
         self._code, self._is_like_fork, self._has_modules = "", is_like_fork, False
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
-        # They count as they are at the first call.
+        # Set after pickling the initializer, so that the modules' state is captured at the first
+        # call.
         self._has_modules = has_own_processes
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
@@ -165,6 +170,7 @@ class Caller:
             self._session.look_at_files()
 
     def look_around(self) -> "Setup":
+        """Return the options and context to send with a call, rebuilding them after a change."""
         now = self._session.surroundings() if self._session else self._surroundings
         assert now is not None
         if self._setup is None or now is not self._surroundings:
@@ -203,7 +209,7 @@ class Caller:
             )
         except Exception as error:
             raise unsendable(name, error)  # noqa: B904
-        # To pickle it may have imported modules.
+        # Get the setup again, because pickling the call may have imported modules.
         return Packed(parcel, self.look_around())
 
     def pack_shared(
@@ -229,7 +235,7 @@ class Caller:
     def _options(self, env: dict[str, str]) -> _native.Options:
         given, cores = self._given, self._session and self._session.cores
         if self._cap and cores and given.get("n_jobs", -1) == -1 and _native.slots() > cores:
-            # The further slots are for other calls.
+            # Slots beyond the number of cores were added for another `Parallel` or `Executor`.
             given = given | {"n_jobs": cores, "cap": self._cap}
         return _native.Options(env, **given)
 
@@ -264,9 +270,11 @@ class Caller:
 
 
 class Setup(NamedTuple):
+    """What is sent with every call of a `Caller`."""
+
     options: _native.Options
     env: dict[str, str]
-    #: The context, and perhaps the initializer and the settings.
+    #: The pickled program context, optionally followed by the initializer and the module settings.
     parcels: list[Parcel]
 
 
@@ -299,7 +307,7 @@ def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
     if parcel[0].startswith(pickle.PROTO):
         whole: tuple[Call, Any, Any] = unpack(parcel)
         return whole
-    # A pickle would ask the import system for the function, on both sides.
+    # Simple calls use marshal, which avoids pickle's import lookup on both sides.
     module, name, *args = marshal.loads(parcel[0])
     function = getattr(sys.modules.get(module) or import_module(module), name)
     return (function, (*args,), {}), None, None

@@ -24,20 +24,21 @@ from allhands._shipping._importer import Importer
 from allhands._shipping._sources import Sources, is_installed
 from allhands._worker import _output
 
-#: What goes with every call is stored once if it is longer.
+#: Data that accompanies every call is stored once and sent by reference if it exceeds this size.
 REPEATED_BYTES_MAX = 2 << 10
 
-#: A level that nobody logs at. Loggers forget that they were asked for it when any level changes.
+#: An unused log level, for detecting level changes cheaply. `isEnabledFor` puts it in the root
+#: logger's cache, and `logging` clears that cache whenever any level changes.
 _PROBE_LEVEL = -7
 
-#: The variable that counts the reloads of the program's modules.
+#: The environment variable that counts module reloads. A new value gives calls new processes.
 CODE = "ALLHANDS_PYTHON_CODE"
 
 _TRACKER = "multiprocessing.resource_tracker"
 
 _AT_IMPORT = dict(posix.environ)
 
-#: None is a variable that was removed.
+#: Changes to environment variables. A value of None means that the variable was removed.
 Variables: TypeAlias = dict[bytes, bytes | None]
 
 
@@ -45,7 +46,7 @@ class Local(NamedTuple):
     """Settings, such as `sys.path`, that are sent only to tasks on the program's own machine."""
 
     path: list[str]
-    #: The key to multiprocessing's managers.
+    #: The authentication key for connecting to the program's `multiprocessing` managers.
     authkey: bytes
     #: The pipe to multiprocessing's resource tracker, if the program has one.
     tracker: str
@@ -58,27 +59,32 @@ class Context(NamedTuple):
     slots: int
     levels: dict[str, int]
     folder: str
-    #: Those that the program has changed.
+    #: The environment variables that the program has changed.
     variables: Variables
-    #: Of the program's `Memory` objects, on a cluster.
+    #: Identifies the cache of each `Memory` directory, by path. Empty without a cluster.
     places: dict[str, _folders.Place]
     local: Local | None
-    #: The pickle of the program's modules, or its digest if the parcel has it as an array.
+    #: The pickled sources of the program's modules, or their digest if they are sent as a shared
+    #: array.
     sources: bytes
 
 
 class Surroundings(NamedTuple):
+    """The pickled `Context`, and the environment variables of the processes that run the calls."""
+
     parcel: Parcel
-    #: The variables of executors. Other variables mean other processes.
+    #: The environment variables of executors. Calls with different values run in different
+    #: processes.
     env: dict[str, str]
-    #: More of those: the program's changes that have an effect only on a new process.
+    #: Variables set by the program that only a new process reads, such as `OMP_NUM_THREADS`.
     at_start: dict[str, str]
 
 
 class Files(NamedTuple):
     """The files that tasks read and write, as absolute paths."""
 
-    #: Those given to `init`, and those that `ALLHANDS_FILES` names, which need not exist yet.
+    #: `given` comes from `init(files=...)`. `by_variable` comes from `ALLHANDS_FILES`, and its
+    #: paths need not exist yet.
     given: list[str]
     by_variable: list[str]
     outputs: list[str]
@@ -164,7 +170,7 @@ class Observer:
         return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
 
     def _module_folders(self, directory: str) -> list[str]:
-        """The folders of the script and of the program's modules, other than its `directory`."""
+        """Return the directories of the script and its modules, except the working directory."""
         script = getattr(sys.modules.get("__main__"), "__file__", None)
         folders = {os.path.dirname(script)} if script and os.path.isabs(script) else set()
         for name, (path, _) in self._sources.files.items():
@@ -180,7 +186,7 @@ class Observer:
             return files, []
         if not self._is_embedded:
             return hashlib.sha256(files).digest(), [_native.Array.put(files)]
-        # It has no name, so no cleaner of old temporary files finds it.
+        # An unnamed file cannot be deleted by tools that clean up old temporary files.
         with tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/tmp") as file:
             file.write(files)
             file.flush()
@@ -189,7 +195,7 @@ class Observer:
 
     def _changed_variables(self) -> Variables:
         changed = _changed_since(self._first_variables, with_machine=self._is_embedded)
-        # The shell may have had the same value, which would not travel.
+        # Also send variables that the program set to the value they already had in the shell.
         assigned = [] if self._is_embedded else map(os.fsencode, _native.assigned())
         return {name: posix.environ[name] for name in assigned if name in posix.environ} | changed
 
@@ -212,7 +218,7 @@ def _changed_since(first: dict[bytes, bytes], *, with_machine: bool) -> Variable
 def _inherited_variables() -> dict[bytes, bytes]:
     """Return the environment variables that this process was started with."""
     with suppress(OSError, ValueError), open("/proc/self/environ", "rb") as file:
-        # To set the title of the process overwrites them.
+        # Parsing fails if setting the process title has overwritten this memory.
         return dict(one.split(b"=", 1) for one in file.read().split(b"\0")[:-1])
     return _AT_IMPORT
 
@@ -250,7 +256,8 @@ class Adopter:
     def __init__(self) -> None:
         self._importer = Importer()
         self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", {}, {}, None, b"")
-        #: The values that the program's changes have replaced.
+        #: This process's original values of the environment variables that the program has
+        #: overridden.
         self._replaced: Variables = {}
 
     def adopt(self, parcel: Parcel) -> Context:

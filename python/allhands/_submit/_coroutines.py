@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: How long a task gives up its slot before its loop may run timers and sockets again.
+#: How long an async task blocks, with its slot freed, before its event loop may run again.
 TURN_SECONDS = 0.02
 
 
@@ -35,7 +35,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
     if not is_in_loop():
         return asyncio.run(coroutine)
-    # A notebook has a loop on its own thread.
+    # This thread already runs an event loop, as in a notebook, so use another thread.
     with futures.ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, coroutine).result()
 
@@ -63,7 +63,7 @@ class _Watcher:
         self._futures: dict[int, asyncio.Future[None]] = {}
         self._is_open = True
         if _session.entered is not None:
-            # Only a task's own thread can wait.
+            # Inside a task, only the task's own thread may wait for calls, so poll from the loop.
             loop.call_soon(self._take_turn)
         else:
             threading.Thread(target=self._wait, name="allhands-await", daemon=True).start()
@@ -91,12 +91,12 @@ class _Watcher:
     def _take_turn(self) -> None:
         if self._is_open:
             try:
-                # A loop with work to do must not wait.
+                # Do not block if the event loop has callbacks that are ready to run.
                 self._wake(
                     self._watch.wait(0 if getattr(self._loop, "_ready", 0) else TURN_SECONDS)
                 )
             except ClusterError:
-                # Each gets the error when it reads its result.
+                # Wake all coroutines. Each gets the error when it reads its result.
                 self._wake(list(self._futures))
             self._loop.call_soon(self._take_turn)
 

@@ -14,7 +14,8 @@ from allhands._submit import _warnings
 from allhands._submit._calls import Call, Caller, read_piece
 from allhands._submit._rows import Rows
 
-#: Calls for each slot that are with the cluster at first. They cannot be cancelled.
+#: The limit on calls in flight, for `_native.Run`: two per slot at first, raised automatically.
+#: Calls in flight cannot be cancelled.
 AHEAD = 2, 0, True
 
 
@@ -37,17 +38,20 @@ class Mapping:
         self.run = _native.Run(caller.run_options(), None, None, AHEAD)
         self._rows = Rows(caller, self.run, chunksize, is_whole=is_whole, may_queue=True, lock=lock)
         self._chunksize, self._changed = chunksize, changed
-        #: By the index of the first: the values of neighbouring calls, or the exception of one.
+        #: Maps a call's index to its exception, or to the results of consecutive calls from there
+        #: on.
         self._pieces: dict[int, list[Any] | BaseException] = {}
-        #: The first call that cannot be sent. The indices of later ones are off, and never read.
+        #: The index and error of the first call that could not be sent. Later calls have shifted
+        #: indices, but their results are never read.
         self._refused: tuple[int, BaseException] | None = None
-        #: Why the calls without an outcome will get none.
+        #: The error that ended this map early. It is raised for calls that have no outcome.
         self._end: BaseException | None = None
         self._calls = 0
-        #: Its number in its pool's watch, once it has had its turn.
+        #: This map's id in the pool's `Watch`, or 0 while the map is still queued.
         self.number = 0
         self.is_feeding = self.is_complete = self._is_unwanted = False
-        #: Whether its input was read to the end. A cancelled map is complete without that.
+        #: Whether the input was read to its end. Unlike `is_complete`, cancelling does not set
+        #: this.
         self._is_exhausted = False
 
     def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
@@ -125,7 +129,7 @@ class Mapping:
                 while ready:
                     if not self.is_complete and len(ready) % self._chunksize == 0:
                         more()
-                    # No value is kept that the caller has taken.
+                    # Popping drops our reference, so the result is freed when the caller drops it.
                     yield ready.pop()
             values.reverse()
             while values:

@@ -22,20 +22,20 @@ from allhands._submit import _session
 from allhands._submit._calls import Call, Caller, Outcome, Packed, Sent, named
 from allhands._submit._mapping import Mapping
 
-#: Work that waits at each slot beyond a round trip's, so that none is idle, ...
+#: How much work is queued per slot, in addition to one network round trip, to keep slots busy.
 AHEAD_SECONDS = 0.01
-#: ... and how many calls that may be. They count as running, and cannot be cancelled.
+#: Bounds on the calls sent ahead per slot. Such calls count as running, and cannot be cancelled.
 AHEAD_MIN, AHEAD_MAX = 2, 128
 
-#: A longer round trip to the cluster needs more calls on their way than a nearby one.
+#: Above this round-trip time, extra calls are kept in flight to hide the latency.
 FAR_SECONDS = 0.005
 
-#: The thread ends when it had nothing to do for so long.
+#: The background thread exits after being idle for this long.
 IDLE_SECONDS = 1.0
 
 _THREAD = "allhands-pool"
 
-#: A call before and after it is sent, or why it cannot be.
+#: The state of a future's call: pickled and queued, sent, failed to send, or finished (None).
 _Work = tuple[Packed, str] | Sent | Exception | None
 
 executor_pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
@@ -80,7 +80,7 @@ class Pool:
         self._running_max = running_max
         self._in_task = _session.in_task()
         self.round_trip = 0.0 if self._in_task else _native.round_trip()
-        #: Under a cap: calls on their way for each that may run.
+        #: With a concurrency limit: how many calls may be in flight for each call that may run.
         self._in_flight = 1.0
         self._resize(_session.slots(), AHEAD_MIN)
         self._lock = threading.RLock()
@@ -89,16 +89,16 @@ class Pool:
         self._numbers = itertools.count(1)
         self._queued: deque[Future | Mapping] = deque()
         self._running: dict[int, Future] = {}
-        #: The maps that have had their turn, and those of them with unfinished calls.
+        #: `_maps` has the maps that have left the queue, and `_busy` those with unfinished calls.
         self._maps: dict[int, Mapping] = {}
         self._busy: set[Mapping] = set()
-        #: Futures whose callbacks have not returned.
+        #: The number of queued or running items. A future counts until its callbacks have returned.
         self._open = 0
-        #: Tells the cluster of the futures that wait here, unless more may come than it knows of.
+        #: Reports the number of queued futures to the cluster, or that the total is still unknown.
         self._plan = None if self._in_task or _session.is_embedded() else _native.Plan()
         self._is_open_ended = False
         self._has_thread = False
-        #: What an initializer has raised.
+        #: The initializer's error, if it has failed. The executor then accepts no more calls.
         self.broken: InitializerError | None = None
 
     def submit(
@@ -123,7 +123,7 @@ class Pool:
             work = error
         with self._lock:
             if not self._queued and len(self._running) < self._limit and self._is_turn():
-                # The future is made while the call travels.
+                # Send first, so that creating the future overlaps with the network latency.
                 work = self._begin(name, work)
             future = Future(self, next(self._numbers), name)
             future._work = work

@@ -12,7 +12,7 @@ from allhands._errors import LeaseExpiredError, ResultLostError, TaskTimeoutErro
 from allhands._execution import Execution
 from allhands._submit._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
 
-#: The results that one task combines.
+#: The maximum number of results that one task combines.
 TOGETHER = 16
 
 
@@ -46,7 +46,7 @@ class _Node:
     call: Packed | None = None
     children: "list[_Node]" = field(default_factory=list)
     parent: "_Node | None" = None
-    #: Its latest submission, as an index into the tree's executions.
+    #: The index of this node's latest submission in `_Tree._executions`.
     number: int = -1
     losses: int = 0
 
@@ -63,7 +63,8 @@ class _Tree:
         self._executions: list[_native.Execution] = []
         self._running: dict[int, _Node] = {}
         self._watch = _native.Watch()
-        #: Whether all calls may run again, and take no execution, which would end with its job.
+        #: Whether the tree can be resubmitted if the job expires. All calls must be idempotent, and
+        #: none may take an `Execution`, which would expire with the job.
         self._may_repeat = caller.is_idempotent
         self._deadline = time.monotonic() + (caller.deadline or math.inf)
 
@@ -91,7 +92,7 @@ class _Tree:
             except LeaseExpiredError:
                 if not self._may_repeat:
                     raise
-                # The finished results have gone with the job.
+                # The job expired and its finished results were dropped, so start again.
                 self._submit_all(root)
 
     def _wait(self, timeout: float | None, overdue: Callable[[], Exception]) -> None:
@@ -107,7 +108,7 @@ class _Tree:
                     self._recover(node)
 
     def _check_deadline(self) -> float | None:
-        """Return the seconds left for all tasks. The cluster counts from each one's submission."""
+        """Return the seconds left for the whole reduction. The cluster counts per task."""
         if (left := self._deadline - time.monotonic()) <= 0:
             limit = self._caller.deadline
             raise TaskTimeoutError(f"the reduction did not finish within its deadline of {limit} s")

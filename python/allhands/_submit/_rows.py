@@ -39,49 +39,55 @@ from allhands._worker import _prelude
 if TYPE_CHECKING:
     from allhands._caching._resume import Digests, Moment
 
-#: Functions with a part of their own. The calls of further ones share a part.
+#: Up to this many functions get a batch each. The calls of any further functions share one batch.
 FUNCTIONS_MAX = 32
 OTHERS = "other functions"
 
-#: How often preludes are made anew for a definition among the arguments.
+#: How often a batch's shared pickle may be rebuilt to add a function or class found in an argument.
 DEFINITIONS_MAX = 16
 
-#: A longer prelude is stored, so that workers get it from each other and not from the leader.
+#: A larger prelude is sent as a shared array, so workers fetch it from each other, not the leader.
 PRELUDE_BYTES_MAX = 16 << 10
 
-#: Calls with longer pickles may share much of them.
+#: Calls whose pickles exceed this size may share large arguments, so bundling them is worth a try.
 LONG_BYTES = 4 << 10
 
-#: Of a bundle, and what it may have beyond its first call.
+#: The maximum number of calls in a bundle, and the extra bytes allowed over a single call's pickle.
 BUNDLE_CALLS_MAX, BUNDLE_SLACK_BYTES = 1024, 16 << 10
 
-#: What a handle on an array or an execution costs a task, in bytes of a pickle.
+#: The cost of one array or execution handle, expressed as an equivalent number of pickled bytes.
 HANDLE_BYTES = 1 << 10
 
-#: How long calls are read before the caller looks at outcomes, and for one bundle.
+#: Time limits for reading the input iterator: before checking for results, and to fill one bundle.
 TURN_SECONDS, BUNDLE_SECONDS = 0.05, 0.01
 
-#: The share of the time that comparing preludes may take, and the seconds that can be saved up.
+#: The time budgets for checking whether the function or its globals have changed, for slow and for
+#: quick calls. Each is (fraction of elapsed time, maximum seconds saved up).
 COMPARING, COMPARING_IF_QUICK = (0.5, 1.0), (0.02, 0.002)
-#: A `map` reads its calls before any has run. Each time, so many are compared.
+#: `Executor.map` queues calls before their duration is known. Each time it reads its input, this
+#: many calls are checked for changes regardless of the budget.
 QUEUED_COMPARED = 4
 
 
 @dataclass(slots=True)
 class _Part:
+    """A batch of calls that share one pickled function and its globals."""
+
     native: _native.Part
     label: str
     setup: Setup
-    #: None if each call brings its own.
+    #: The batch's function, or None if each call is pickled with its own function.
     function: Callable[..., Any] | None
-    #: What its closure held when it was pickled.
+    #: The values in the function's closure at the time it was pickled.
     cells: list[object]
     definitions: list[object]
-    #: By their ids: the objects in the prelude that an argument must not be a copy of.
+    #: The mutable objects in the prelude, by `id()`. Pickling one as an argument would duplicate
+    #: it.
     held: dict[int, object]
-    #: Of its prelude. None if the program cannot change that.
+    #: The digest of the prelude, to detect changes. None if the prelude cannot change.
     digest: object
-    #: In a named run: the digest of the function, and the definitions as the prelude has them.
+    #: For a resumable run: the function's hash, and the hashes of the functions and classes it
+    #: uses.
     identity: "tuple[str, Moment] | None"
 
 
@@ -115,13 +121,14 @@ class Rows:
         self._part: _Part | None = None
         self._definitions_left = DEFINITIONS_MAX
         self._bundles = _Bundles()
-        #: Whether calls bring all that they need, and preludes are empty.
+        #: Whether each call is pickled with its function and globals, leaving the preludes empty.
         self._is_whole = is_whole
-        #: The calls that were read in this turn.
+        #: The number of calls that the current `feed` has passed to `_append`.
         self._read = 0
-        #: The seconds left for comparisons, and when those were counted.
+        #: The remaining time budget for change checks, in seconds, and when it was last updated.
         self._credit, self._counted = 0.0, time.monotonic()
-        #: The arrays of the latest calls, by index. Later calls share those that still exist.
+        #: The stored arrays of unfinished calls, by call index. They are kept so later calls can
+        #: reuse them.
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
     def feed(self, calls: Iterator[Call]) -> bool:
@@ -153,7 +160,7 @@ class Rows:
         It assumes that calls finish in the order in which they were sent.
         """
         sent, unread, queued = self._run.counts()
-        # Two threads may do this.
+        # Another thread may empty the deque at the same time.
         with suppress(IndexError):
             while self._arrays[0][0] < sent - unread or not (unread or queued):
                 self._arrays.popleft()
@@ -175,7 +182,7 @@ class Rows:
                 if size == 1 and self._append_alone(part, is_own, call):
                     return
         bundle, until = [call], time.monotonic() + BUNDLE_SECONDS
-        # To read a call may block, or submit others.
+        # The lock is not held here, because the input iterator may block or submit other calls.
         while len(bundle) < size and time.monotonic() < until:
             if (other := next(others, self)) is self:
                 break
@@ -204,7 +211,8 @@ class Rows:
     def _bundle_calls_max(self) -> int:
         if self._together is not None:
             return self._together
-        # A generator may change an argument that it has given, and joblib has sent it by then.
+        # A generator may mutate an argument after yielding it. So, as in joblib, its calls are
+        # pickled one at a time until they prove to be quick.
         return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
@@ -237,7 +245,8 @@ class Rows:
         function = None if label == OTHERS or self._is_whole else function
         parcel, held, setup = self._pack(label, function, definitions)
         if parcel[2] and function is not None:
-            # The cluster keeps an execution for the calls that name it.
+            # The function captures an `Execution`. The cluster keeps its result only for calls that
+            # refer to it directly, so the function must be pickled with each call.
             return self._open(label, None, definitions)
         parcels = [parcel, *setup.parcels]
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
@@ -335,7 +344,8 @@ class _Bundles:
     def __init__(self) -> None:
         self.size = 1
         self._count = self._alone_bytes = 0
-        #: Calls that go alone before the next try, and as many after the next that does not pay.
+        #: Backoff for bundling that saves no space: the number of calls to send singly before the
+        #: next try, and the pause to use if that try fails too.
         self._pause, self._next_pause = 0, 2
 
     def note(self, calls: int, length: int) -> int:
@@ -358,6 +368,8 @@ class _Bundles:
 
 
 class _ByValue(BaseException):
+    """Raised when an argument contains a function or class that must be pickled by value."""
+
     def __init__(self, value: object) -> None:
         self.value = value
 

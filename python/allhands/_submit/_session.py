@@ -33,7 +33,7 @@ T = TypeVar("T")
 #: How long a worker may take to install a script's dependencies.
 INSTALL_SECONDS_MAX = 900
 
-#: How long the program's end waits for a worker to take the long result of a cached call.
+#: How long an exiting program waits for a large cached result to be uploaded to a worker.
 UPLOAD_SECONDS_MAX = 600
 
 ENDED = (
@@ -55,7 +55,8 @@ class Session:
         slots = slots if self.is_embedded else None
         _script.adopt_spawned_main()
         lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
-        #: The slots that an embedded cluster starts with, if more may be added. Otherwise 0.
+        #: The embedded cluster's initial number of slots, or 0 if the cluster is remote or has a
+        #: fixed size.
         self.cores = self._slots = _native.slots() if self.is_embedded and not slots else 0
         self.has_env = bool(env)
         if _has_green_threads():
@@ -69,7 +70,7 @@ class Session:
             env[_template.VARIABLE] = _template.OF_FORKS
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
-        # No other run of the program gets these executors, or their template.
+        # A unique value keeps other runs of the program from reusing our executors or fork server.
         env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
         stays = self.is_embedded or is_portable
@@ -108,18 +109,18 @@ def _has_green_threads() -> bool:
 
 
 class _Thread(threading.local):
-    #: Of the task that runs on this thread: its context, and its initializer if it has one.
+    #: The pickled context and initializer of the task on this thread, which nested calls inherit.
     inherited: list[Parcel] | None = None
-    #: Whether it unpickles a call, and so imports the modules that the call needs.
+    #: Whether this thread is unpickling a call, which may import the modules that the call needs.
     is_loading = False
 
 
 thread = _Thread()
 
-#: In an executor: the context of its last task.
+#: In an executor process, the program context of the latest task. None in the program itself.
 entered: Context | None = None
 
-#: The cache's database must not be used by the child of a process that has opened it.
+#: True in a forked child whose parent had opened the cache database. The child must not use it.
 cache_is_parents = False
 
 _lock = threading.RLock()
@@ -171,7 +172,7 @@ def init(
         raise ValueError(f"slots must be at least 1, not {slots}")
     paths, (by_variable, more_outputs, more_env) = _absolute(files), _native.named_by_variables()
     for path in paths:
-        # A wrong name is an error without a cluster too.
+        # Raise for a missing file even without a cluster, where the files are not sent.
         os.stat(path)
     named = Files(paths, by_variable, _absolute(outputs) + more_outputs)
     with _lock:
@@ -188,7 +189,7 @@ def init(
         if multiprocessing.parent_process() is not None:
             from multiprocessing.util import Finalize
 
-            # Its children end without `atexit`.
+            # Child processes of `multiprocessing` exit without running `atexit` handlers.
             Finalize(None, shutdown, exitpriority=0)
 
 
@@ -197,7 +198,7 @@ def _absolute(paths: Iterable[str | os.PathLike[str]]) -> list[str]:
 
 
 def outputs() -> str:
-    """Identify the outputs of this program's or this task's calls. Empty if there are none."""
+    """Encode the paths of `init(outputs=...)` for use in cache keys. Empty if there are none."""
     if entered is not None:
         return posix.environ.get(b"ALLHANDS_OUTPUT_PATHS", b"").decode()
     paths = [] if session().is_embedded else session().files.outputs
@@ -230,10 +231,11 @@ def shutdown() -> None:
 @atexit.register
 def _exit() -> None:
     """End the session so that the cluster's history learns how the program has ended."""
-    # A prompt keeps the exception of any earlier input.
+    # In an interactive session, `sys.last_value` may come from any earlier command.
     has_prompt = hasattr(sys, "ps1") or sys.flags.interactive
     error = None if has_prompt else getattr(sys, "last_value", None)
-    # Python may wait for its resource tracker before it exits, and that waits for local executors.
+    # Stop local executors now: Python may wait at exit for its resource tracker, which waits for
+    # them.
     if _session is None or (_session.is_embedded and tracker_pipe()):
         shutdown()
     elif isinstance(error, KeyboardInterrupt):
@@ -271,7 +273,7 @@ def _forked() -> None:
     _lock, _session, thread.inherited = threading.RLock(), None, None
 
 
-# No fork while another thread begins a session.
+# Hold the lock across a fork, so that the child never inherits a half-started session.
 os.register_at_fork(
     before=lambda: _lock.acquire(), after_in_parent=lambda: _lock.release(), after_in_child=_forked
 )
@@ -339,17 +341,18 @@ def effective_n_jobs(n_jobs: int) -> int:
     """Resolve `n_jobs` to a number of concurrent calls. 1 means running in the caller's thread."""
     if n_jobs == 0:
         raise ValueError("n_jobs == 0 in Parallel has no meaning")
-    # The calls that a module makes while it is imported would import it again, without end.
-    # Threads and forks that a task has started cannot submit any.
+    # Run inline during an import, where each new task would import the module again, endlessly.
+    # Also run inline in a task's own threads and forks, which cannot submit calls.
     if (entered is not None and not in_task()) or thread.is_loading:
         return 1
     if n_jobs > 0:
         return n_jobs
-    # "All slots" means the cluster, also one whose workers are still to come.
+    # -1 gives at least 2, so that calls go to the cluster even if no worker has joined yet.
     return max(usual_slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
 
 
-#: By their ids: the holders of calls that are no executions. Each has a method `wait_all`.
+#: The objects that track running `Parallel` and `map` calls, by `id()`. Each has a `wait_all`
+#: method.
 streams: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=streams.clear)
 

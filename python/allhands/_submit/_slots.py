@@ -1,4 +1,4 @@
-"""Makes room for an `n_jobs` or `max_workers` above the cores, or says that there is none."""
+"""Adds slots when `n_jobs` or `max_workers` exceeds the cores, or warns if that is impossible."""
 
 import sys
 import weakref
@@ -8,7 +8,7 @@ from allhands._submit import _session, _warnings
 
 
 def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], object]:
-    """Add slots for `calls` of `cpus` each, until `owner` is gone or the result is called."""
+    """Add slots for `calls` calls, until `owner` is freed or the returned function runs."""
     slots = _session.usual_slots() if calls > 1 else 0
     if calls > slots > 0:
         if _session.cores() and cpus == 1:
@@ -18,6 +18,7 @@ def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], o
         if _session.is_embedded():
             _warnings.tell(f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots")
         elif not _session.in_task() and _warnings.is_new("slots"):
-            # This is no fault of the program, so it must not fail under `-W error`.
+            # Print instead of warning: a small cluster must not make the program fail under
+            # `-W error`.
             print(f"allhands: {text}, until more workers join", file=sys.stderr)
     return lambda: None

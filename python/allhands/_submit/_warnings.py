@@ -1,4 +1,4 @@
-"""Gives the warnings that come once in a session."""
+"""Issues warnings that appear at most once per session."""
 
 import sys
 import warnings
@@ -8,7 +8,7 @@ from allhands._shipping._sources import is_installed
 
 _PASSED = "allhands", "joblib"
 
-#: What the program was warned about.
+#: The subjects of the warnings that this session has already issued.
 _told: set[str] = set()
 
 
@@ -18,13 +18,13 @@ def end() -> None:
 
 
 def warn() -> None:
-    """Warn of the files and variables that tasks lack or lose. It is cheap if there are none."""
+    """Issue the pending warnings about tasks' files and variables. Cheap if there are none."""
     for text in _native.take_warnings():
         tell(text)
 
 
 def tell(text: str, about: str = "", also_for_libraries: bool = True) -> None:
-    """Warn once of the subject `about`, at the line that has called us or joblib."""
+    """Warn once per subject `about`, at the line that called allhands or joblib."""
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED:
         frame, level = frame.f_back, level + 1
@@ -34,13 +34,13 @@ def tell(text: str, about: str = "", also_for_libraries: bool = True) -> None:
 
 
 def ignore(why: str, also_for_libraries: bool = True, /, **options: object) -> None:
-    """Warn once of each of the `options` that is set: it has no effect."""
+    """Warn once for each of the `options` that is set, saying that it is ignored and `why`."""
     for name in filter(options.get, options):
         tell(f"allhands ignores the option {name!r}, because {why}", "", also_for_libraries)
 
 
 def is_new(subject: str) -> bool:
-    """Whether the program has yet to be told of `subject`. From now on it counts as told."""
+    """Return True the first time that this session passes `subject`, and False afterwards."""
     was_told = subject in _told
     _told.add(subject)
     return not was_told

@@ -18,15 +18,15 @@ from contextlib import suppress
 
 from allhands import _native
 
-#: The variable with the paths of both pipes.
+#: The environment variable that passes the paths of the two pipes to executor processes.
 PIPES = "ALLHANDS_PYTHON_PIPES"
 
-#: Interrupts a wait. A process without a handler ignores it.
+#: The signal that wakes the main thread from a blocking call. It is ignored by default.
 _WAKE = signal.SIGURG
 
 _FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
 
-#: In an executor: its descriptor of the second pipe.
+#: In an executor: its write end of the pipe through which the program detects that it has exited.
 _presence: list[int] = []
 _has_left = False
 
@@ -49,7 +49,7 @@ class Dismissal:
     def dismiss(self) -> None:
         if os.getpid() == self._owner:
             os.write(self._signal, b"\0")
-            # A `poll` would not end if no process has ever come.
+            # Open and close the pipe once: `poll` would block forever if it had never had a writer.
             os.close(os.open(f"/proc/self/fd/{self._presence}", os.O_WRONLY))
             _wait(self._presence)
 
@@ -58,7 +58,7 @@ def prepare() -> None:
     """Make this process flush its files at exit, and exit when the `Executor` it serves ends."""
     atexit.register(_flush_files)
     if pipes := os.environ.pop(PIPES, "").split():
-        # Else it ends with its job.
+        # If the pipes cannot be opened, this process exits only when its job ends.
         with suppress(OSError):
             watched = os.open(pipes[0], os.O_RDONLY | os.O_NONBLOCK)
             _presence.append(os.open(pipes[1], os.O_WRONLY | os.O_NONBLOCK))
@@ -90,7 +90,7 @@ def _wait(pipe: int) -> None:
 
 def _end_after(watched: int, main: int) -> None:
     _wait(watched)
-    # Both have no effect until the main thread waits for its worker, and it may still be starting.
+    # Repeat the request, because it has no effect while the main thread is still starting up.
     while not _has_left:
         _native.retire()
         signal.pthread_kill(main, _WAKE)

@@ -23,12 +23,12 @@ class Parts(NamedTuple):
     """The parts of an exception, pickled separately so that an unreadable one affects no other."""
 
     kind: bytes | None
-    #: If its class has its own `__reduce__`.
+    #: The pickle of the whole exception, if its class defines `__reduce__` or `__reduce_ex__`.
     whole: bytes | None
-    #: With the text that stands in for each.
+    #: Each argument's pickle, with its `repr` as a fallback.
     args: list[tuple[bytes | None, str]]
     attributes: dict[str, bytes | None]
-    #: Of an exception group.
+    #: For an exception group: its message and its sub-exceptions.
     members: "tuple[str, list[Parts]] | None"
     text: str
     line: str
@@ -68,7 +68,7 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
 
 
 def _note_local_file(error: FileNotFoundError) -> None:
-    # NumPy has the path only in its text.
+    # NumPy sets no `filename`, and gives the path only in the message.
     path = error.filename or str(error).removesuffix(" not found.")
     is_program_of_cluster = "ALLHANDS_CLUSTER" in os.environ
     if not is_program_of_cluster or not isinstance(path, str | os.PathLike):
@@ -92,7 +92,7 @@ def _parts(error: BaseException) -> Parts:
     attributes = dict(vars(error))
     for base in kind.__mro__[:-2]:
         for name, member in vars(base).items():
-            # The object that lacks an attribute may be of any size.
+            # Skip `AttributeError.obj`, which may be arbitrarily large.
             if isinstance(member, MemberDescriptorType) and member is not _OBJECT:
                 with suppress(AttributeError):
                     value = member.__get__(error)
@@ -131,7 +131,7 @@ def _text(convert: Any, value: object) -> str:
 
 def _pickled(value: object, within: BaseException | None = None) -> bytes | None:
     with suppress(Exception):
-        # Exceptions hold others, as `URLError.reason`.
+        # An attribute may itself be an exception, such as `URLError.reason`.
         if within is not None and isinstance(value, BaseException) and value is not within:
             return dumps(Reduced(_exception, _parts(value)))
         return dumps(value)
@@ -151,7 +151,7 @@ def _exception(parts: Parts, breaks_pool: bool = False) -> BaseException:
         try:
             str(error)
         except Exception:
-            # Its text needs an attribute that has stayed behind.
+            # `__str__` needs an attribute that could not be pickled, so use the original message.
             error = _make(_subclass(type(error), __str__=lambda _: parts.text), parts)
         return error
     return TaskError(f"cannot unpickle the exception that a task raised: {parts.line}")
@@ -161,7 +161,7 @@ def _make(kind: type[BaseException], parts: Parts) -> BaseException:
     error = _loaded(parts.whole)
     is_whole = type(error) is kind
     if not is_whole:
-        # The base that gives it its layout.
+        # Find the built-in base class, whose `__new__` determines the memory layout.
         base: Any = kind
         while base.__module__ != "builtins":
             base = base.__base__

@@ -1,7 +1,8 @@
-"""Helps to note the files and variables that tasks look for, and that only their program may have.
+"""Records the files and environment variables that tasks miss, so that the program can warn.
 
-The extension sees what this process asks of the C library (`worker/executor/src/workspace/`).
-This module adds what only the interpreter knows: above all, whose code asks.
+The Rust extension observes this process's calls to the C library
+(`worker/executor/src/workspace/`). The hooks here add what only the interpreter knows, mainly
+whether a call comes from the user's code or from a library.
 """
 
 import _imp
@@ -15,15 +16,17 @@ from allhands import _native
 from allhands._shipping import _workspace
 from allhands._shipping._sources import is_installed
 
-#: The packages that list folders for an import, or for a search that has its own event.
+#: Directory listings by these packages are ignored. They serve an import, or a search that raises
+#: its own audit event.
 _LISTERS = {"glob", "pathlib", "pkg_resources", "pkgutil"}
 _LISTERS |= {"importlib", "importlib_metadata", "importlib_resources"}
 
-#: The packages that only do what their caller asks, but for these functions of `pathlib`.
+#: File accesses by these packages are attributed to their caller, except for those by the `pathlib`
+#: functions in the second set.
 _PASSED = {"allhands", "asyncio", "genericpath", "os", "pathlib", "subprocess"}
 _ON_THEIR_OWN = {"resolve", "_select_from", "_iterate_directories"}
 
-#: Likewise those that read all variables for their caller.
+#: When one of these packages reads all environment variables, that is attributed to its caller.
 _COPIERS = {"_collections_abc", "collections", "os", "pydantic_settings"}
 
 #: multiprocessing imports these when it first starts a new interpreter.
@@ -31,7 +34,7 @@ _STARTERS = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserv
 
 
 def watch() -> None:
-    """Begin, in a process for the tasks of a cluster."""
+    """Install the hooks, if this process runs tasks for a remote cluster."""
     get, names = os._Environ.__getitem__, os._Environ.__iter__
     execute, stat = _imp.exec_dynamic, os.stat
 
@@ -44,7 +47,7 @@ def watch() -> None:
 
     def iterate(self: Any) -> Any:
         package, file = _caller(_COPIERS)
-        # An extension that is being imported has no frame, so the frozen importlib seems to ask.
+        # An extension module has no frame, so during its import the caller appears to be importlib.
         if package != "allhands" and not is_installed(file) and not file.startswith("<frozen"):
             _native.note_variable(b"*")
         return names(self)
@@ -53,7 +56,8 @@ def watch() -> None:
         _native.follow_loader()
         return execute(module)
 
-    # Libraries check whether a file exists just to replace it. The program may want its contents.
+    # Only existence checks by the user's code count, since it may want to read the file. Libraries
+    # often check a file only to overwrite it.
     @functools.wraps(stat, assigned=("__name__", "__qualname__", "__doc__"))
     def watched_stat(path: Any, **options: Any) -> Any:
         try:
@@ -80,7 +84,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         if not isinstance(args[0], int) and _caller()[0] in _LISTERS:
             _native.skip_listing()
     elif event == "open" and args[2] & os.O_EXCL and not isinstance(args[0], int):
-        # This is meant to spare an existing file. C code, such as DuckDB, also replaces files so.
+        # In Python code, `O_EXCL` means that an existing file matters. In C code it is not
+        # reported, because libraries such as DuckDB also use it to replace files.
         _native.note_miss(os.fsdecode(args[0]))
     elif event == "glob.glob/2" and args[3] is None:
         pattern = os.fsdecode(args[0]).replace("**", "**" if args[1] else "*")
@@ -88,7 +93,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
     elif event in {"pathlib.Path.glob", "pathlib.Path.rglob"}:
         _native.note_pattern(str(args[0]), "**/" * event.endswith("rglob") + str(args[1]))
     elif event in {"subprocess.Popen", "os.system"}:
-        # Libraries start commands to learn about the machine.
+        # Ignore the subprocesses of libraries, which typically only query the machine.
         if not is_installed(_caller()[1]):
             _native.note_command()
     elif event == "import" and args[0] in _STARTERS:
@@ -98,7 +103,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _caller(passed: set[str] = _PASSED) -> tuple[str, str]:
-    """The package and the file of the code that has asked for the running call."""
+    """Return the package and file of the nearest caller outside the `passed` packages."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_globals is globals():
             continue

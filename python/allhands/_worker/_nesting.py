@@ -17,15 +17,15 @@ from allhands._errors import ClusterError
 #: Calls up to this depth have processes of their own.
 OWN_PROCESS_DEPTH_MAX = 32
 
-#: Chains between the program and a call. Each is one more process that waits.
+#: The maximum number of chains between the program and a nested call. Each occupies one process.
 CHAINS_MAX = 200
 
 ISOLATION, _CHAIN = "ALLHANDS_ISOLATION", "ALLHANDS_PYTHON_CHAIN"
 
-#: The variable with the number of tasks after which an executor ends.
+#: The environment variable that carries `max_tasks_per_child` to an executor process.
 TASKS_MAX = "ALLHANDS_PYTHON_TASKS_MAX"
 
-#: The variables of a call that has its process to itself, and of one that need not.
+#: The environment variables that give a call a process to itself, or let it share one.
 ALONE = {ISOLATION: "task", _CHAIN: ""}
 SHARING = {ISOLATION: "job", _CHAIN: ""}
 
@@ -39,17 +39,17 @@ class Ancestry(NamedTuple):
     """
 
     depth: int = 0
-    #: The cached calls that they compute. To wait for one of those would never end.
+    #: The keys of the cached calls that the callers are computing. Waiting for one would deadlock.
     computing: tuple[str, ...] = ()
-    #: What the call hands down if its function is a `@task`.
+    #: The scheduling options that the called function inherits if it is a `@task`.
     policy: dict[str, Any] | None = None
 
 
 class _Thread(threading.local):
-    #: Of the calls that this thread makes.
+    #: The nesting depth of the calls that this thread submits.
     depth = 0
     policy: dict[str, Any] | None = None
-    #: The last call that has continued the chain of this thread's task.
+    #: The latest nested call that this thread's task has sent to its own process.
     link: _native.Execution | None = None
 
 

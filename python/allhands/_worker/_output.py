@@ -23,37 +23,39 @@ from typing import Any, NamedTuple, TypeAlias
 from allhands import _native
 from allhands._serialize._pickling import dumps
 
-#: Text, category, file and line.
+#: A captured warning: (message, category, file name, line number).
 Warned: TypeAlias = tuple[str, type[Warning], str, int]
 
-#: Different warnings of one task. Nobody reads more.
+#: The maximum number of distinct warnings that are kept for one task.
 WARNINGS_MAX = 100
 
-#: A line of the cluster has 4 KiB, for the text and the fields.
+#: The cluster limits a log line to 4 KiB, including its fields.
 LINE_BYTES_MAX = 3800
 
-#: The cluster drops lines that come faster than about this many in so many seconds, ...
+#: A rate limit for sending log records immediately. The cluster drops lines above roughly this
+#: rate.
 BURST_LINES, BURST_SECONDS = 30, 0.2
-#: ... so the others only come with the task's outcome, up to this many.
+#: Records above the rate limit are sent with the task's result instead, up to this many.
 HELD_RECORDS_MAX = 100_000
-#: Of those that were sent, the last half minute's come with it. Earlier ones have arrived.
+#: How many already sent records are repeated with the result, in case they are still in transit.
+#: This covers half a minute at the rate limit.
 SENT_RECORDS_MAX = 5_000
 
-#: Names the program's run. A cached result of another run has been heard.
+#: Identifies this run of the program. Log records in results cached by other runs are not replayed.
 run = os.urandom(8).hex()
 
 
 class Record(NamedTuple):
-    #: Of the process that has logged it, and the record's number there.
+    #: A random id of the process that logged the record, and a sequence number within that process.
     id: tuple[str, int]
     text: str
     #: Logger, level, file, line, function, process and time.
     origin: tuple[str, int, str, int, str, int, float]
-    #: Its `extra` fields: each as a pickle if it has one, and as text.
+    #: The record's `extra` fields, each as (its pickle or `b""`, its `repr`).
     extra: dict[str, tuple[bytes, str]]
     #: The length of the message. The rest of the text is a traceback.
     length: int
-    #: The handlers that have had it in the executor; see `_name`.
+    #: The ids, from `_name`, of the handlers that have already handled the record in the executor.
     handled: list[str]
 
 
@@ -66,7 +68,8 @@ class Said:
     """
 
     run = ""
-    #: Set by the first task in a process of an `Executor(1)`: the ids of both.
+    #: The (executor id, process id), set by the first task in each process of an `Executor(1)`. The
+    #: program uses it to detect that the process was replaced.
     process: tuple[str, bytes] | None = None
 
     def __init__(self) -> None:
@@ -90,6 +93,7 @@ class Said:
         return copy
 
     def repeat(self) -> None:
+        """Emit the task's log records and warnings in this process."""
         if self.process and _first_processes.setdefault(*self.process) != self.process[1]:
             warnings.warn(_REPLACED, RuntimeWarning, stacklevel=1)
         for record in self.held if self.run == run else ():
@@ -106,13 +110,13 @@ class Said:
 
 
 class _Thread(threading.local):
-    #: Of the task that runs on this thread.
+    #: The log records and warnings of the task that runs on this thread.
     captured: Said | None = None
 
 
 thread = _Thread()
 
-#: Of the task that has this process to itself: what its other threads say is its own.
+#: If a task has this process to itself: its captured output, to which all threads contribute.
 _only: Said | None = None
 
 _registries: dict[str, dict[Any, Any]] = {}
@@ -213,14 +217,15 @@ def _name(logger: str, handler: logging.Handler) -> str:
     kind = type(handler)
     if kind.__name__ == "QueueHandler":
         return _QUEUED
-    # What any other handler keeps is lost with the executor.
+    # Custom handlers get no id: what they collect in the executor is lost when it exits.
     is_standard = kind.__module__ in ("logging", "logging.handlers")
     place = getattr(getattr(handler, "stream", None), "name", None)
     place = getattr(handler, "baseFilename", place)
     return f"{logger} {place}" if is_standard and place else ""
 
 
-#: In place of a handler: the program's listener gets the record, or its logger does not propagate.
+#: Special entries in `Record.handled`: a `QueueHandler` already delivers the record to the program,
+#: or the record's logger does not propagate to the root.
 _QUEUED, _NOT_FOR_ROOT = "queued", "unpropagated"
 
 
@@ -252,7 +257,7 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
     whole = "".join([record.text, *fields.values()])
     is_whole = is_plain and len(whole.encode(errors="replace")) <= LINE_BYTES_MAX
     if not is_whole or whole.encode(errors="replace").decode() != whole:
-        # For the history.
+        # Send a truncated copy, which only the job history uses.
         _native.log(level, data[:LINE_BYTES_MAX].decode(errors="ignore"), [("copy", "short")])
         return False
     _native.log(level, record.text, list(fields.items()))
@@ -264,7 +269,8 @@ def capture(is_importing: Callable[[], bool]) -> None:
     os.register_at_fork(after_in_child=end)
     to_program, call, configure = _ToProgram(), logging.Logger.callHandlers, logging.basicConfig
 
-    # As a handler it would keep tasks from setting up theirs, and miss what is not propagated.
+    # Patch `callHandlers` instead of adding a root handler, which would disable `basicConfig` in
+    # tasks and miss records that do not propagate.
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
         if self.hasHandlers():
             call(self, record)
@@ -295,7 +301,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
             _native.note_output()
 
     warnings.showwarning = note
-    # The program's filters decide.
+    # Capture every warning. The program applies its own filters when it receives them.
     warnings.simplefilter("always")
 
 
@@ -316,7 +322,8 @@ def hear(lines: _native.Lines) -> None:
             logging.getLogger("allhands").warning("%s", text)
 
 
-#: The ids of the latest records, oldest first. The other copy of an earlier one has come too.
+#: The ids of recently handled records, oldest first, for dropping duplicates. By the time an id is
+#: evicted, both copies of its record have arrived.
 _heard: OrderedDict[tuple[str, int], None] = OrderedDict()
 HEARD_MAX = 2 * HELD_RECORDS_MAX
 

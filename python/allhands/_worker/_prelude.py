@@ -21,25 +21,31 @@ from allhands._serialize._pickling import Parcel
 from allhands._worker import _nesting
 from allhands._wrapper import as_scheduled
 
-#: A bundle's number in its run, and a call's place in it.
+#: Locates a call that was pickled together with others: (the bundle's number, the index in it).
 PLACE = struct.Struct("<QI")
 
-#: Quick calls may share their objects, as in one of joblib's batches, which take this long.
+#: Calls shorter than this may share one copy of their objects, as they would in a joblib batch,
+#: which has this target duration.
 SHARED_SECONDS_MAX = 0.2
-#: What new copies for such calls may cost: so many seconds, and this share of the time.
+#: The time budget for unpickling fresh copies for short calls: an initial allowance in seconds,
+#: plus a fraction of the elapsed time.
 FIRST_SECONDS, SHARE_OF_TIME = 0.02, 0.02
-#: Those seconds pay for at most so many copies: a short `Parallel` would take little else.
+#: The allowance covers at most this many copies, so that copying cannot dominate a short
+#: `Parallel`.
 FIRST_COPIES = 32
 
 
 class Prelude(NamedTuple):
+    """The function and settings that are pickled once for all calls of a batch."""
+
     function: Any
     definitions: list[object]
     retry_when: Any
     ancestry: _nesting.Ancestry | None
     #: Whether even quick calls must not see each other's changes.
     is_exact: bool
-    #: Whether it is unpickled again even if the function seems unchanged: globals may not be.
+    #: Whether to unpickle again even if the function seems unchanged, since its globals may have
+    #: changed.
     is_renewed: bool = False
 
 
@@ -61,11 +67,13 @@ class Loaded:
     ) -> None:
         self.parcels, self._load, self._is_alone = parcels, load, is_alone
         self._credit = FIRST_SECONDS
-        #: When the last copy was made, when the next is affordable, and when the last call began.
+        #: Three times: when the last copy was made, when the budget allows the next copy, and when
+        #: the last call began.
         self._since = self._due = self._begun = perf_counter()
         #: The seconds that the latest copies took.
         self._took = deque([0.0], maxlen=3)
-        #: Its number with the count of assignments to globals after it was read, and its calls.
+        #: The last unpickled bundle of calls: ((its number, `_installer.assignments` then), its
+        #: calls).
         self._bundle: tuple[object, list[Any]] = None, []
         self._read()
         function, is_renewed = self.prelude.function, self.prelude.is_renewed
@@ -79,13 +87,13 @@ class Loaded:
         self._assignments, self._is_used = _installer.assignments, False
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a call. The extension comes here directly for the plain calls that follow it."""
+        """Run a call. The Rust extension calls this directly for calls with simple arguments."""
         if self._is_due():
             self._renew()
         return as_scheduled(self.prelude.function)(*args, **kwargs)
 
     def _is_due(self) -> bool:
-        """Note that a call begins, and return whether it must not use the copy of the last."""
+        """Record the start of a call, and return whether it needs a fresh copy of the function."""
         now, last, is_used = perf_counter(), self._begun, self._is_used
         self._begun, self._is_used = now, True
         return is_used and (now >= self._due or now - last > SHARED_SECONDS_MAX)
@@ -98,10 +106,12 @@ class Loaded:
         self._spend()
 
     def _spend(self) -> None:
+        """Charge the last copy to the time budget, and compute when the next copy is allowed."""
         begun, now = self._begun, perf_counter()
         most = min(FIRST_SECONDS, FIRST_COPIES * (now - begun))
         credit = min(self._credit + SHARE_OF_TIME * (begun - self._since), most)
-        # A busy machine or the garbage collector may prolong a copy: that must not change results.
+        # Charge the fastest recent copy, so that a busy machine or a garbage collection cannot
+        # change which calls share objects.
         self._took.append(now - begun)
         self._credit, self._since, self._begun = credit - min(self._took), now, now
         self._due = now if self.prelude.is_exact else now - self._credit / SHARE_OF_TIME

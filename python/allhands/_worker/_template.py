@@ -7,10 +7,12 @@ import gc
 import os
 import socket
 
-#: A program says by this variable that it can be a template. For the template it is "serve".
+#: A program sets this environment variable to declare that it supports a fork server. The worker
+#: sets it to "serve" in the process that is to be the server.
 VARIABLE = "ALLHANDS_TEMPLATE"
 
-#: The value of that: the variables that only forks read. Each `Executor` has its own.
+#: The value that the program gives `VARIABLE`. It lists the variables that only forked children
+#: read, so executors that differ in them can share a fork server.
 OF_FORKS = "ALLHANDS_PYTHON_EXECUTOR,ALLHANDS_PYTHON_INITIALIZER,ALLHANDS_PYTHON_TASKS_MAX"
 
 _EXECUTOR = "ALLHANDS_EXECUTOR"
@@ -23,7 +25,7 @@ def serve() -> None:
     os.environ[VARIABLE] = OF_FORKS
     worker, parent = socket.socket(fileno=os.dup(0)), os.getpid()
     _move(os.open(os.devnull, os.O_RDONLY), 0)
-    # A collection in a fork would copy every page.
+    # Without this, a garbage collection in a child would touch, and so copy, every shared page.
     gc.freeze()
     answer = 0
     while True:
@@ -50,7 +52,7 @@ def serve() -> None:
             os.environ[_EXECUTOR] = f"{parent}:{path}"
             return
         if answer > 0:
-            # The worker may kill the group before the fork has run.
+            # Set the process group here too: the worker may kill it before the child gets to run.
             os.setpgid(answer, answer)
         for file in files:
             os.close(file)
