@@ -6,7 +6,8 @@
 //! waits as before.
 
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::policy::{BatchSpec, Prefer};
+use allhands_common::options::BatchOptions;
+use allhands_common::policy::{BatchSpec, Policy, Prefer};
 
 use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::place::size::Cost;
@@ -43,12 +44,47 @@ impl ActiveBatch {
 
 /// Whether tasks of this policy may be chained. Policies that count, delay or identify single tasks prevent it.
 fn may_chain(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
-    policy.idempotent
-        && !options.speculates
-        && policy.prefer == Prefer::Processes
-        && policy.batch_size.is_none()
-        && policy.recurs.is_none()
-        && policy.equal_calls.is_none()
-        && policy.delay_ms.is_none()
-        && policy.queue_timeout_ms.is_none()
+    // Every field is named, so that a new option does not compile until it is considered here.
+    let Policy {
+        idempotent,
+        prefer,
+        batch_size,
+        recurs,
+        equal_calls,
+        delay_ms,
+        queue_timeout_ms,
+        retries: _,
+        backoff: _,
+        retry_when: _,
+        group: _,
+        detached: _,
+        timeout_ms: _,
+        deadline_ms: _,
+        task_deadline_ms: _,
+        priority: _,
+        resources: _,
+        n_jobs: _,
+        fail_after: _,
+        errors_count: _,
+        record: _,
+        caching: _,
+    } = policy;
+    let BatchOptions {
+        speculates,
+        env: _,
+        isolation: _,
+        affinity: _,
+        cache_step: _,
+        has_many_threads: _,
+        trees: _,
+        outputs: _,
+    } = options;
+    *idempotent
+        && !speculates
+        && *prefer == Prefer::Processes
+        && batch_size.is_none()
+        && recurs.is_none()
+        && equal_calls.is_none()
+        && delay_ms.is_none()
+        && queue_timeout_ms.is_none()
 }

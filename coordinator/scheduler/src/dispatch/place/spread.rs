@@ -2,7 +2,8 @@
 //!
 //! In a large cluster several slots share a range, so that the leader's work follows the number of workers and not of slots.
 
-use allhands_common::policy::{BatchSpec, Prefer};
+use allhands_common::options::BatchOptions;
+use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::resources::Resources;
 
 use super::size::Cost;
@@ -29,11 +30,46 @@ pub(in crate::dispatch) fn width(batch: &Batch, cost: Cost, worker: &Worker, wan
 
 /// Policies that count ranges, or treat each task by itself, prevent it.
 fn may_spread(BatchSpec { policy, options, .. }: &BatchSpec) -> bool {
-    policy.idempotent
-        && policy.prefer == Prefer::Processes
-        && policy.n_jobs == -1
-        && policy.batch_size.is_none()
-        && policy.resources == Resources::cpus(1)
-        && !options.speculates
-        && options.affinity.is_none()
+    // Every field is named, so that a new option does not compile until it is considered here.
+    let Policy {
+        idempotent,
+        prefer,
+        n_jobs,
+        batch_size,
+        resources,
+        retries: _,
+        backoff: _,
+        retry_when: _,
+        recurs: _,
+        group: _,
+        detached: _,
+        equal_calls: _,
+        delay_ms: _,
+        timeout_ms: _,
+        queue_timeout_ms: _,
+        deadline_ms: _,
+        task_deadline_ms: _,
+        priority: _,
+        fail_after: _,
+        errors_count: _,
+        record: _,
+        caching: _,
+    } = policy;
+    let BatchOptions {
+        speculates,
+        affinity,
+        env: _,
+        isolation: _,
+        cache_step: _,
+        has_many_threads: _,
+        trees: _,
+        outputs: _,
+    } = options;
+    *idempotent
+        && *prefer == Prefer::Processes
+        && *n_jobs == -1
+        && batch_size.is_none()
+        && *resources == Resources::cpus(1)
+        && !speculates
+        && affinity.is_none()
 }
