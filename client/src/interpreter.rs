@@ -22,6 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::execution::watch::Watch;
+pub use crate::function::call::{CallOptions, CallResources};
 pub use crate::function::entry::TextFn;
 pub use crate::named::Named;
 pub use crate::parallel::map::lend as lend_context;
@@ -29,7 +30,7 @@ pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, Untyp
 pub use allhands_calls::inbox::CallNumber;
 pub use allhands_common::chain::chain;
 pub use allhands_common::options::CacheStep;
-pub use allhands_common::policy::{Backoff, Policy};
+pub use allhands_common::policy::Backoff;
 pub use allhands_common::wire::report::Exit;
 pub use allhands_executor::last_error::{note_failed_call, note_verbatim as note_error};
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
@@ -52,7 +53,7 @@ use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, listed};
 use crate::function::judge::RetryWhen;
-use crate::function::registry::{Task, TaskCaching, TaskPolicy, Version};
+use crate::function::registry::{Task, TaskCaching, Version};
 use crate::function::{Args, NoCapture, Value};
 use crate::job::{Job, Results};
 use crate::parallel::Options;
@@ -104,9 +105,10 @@ impl<R: DeserializeOwned> Function<R> {
             ignored,
         });
         let retry_when = Some(entry::judge_of(&retry_when));
-        let policy = TaskPolicy { caching, retry_when, ..TaskPolicy::default() };
+        let options = CallOptions { retry_when, ..CallOptions::UNSET };
         let name = name.leak();
-        let task = Task { name, digest, policy, wait, path: || "", functions: &[], begin: None };
+        let task =
+            Task { name, digest, options, caching, wait, path: || "", functions: &[], begin: None };
         Self(listed::alias(self.0, task), PhantomData)
     }
 
@@ -157,20 +159,20 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Calls with the same `call` share one `n_jobs`. The deadline of `policy` is that of a whole run, or of each single call.
+    /// Calls with the same `call` share one `n_jobs`. The deadline is that of a whole run, or of each single call.
     ///
     /// # Errors
-    /// The policy is invalid.
+    /// An option is invalid.
     pub fn new(
-        policy: Policy,
+        call_options: CallOptions,
         env: Vec<(String, String)>,
         call: Option<CallNumber>,
-        speculates: bool,
     ) -> Result<Self> {
-        let of_batches = BatchOptions { speculates, ..env.clone().into() };
-        let of_single = Arc::new(ParallelOptions::new(&policy, of_batches, call.clone()));
-        let mut options = Options::of(policy);
-        (options.env, options.call, options.speculates) = (env, call, speculates);
+        let of_single =
+            Arc::new(ParallelOptions::new(call_options.clone(), env.clone().into(), call.clone()));
+        let mut options = Options::of(call_options);
+        options.env = env;
+        options.call = call;
         options.check(None).map_err(|reason| RunError::new(reason, Finished::default()))?;
         Ok(Self { options, of_single })
     }
@@ -179,8 +181,11 @@ impl Settings {
     #[must_use]
     pub fn for_step(&self, step: CacheStep) -> Self {
         let options = BatchOptions { cache_step: Some(step), ..self.of_single.options.clone() };
-        let of_single =
-            ParallelOptions::new(&self.options.policy, options, self.options.call.clone());
+        let of_single = ParallelOptions::new(
+            self.options.call_options.clone(),
+            options,
+            self.options.call.clone(),
+        );
         Self { options: self.options.clone(), of_single: Arc::new(of_single) }
     }
 
@@ -272,7 +277,7 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
 /// Lets other processes find `function`, its aliases, the `retry_when` of its task, and the others. The fourth argument of
 /// `function` is its arguments as text.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
-    let judge = function.0.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
+    let judge = function.0.task().and_then(|task| task.options.retry_when).map(|judge| judge.0);
     let first = [entry::of_return(), function.0];
     _ = listed::LIST.set(first.into_iter().chain(judge).chain([other.0, untyped.0]).collect());
 }

@@ -152,16 +152,16 @@ pub mod __private {
     pub use crate::enter::{Known, Returned, Unknown, enter_main, enter_test};
     pub use crate::entered::TESTS;
     pub use crate::execution::Fallible;
+    pub use crate::function::call::{CallOptions, CallResources, TaskResources};
     pub use crate::function::delayed::{Parts, parts, task_call};
     pub use crate::function::entry::{
         BeginFn, Begins, CallFn, CallFuture, CallStatus, Entry, Marker, Stays, judge_of_output,
     };
-    pub use crate::function::registry::{
-        TASKS, Task, TaskCaching, TaskPolicy, TaskResources, Version, type_id_of,
-    };
+    pub use crate::function::registry::{TASKS, Task, TaskCaching, Version, type_id_of};
     pub use crate::payload::Codec;
     pub use crate::source::{Digest, Source};
     pub use crate::uncached::{Handles, IsHandle};
     pub use allhands_common::policy::{Backoff, EqualCalls};
     pub use linkme;
+    pub use std::borrow::Cow;
 }

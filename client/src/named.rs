@@ -7,12 +7,11 @@ use std::sync::LazyLock;
 
 use allhands_common::options::BatchOptions;
 use allhands_common::options::surroundings::REMOVALS;
-use allhands_common::policy::Policy;
 use allhands_os::hex;
 use allhands_session::data_plane::trees;
 
 use crate::cluster::Cluster;
-use crate::function::call::{Given, ParallelOptions};
+use crate::function::call::{CallOptions, Given, ParallelOptions};
 
 /// What every call of the program gets.
 #[derive(Debug, Default)]
@@ -62,7 +61,7 @@ impl Named {
             false => None,
         };
         options.env.extend(given.as_ref().map(Given::variable));
-        Ok(ParallelOptions { given, ..ParallelOptions::new(&Policy::default(), options, None) })
+        Ok(ParallelOptions { given, ..ParallelOptions::new(CallOptions::UNSET, options, None) })
     }
 }
 

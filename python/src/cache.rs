@@ -1,6 +1,6 @@
 //! The cluster's cache for results that their callers compute.
 
-use allhands::interpreter::{self, CacheStep, Policy, Settings};
+use allhands::interpreter::{self, CacheStep, CallOptions, Settings};
 use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -68,8 +68,7 @@ impl Results {
     }
 
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let settings =
-            Settings::new(Policy::default(), Vec::new(), None, false).map_err(of_cluster)?;
+        let settings = Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(of_cluster)?;
         let call = self.call(missing(), key, &settings);
         py.detach(|| memory()?.forget(&call)).map_err(of_cluster)
     }

@@ -1,8 +1,8 @@
-//! How calls are run: Python's keywords as the engine's policy.
+//! How calls are run: Python's keywords as the engine's options.
 
 use std::collections::BTreeMap;
 
-use allhands::interpreter::{Backoff, CallNumber, Policy, Settings};
+use allhands::interpreter::{Backoff, CallNumber, CallOptions, CallResources, Settings};
 use allhands::{Prefer, Resources};
 use pyo3::prelude::*;
 
@@ -58,35 +58,32 @@ impl Options {
         batch_size: Option<u32>,
     ) -> PyResult<Self> {
         let limit = |seconds: f64| (seconds > 0.0).then(|| millis(seconds));
-        let mut policy = Policy {
+        let mut options = CallOptions {
             delay_ms: limit(delay),
             timeout_ms: limit(timeout),
             deadline_ms: limit(deadline),
             queue_timeout_ms: limit(queue_timeout),
-            prefer: if threads { Prefer::Threads } else { Prefer::Processes },
-            priority,
-            idempotent,
-            group,
-            record,
-            n_jobs,
+            prefer: Some(if threads { Prefer::Threads } else { Prefer::Processes }),
+            priority: Some(priority),
+            idempotent: Some(idempotent),
+            speculate: Some(speculate),
+            group: group.map(Into::into),
+            record: Some(record),
+            n_jobs: Some(n_jobs),
             batch_size,
-            ..Policy::default()
+            ..CallOptions::UNSET
         };
         if let Some((retries, first, longest)) = retries {
-            policy.retries = retries;
-            policy.backoff = Backoff { first_ms: millis(first), max_ms: millis(longest) };
+            options.retries = Some(retries);
+            options.backoff = Some(Backoff { first_ms: millis(first), max_ms: millis(longest) });
         }
         if let Some((cpus, memory_bytes, custom)) = resources {
             let plain = Resources::cpus(cpus).memory(memory_bytes);
-            policy.resources =
-                custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count));
+            let all = custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count));
+            options.resources = Some(CallResources::Owned(all));
         }
-        let settings = Settings::new(
-            policy,
-            env.into_iter().collect(),
-            cap.map(|cap| cap.0.clone()),
-            speculate,
-        );
+        let settings =
+            Settings::new(options, env.into_iter().collect(), cap.map(|cap| cap.0.clone()));
         Ok(Self { settings: settings.map_err(invalid)?, defer })
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct TaskAttribute {
     pub(crate) priority: Option<i16>,
     pub(crate) resources: Option<Resources>,
     pub(crate) idempotent: Option<bool>,
-    pub(crate) speculate: bool,
+    pub(crate) speculate: Option<bool>,
     pub(crate) codec: Option<String>,
     pub(crate) wait: Option<Wait>,
     pub(crate) cache: Option<Cache>,
@@ -71,7 +71,7 @@ impl TaskAttribute {
                  the first and `defer` only the last; remove one of the two options",
             ));
         }
-        if read.speculate && read.idempotent == Some(false) {
+        if read.speculate == Some(true) && read.idempotent == Some(false) {
             return Err(syn::Error::new(
                 proc_macro2::Span::call_site(),
                 "`speculate` starts a slow call a second time, which `idempotent = false` forbids: \
@@ -113,7 +113,7 @@ impl TaskAttribute {
             "priority" => self.priority = Some(signed(meta)?),
             "resources" => self.resources = Some(resources(meta)?),
             "idempotent" => self.idempotent = Some(flag(meta)?),
-            "speculate" => self.speculate = flag(meta)?,
+            "speculate" => self.speculate = Some(flag(meta)?),
             "codec" => self.codec = Some(codec(meta)?),
             "wait" => self.wait = Some(wait(meta)?),
             "cache" => self.cache = Some(Cache::parse(meta)?),
@@ -283,13 +283,16 @@ fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
 }
 
 impl TaskAttribute {
-    /// The expression for the `TaskPolicy` of a function that returns `output`. `ignored` has a bit for each parameter
-    /// that is left out of the cache key.
-    pub(crate) fn policy(&self, private: &Tokens, output: &Type, ignored: u8) -> Tokens {
+    /// The expression for the cache settings. `ignored` has a bit for each parameter that is left
+    /// out of the key.
+    pub(crate) fn caching(&self, private: &Tokens, ignored: u8) -> Tokens {
         let depends_on = self.digest_with(&quote!(#private::Digest(0)), private);
         let depends_on = option((!self.depends_on.is_empty()).then_some(depends_on));
-        let caching =
-            option(self.cache.as_ref().map(|cache| cache.constant(private, ignored, &depends_on)));
+        option(self.cache.as_ref().map(|cache| cache.constant(private, ignored, &depends_on)))
+    }
+
+    /// The expression for the `CallOptions` of a function that returns `output`.
+    pub(crate) fn options(&self, private: &Tokens, output: &Type) -> Tokens {
         let retry_when = option(self.when.as_ref().map(|when| {
             quote_spanned!(when.span()=> #private::judge_of_output::<#output, _, _, _>(&#when))
         }));
@@ -300,7 +303,7 @@ impl TaskAttribute {
             }
             _ => None,
         });
-        let group = option(self.group.as_ref().map(|name| quote!(#name)));
+        let group = option(self.group.as_ref().map(|name| quote!(#private::Cow::Borrowed(#name))));
         let delay_ms = option(self.delay_ms.map(|n| quote!(#n)));
         let deadline_ms = option(self.deadline_ms.map(|n| quote!(#n)));
         let retries = option(self.retries.map(|n| quote!(#n)));
@@ -313,15 +316,15 @@ impl TaskAttribute {
         let resources = option(self.resources.as_ref().map(|resources| {
             let Resources { cpus, memory_bytes, custom } = resources;
             let custom = custom.iter().map(|(name, count)| quote!((#name, #count)));
-            quote!(#private::TaskResources {
+            quote!(#private::CallResources::Constant(#private::TaskResources {
                 cpus: #cpus,
                 memory_bytes: #memory_bytes,
                 custom: &[#(#custom),*],
-            })
+            }))
         }));
         let idempotent = option(self.idempotent.map(|flag| quote!(#flag)));
-        let speculates = self.speculate;
-        quote!(#private::TaskPolicy {
+        let speculate = option(self.speculate.map(|flag| quote!(#flag)));
+        quote!(#private::CallOptions {
             retries: #retries,
             backoff: #backoff,
             retry_when: #retry_when,
@@ -330,12 +333,12 @@ impl TaskAttribute {
             delay_ms: #delay_ms,
             timeout_ms: #timeout_ms,
             queue_timeout_ms: #queue_timeout_ms,
-            deadline_ms: #deadline_ms,
+            task_deadline_ms: #deadline_ms,
             priority: #priority,
             resources: #resources,
             idempotent: #idempotent,
-            speculates: #speculates,
-            caching: #caching,
+            speculate: #speculate,
+            ..#private::CallOptions::UNSET
         })
     }
 

@@ -53,6 +53,7 @@ use quote::quote;
 /// | `priority = n` | higher priorities start first | 0 |
 /// | `resources(cpus = 2, memory = "2GiB", gpu = 1)` | what a run needs | one cpu |
 /// | `idempotent = false` | never runs twice, even after a lost worker | `true` |
+/// | `speculate` | starts an unusually slow call again on an idle worker | `false` |
 /// | `codec = "bincode"`, `"cbor"` | accepted, and without effect: one encoding carries every type | |
 /// | `wait`, `wait(x, y)` | starts when the executions in its parameters have ended | at once |
 /// | `cache` | caches the results: see below | each call runs |

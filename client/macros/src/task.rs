@@ -88,7 +88,8 @@ impl Task<'_> {
         let digest =
             digest::constant(item, attribute.codec.as_deref().unwrap_or_default(), private);
         let digest = attribute.digest_with(&digest, private);
-        let policy = attribute.policy(private, output, *ignored);
+        let options = attribute.options(private, output);
+        let caching = attribute.caching(private, *ignored);
         let begin = self.begin();
         // A generic function has many types, known only where it is used.
         let function = (!self.is_generic()).then(|| quote!(#private::type_id_of(&#name)));
@@ -102,7 +103,8 @@ impl Task<'_> {
             static __ALLHANDS_TASK: #private::Task = #private::Task {
                 name: #full_name,
                 digest: <#name as #private::Source>::DIGEST,
-                policy: #policy,
+                options: #options,
+                caching: #caching,
                 wait: #wait,
                 path: ::core::any::type_name::<#name>,
                 functions: &[#function],

@@ -40,9 +40,9 @@ impl Key for BatchKey {
     }
 
     fn group(&self) -> Option<&str> {
-        let requested = self.patch.as_ref().and_then(|patch| patch.group.as_deref());
-        let of_parallel = || self.patch.as_ref()?.base.as_ref()?.policy.group.as_deref();
-        requested.or_else(|| self.entry.task()?.policy.group).or_else(of_parallel)
+        let requested = self.patch.as_ref().and_then(|patch| patch.options.group.as_deref());
+        let of_parallel = || self.patch.as_ref()?.base.as_ref()?.call_options.group.as_deref();
+        requested.or_else(|| self.entry.task()?.options.group.as_deref()).or_else(of_parallel)
     }
 
     fn call(&self) -> Option<&OnceLock<u32>> {
@@ -66,7 +66,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     if let Some(Purpose::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
         return Err(Error::new(ErrorKind::OthersJob { job }));
     }
-    call.patch().map_or(Ok(()), Patch::check).map_err(|wrong| fail(Reason::Option(wrong)))?;
+    call.check_options().map_err(|wrong| fail(Reason::Option(wrong)))?;
     let name =
         call.function_name().map_err(|source| fail(Reason::Function { index: 0, source }))?;
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));

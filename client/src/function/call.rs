@@ -4,11 +4,14 @@
 //! it is compiled once, in this crate, and not again in each program.
 
 mod key;
+mod options;
 mod patch;
 mod validation;
 
 pub(crate) use key::{Given, inherited_given};
-pub(crate) use patch::{ParallelOptions, Patch, check_group, check_resources, millis};
+pub use options::{CallOptions, CallResources, TaskResources};
+pub(crate) use options::{check_group, millis};
+pub(crate) use patch::{ParallelOptions, Patch};
 pub(crate) use validation::{Validation, find, validate};
 
 use std::fmt::Display;
@@ -221,14 +224,14 @@ impl Call {
         let options = BatchOptions { cache_step: Some(CacheStep::Find), ..BatchOptions::default() };
         let patch = lookup.patch_mut();
         patch.cached = self.cached().cloned().map(Arc::new);
-        patch.base = Some(Arc::new(ParallelOptions::new(&Policy::default(), options, None)));
+        patch.base = Some(Arc::new(ParallelOptions::new(CallOptions::UNSET, options, None)));
         Some(lookup)
     }
 
     /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
     pub(crate) fn recalled(&self) -> Option<&Caching> {
         let patch = self.extra.as_ref().map(|extra| &extra.patch);
-        let anew = patch.is_some_and(|patch| patch.refresh || patch.recurs.is_some());
+        let anew = patch.is_some_and(|patch| patch.refresh || patch.options.recurs.is_some());
         self.caching().filter(|_| !anew)
     }
 
@@ -276,21 +279,44 @@ impl Call {
         &mut self.extra.get_or_insert_default().patch
     }
 
-    /// Applies the `#[task]` options, then the call's options, to the batch's `policy`.
-    pub(crate) fn apply_policy(&self, policy: &mut Policy) {
-        let state = state_of(self.entry);
-        if let Some(task) = state.task() {
-            task.policy.apply(policy);
+    /// The options that the call runs with: its own override those of its `#[task]`, which
+    /// override `defaults`.
+    pub(crate) fn options(&self, defaults: &CallOptions) -> CallOptions {
+        let mut options = defaults.clone();
+        if let Some(task) = state_of(self.entry).task() {
+            options = options.overridden_by(&task.options);
         }
-        policy.caching = state.cached().map(|cached| cached.caching.clone());
-        if let Some(patch) = self.patch() {
-            patch.apply(policy);
+        if let Some(extra) = &self.extra {
+            options = options.overridden_by(&extra.patch.options);
+        }
+        options
+    }
+
+    /// Rejects options of the call that are invalid, or that contradict its `#[task]`.
+    pub(crate) fn check_options(&self) -> Result<(), &'static str> {
+        match self.patch() {
+            Some(_) => self.options(&CallOptions::UNSET).check(),
+            None => Ok(()),
         }
     }
 
-    /// Whether its `#[task]` asks for `speculate`.
-    pub(crate) fn speculates(&self) -> bool {
-        state_of(self.entry).task().is_some_and(|task| task.policy.speculates)
+    /// Encodes `options` together with the cache settings of this call.
+    pub(crate) fn encode_options(
+        &self,
+        options: CallOptions,
+        batch: BatchOptions,
+    ) -> (Policy, BatchOptions) {
+        // A recurrent call's result has another type than its function's, so it is not cached.
+        let mut caching = self.caching().filter(|_| options.recurs.is_none()).cloned();
+        if let Some(caching) = &mut caching {
+            caching.refresh |= self.patch().is_some_and(|patch| patch.refresh);
+        }
+        options.encode(caching, batch)
+    }
+
+    /// The policy of the call, on top of `defaults`.
+    pub(crate) fn policy(&self, defaults: &CallOptions) -> Policy {
+        self.encode_options(self.options(defaults), BatchOptions::default()).0
     }
 
     /// The function's name between processes.
@@ -298,7 +324,10 @@ impl Call {
     /// # Errors
     /// The function, or a predicate of the call, is not in the executable.
     pub(crate) fn function_name(&self) -> Result<FunctionName, NotInExecutable> {
-        let judges = self.patch().into_iter().flat_map(|patch| [patch.retry_when, patch.recurs]);
+        let judges = self
+            .patch()
+            .into_iter()
+            .flat_map(|patch| [patch.options.retry_when, patch.options.recurs]);
         judges.flatten().try_for_each(|judge| judge.name().map(drop))?;
         self.entry.name()
     }
@@ -306,11 +335,11 @@ impl Call {
     /// The batch of a call that is submitted alone, with the variables `env` before its own.
     pub(crate) fn spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
         let base = self.patch().and_then(|patch| patch.base.as_deref());
-        let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());
-        let mut options = base.map_or_else(BatchOptions::default, |base| base.options.clone());
-        options.env.splice(..0, env);
-        options.speculates |= self.speculates();
-        self.apply_policy(&mut policy);
+        let call_options =
+            self.options(base.map_or(&CallOptions::UNSET, |base| &base.call_options));
+        let mut batch = base.map_or_else(BatchOptions::default, |base| base.options.clone());
+        batch.env.splice(..0, env);
+        let (policy, options) = self.encode_options(call_options, batch);
         let label = self.entry.label();
         let functions = vec![described(self.entry, name, label.clone())];
         BatchSpec { name: label, functions, policy, options }

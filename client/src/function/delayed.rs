@@ -13,7 +13,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::policy::Policy;
 use serde::de::DeserializeOwned;
 
-use crate::function::call::{Call, MemorySettings, Patch, Source};
+use crate::function::call::{Call, CallOptions, MemorySettings, Patch, Source};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;
@@ -228,8 +228,7 @@ pub struct Parts<'a, R> {
 /// The parts of a call.
 pub fn parts<R>(delayed: &Delayed<R>) -> Parts<'_, R> {
     let call = &delayed.call;
-    let mut policy = Policy::default();
-    call.apply_policy(&mut policy);
+    let policy = call.policy(&CallOptions::UNSET);
     Parts {
         entry: call.entry,
         codec: call.codec(),

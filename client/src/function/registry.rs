@@ -14,11 +14,8 @@ use std::any::TypeId;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use allhands_common::policy::{Backoff, EqualCalls};
-use allhands_common::resources::Resources;
-
+use crate::function::call::CallOptions;
 use crate::function::entry::BeginFn;
-use crate::function::judge::Judge;
 use crate::source::Digest;
 
 /// All `#[task]` functions of the program.
@@ -33,7 +30,9 @@ pub struct Task {
     /// Digest of its source.
     pub digest: Digest,
     /// The options in the attribute.
-    pub policy: TaskPolicy,
+    pub options: CallOptions,
+    /// `cache`, `cache(...)`
+    pub caching: Option<TaskCaching>,
     /// A bit for each argument whose executions must end before the task starts.
     pub wait: u8,
     /// Its whole path, with the functions that it is inside of.
@@ -42,39 +41,6 @@ pub struct Task {
     pub functions: &'static [TypeId],
     /// For an `async fn`: returns the function that starts a call, if the future is `Send`.
     pub begin: Option<fn() -> Option<BeginFn>>,
-}
-
-/// The part of the policy that `#[task(...)]` gives; `None` leaves the default.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct TaskPolicy {
-    /// `retries = 3`
-    pub retries: Option<u32>,
-    /// `backoff = "100ms"`, or `backoff(first = "100ms", max = "30s")`
-    pub backoff: Option<Backoff>,
-    /// `when = predicate`
-    pub retry_when: Option<Judge>,
-    /// `memo`, `defer`
-    pub equal_calls: Option<EqualCalls>,
-    /// `group = "..."`
-    pub group: Option<&'static str>,
-    /// `delay = "2s"`
-    pub delay_ms: Option<u64>,
-    /// `timeout = "30s"`
-    pub timeout_ms: Option<u64>,
-    /// `queue_timeout = "5m"`
-    pub queue_timeout_ms: Option<u64>,
-    /// `deadline = "1h"`
-    pub deadline_ms: Option<u64>,
-    /// `priority = 10`
-    pub priority: Option<i16>,
-    /// `resources(cpus = 2, memory = "2GiB", gpu = 1)`
-    pub resources: Option<TaskResources>,
-    /// `idempotent = false`
-    pub idempotent: Option<bool>,
-    /// `speculate`
-    pub speculates: bool,
-    /// `cache`, `cache(...)`
-    pub caching: Option<TaskCaching>,
 }
 
 /// `cache(...)`
@@ -104,24 +70,6 @@ pub enum Version {
     },
     /// The hash of the executable: each build is a new version.
     Program,
-}
-
-/// Resources as a constant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TaskResources {
-    /// Slots.
-    pub cpus: u32,
-    /// Memory, in bytes; 0 = not counted.
-    pub memory_bytes: u64,
-    /// Custom resources: name and count.
-    pub custom: &'static [(&'static str, u32)],
-}
-
-impl From<TaskResources> for Resources {
-    fn from(constant: TaskResources) -> Self {
-        let plain = Self::cpus(constant.cpus).memory(constant.memory_bytes);
-        constant.custom.iter().fold(plain, |all, (name, count)| all.with(*name, *count))
-    }
 }
 
 /// The `TypeId` of a function item.

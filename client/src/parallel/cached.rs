@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::inbox::{Arrived, Inbox};
 use allhands_calls::outcomes::Outcomes;
-use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, STORED};
 
@@ -132,11 +131,13 @@ impl Run {
             if let Some(Doubt::Unchecked(mut call)) = doubts.remove(&index)
                 && !fits
             {
-                let (policy, options) = (&batch.defaults.policy, batch.defaults.options.clone());
-                let policy = Policy { fail_after: None, errors_count: false, ..policy.clone() };
+                let mut call_options = batch.defaults.call_options.clone();
+                call_options.fail_after = None;
+                call_options.errors_count = None;
+                let options = batch.defaults.options.clone();
                 let number = Some(self.inbox.call_number());
                 call.patch_mut().base =
-                    Some(Arc::new(ParallelOptions::new(&policy, options, number)));
+                    Some(Arc::new(ParallelOptions::new(call_options, options, number)));
                 doubts.insert(index, Doubt::Repeated(compute_again(*call, self.backend.cluster())));
             }
         }

@@ -37,7 +37,7 @@ impl Groups {
             None if hold => SEGMENT_TASKS_MAX as usize,
             None => STREAMED_MAX,
         };
-        let of = options.policy.batch_size.map_or(1, |tasks| tasks as usize);
+        let of = options.call_options.batch_size.map_or(1, |tasks| tasks as usize);
         let size = FIRST.min(most).next_multiple_of(of);
         Self { end: size, size, most, of }
     }

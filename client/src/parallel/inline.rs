@@ -21,7 +21,7 @@ use allhands_executor::{judge, panics};
 use bytes::Bytes;
 
 use super::Options;
-use super::run::{MapContext, Plan, Run, policy_of};
+use super::run::{MapContext, Plan, Run, check_in_parallel};
 use crate::error::{Finished, Reason, TaskError, TaskErrorKind};
 use crate::execution::fill;
 use crate::function::call::Call;
@@ -71,7 +71,8 @@ impl Inline {
         if let Some(source) = call.take_error() {
             return Err(Reason::Argument { index, source });
         }
-        let policy = policy_of(&self.options.policy, &call)?;
+        check_in_parallel(&call)?;
+        let policy = call.policy(&self.options.call_options);
         if policy.needs_cluster() {
             return self.on_cluster(call, index, decode);
         }

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use allhands_common::policy::Policy;
-
 use super::gate::Gate;
-use crate::function::call::{Call, Source};
+use crate::function::call::{Call, CallOptions, Source};
 
 /// Each method borrows the source. Held here, it would decide whether the user's futures and iterators are `Send`.
 #[derive(Debug)]
@@ -21,15 +19,13 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// `inline` is ignored if the first call [needs a cluster](Policy::needs_cluster).
+    /// `inline` is ignored if the first call needs a cluster.
     pub(super) fn new(source: &mut dyn Source, inline: bool) -> Self {
         let first = if inline { source.next() } else { None };
         let inline = inline
-            && first.as_ref().is_none_or(|first| {
-                let mut policy = Policy::default();
-                first.apply_policy(&mut policy);
-                !policy.needs_cluster()
-            });
+            && first
+                .as_ref()
+                .is_none_or(|first| !first.policy(&CallOptions::UNSET).needs_cluster());
         Self { first, inline, gate: None, taken: 0, is_closed: false }
     }
 

@@ -11,7 +11,7 @@ use std::{iter, thread};
 use allhands_calls::inbox::Wanted;
 
 use super::earlier::Keyed;
-use super::run::{Added, Run, policy_of};
+use super::run::{Added, Run, check_in_parallel};
 use crate::error::Reason;
 use crate::function::call::{Call, validate};
 
@@ -86,7 +86,8 @@ impl Run {
             let arguments = (earlier == Some(true)).then(|| call.arguments.clone());
             self.complete_key(call, index)?;
             if let (Some(keys), Some(_)) = (&self.keys, earlier) {
-                let idempotent = policy_of(&self.defaults().policy, call)?.idempotent;
+                check_in_parallel(call)?;
+                let idempotent = call.policy(&self.defaults().call_options).idempotent;
                 keyed.push(Keyed {
                     call,
                     index,

@@ -1,5 +1,6 @@
 //! The options of a `Parallel`.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
@@ -8,7 +9,7 @@ use std::time::Duration;
 use allhands_calls::arrays::handles::NamedArray;
 use allhands_calls::inbox::CallNumber;
 use allhands_common::options::BatchOptions;
-use allhands_common::policy::{Backoff, Policy, Prefer};
+use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
 
@@ -16,7 +17,7 @@ use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
-use crate::function::call::{Given, check_group, check_resources, millis};
+use crate::function::call::{CallOptions, CallResources, Given, check_group, millis};
 use crate::named;
 use crate::progress::{Callback, Display, Progress};
 
@@ -45,7 +46,8 @@ const KEEP_MS: u64 = 7 * 24 * 3_600_000;
 /// All options except the `OnError` mode.
 #[derive(Clone)]
 pub(crate) struct Options {
-    pub(crate) policy: Policy,
+    /// A `#[task]` and the call itself override these.
+    pub(crate) call_options: CallOptions,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) files: Vec<PathBuf>,
     pub(crate) outputs: Vec<PathBuf>,
@@ -53,7 +55,6 @@ pub(crate) struct Options {
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
     /// Whether a Rust program prefers threads. An interpreter's executors have a lower limit on them.
     pub(super) has_many_threads: bool,
-    pub(crate) speculates: bool,
     pub(crate) name: Option<String>,
     /// The name under which a later program takes these calls up.
     pub(crate) resume: Option<String>,
@@ -77,23 +78,26 @@ const N_JOBS_VARIABLE: &str = "ALLHANDS_N_JOBS";
 
 impl Options {
     pub(super) fn new() -> Self {
-        let mut policy = Policy::default();
+        let mut call_options = CallOptions::UNSET;
         // The variable applies to the program, not to calls that its tasks make.
         let setting = std::env::var(N_JOBS_VARIABLE)
             .ok()
             .filter(|setting| !setting.is_empty() && !executor::is_executor());
         let n_jobs = setting.map(|text| text.trim().parse());
         if let Some(Ok(n_jobs)) = n_jobs {
-            policy.n_jobs = n_jobs;
+            call_options.n_jobs = Some(n_jobs);
         }
-        Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::named(policy) }
+        Self {
+            is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))),
+            ..Self::named(call_options)
+        }
     }
 
     /// Options with what the shell has named.
-    fn named(policy: Policy) -> Self {
+    fn named(call_options: CallOptions) -> Self {
         let named = named::by_variables();
         let (env, outputs) = (named.env.clone(), named.outputs.clone());
-        Self { env, files: named.existing_files(), outputs, ..Self::of(policy) }
+        Self { env, files: named.existing_files(), outputs, ..Self::of(call_options) }
     }
 
     /// What goes into the keys of cached calls. Reads the files.
@@ -117,7 +121,6 @@ impl Options {
             options.env.push(initializer.variable(cluster, named)?);
         }
         options.has_many_threads |= self.has_many_threads;
-        options.speculates |= self.speculates;
         Ok(options)
     }
 
@@ -126,16 +129,15 @@ impl Options {
         Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
 
-    pub(crate) const fn of(policy: Policy) -> Self {
+    pub(crate) const fn of(call_options: CallOptions) -> Self {
         Self {
             is_n_jobs_invalid: false,
-            policy,
+            call_options,
             env: Vec::new(),
             files: Vec::new(),
             outputs: Vec::new(),
             initializer: None,
             has_many_threads: false,
-            speculates: false,
             name: None,
             resume: None,
             any_build: None,
@@ -158,8 +160,8 @@ impl Options {
     /// Whether tasks run in the caller's thread, as far as these options allow. A call's own options may not.
     pub(super) fn inline(&self) -> bool {
         let is_elsewhere = |cluster: &Cluster| cluster.data().data_plane().is_some();
-        self.policy.n_jobs == 1
-            && !self.policy.needs_cluster()
+        self.call_options.n_jobs == Some(1)
+            && !self.call_options.policy().needs_cluster()
             && self.env.is_empty()
             && self.files.is_empty()
             && self.initializer.is_none()
@@ -170,7 +172,7 @@ impl Options {
 
     /// How many threads the call asks for by number, unless `pre_dispatch` holds calls back.
     pub(super) fn threads(&self) -> usize {
-        let wanted = usize::try_from(self.policy.n_jobs).unwrap_or(0);
+        let wanted = self.call_options.n_jobs.and_then(|n| usize::try_from(n).ok()).unwrap_or(0);
         if self.has_many_threads && self.pre_dispatch.is_none() { wanted } else { 0 }
     }
 
@@ -181,7 +183,7 @@ impl Options {
 
     /// Validates the options. Invalid ones fail the call, so that the builder never panics.
     pub(crate) fn check(&self, stop_after: Option<u32>) -> Result<(), Reason> {
-        let Self { policy, pre_dispatch, .. } = self;
+        let Self { call_options, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
             return Err(Reason::Option(
                 "the variable ALLHANDS_N_JOBS must be a non-zero integer: the number of tasks \
@@ -194,14 +196,14 @@ impl Options {
         if executor::is_executor() {
             self.warn_in_task();
         }
-        check_speculation(self.speculates, policy)?;
-        if policy.n_jobs == 0 {
+        call_options.check().map_err(Reason::Option)?;
+        if call_options.n_jobs == Some(0) {
             return Err(Reason::Option(
                 "n_jobs(0) is invalid: use n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
                  run in this thread, or the maximum number of tasks that may run at once",
             ));
         }
-        if policy.batch_size == Some(0) {
+        if call_options.batch_size == Some(0) {
             return Err(Reason::Option(
                 "batch_size(0) is invalid: give the number of tasks that a worker process gets at \
                  a time, or BatchSize::Auto",
@@ -212,17 +214,13 @@ impl Options {
                 "pre_dispatch(0) is invalid: at least one task must be dispatched",
             ));
         }
-        if let (Some(ahead), Some(size)) = (*pre_dispatch, policy.batch_size)
+        if let (Some(ahead), Some(size)) = (*pre_dispatch, call_options.batch_size)
             && ahead < size as usize
         {
             return Err(Reason::Option(
                 "pre_dispatch is less than batch_size, so a batch could never be filled: raise \
                  pre_dispatch or lower batch_size",
             ));
-        }
-        check_resources(&policy.resources).map_err(Reason::Option)?;
-        if let Some(group) = &policy.group {
-            check_group(group).map_err(Reason::Option)?;
         }
         if self.resume.as_ref().is_some_and(|name| check_group(name).is_err()) {
             return Err(Reason::Option("the name passed to `resume` must be 1 to 128 bytes long"));
@@ -270,21 +268,10 @@ impl Options {
     }
 }
 
-/// Refuses to speculate with calls that must not run twice.
-pub(super) const fn check_speculation(speculates: bool, policy: &Policy) -> Result<(), Reason> {
-    match speculates && !policy.idempotent {
-        true => Err(Reason::Option(
-            "`speculate` starts a slow call a second time, which a call that is not `idempotent` \
-             forbids: remove one of the two options",
-        )),
-        false => Ok(()),
-    }
-}
-
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
-            .field("policy", &self.policy)
+            .field("policy", &self.call_options.policy())
             .field("env", &self.env)
             .field("files", &self.files)
             .field("outputs", &self.outputs)
@@ -313,7 +300,7 @@ impl<M: OnError> Parallel<M> {
     /// [`replicas`](Self::replicas), [`resume`](Self::resume), a cache, or [`on`](Self::on) with a
     /// cluster that is not embedded. If the first call has one, all calls run there.
     pub fn n_jobs(mut self, n: i32) -> Self {
-        self.options.policy.n_jobs = n;
+        self.options.call_options.n_jobs = Some(n);
         self.options.is_n_jobs_invalid = false;
         self
     }
@@ -321,7 +308,7 @@ impl<M: OnError> Parallel<M> {
     /// Chooses between processes (the default) and threads in one process. Threads suit tasks that
     /// wait more than they compute. They get their [`n_jobs`](Self::n_jobs), up to 4,096 on each worker.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
-        self.options.policy.prefer = prefer;
+        self.options.call_options.prefer = Some(prefer);
         self.options.has_many_threads = prefer == Prefer::Threads;
         self
     }
@@ -331,7 +318,7 @@ impl<M: OnError> Parallel<M> {
     /// A fixed number is followed exactly, unless the tasks' arguments together exceed the message
     /// size of 4 MiB.
     pub fn batch_size(mut self, size: impl Into<BatchSize>) -> Self {
-        self.options.policy.batch_size = match size.into() {
+        self.options.call_options.batch_size = match size.into() {
             BatchSize::Auto => None,
             BatchSize::Tasks(tasks) => Some(tasks),
         };
@@ -376,20 +363,20 @@ impl<M: OnError> Parallel<M> {
 
     /// Limits how long each task may run, from its start on the executor.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.options.policy.timeout_ms = Some(millis(timeout));
+        self.options.call_options.timeout_ms = Some(millis(timeout));
         self
     }
 
     /// Limits how long the whole call may take.
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.options.policy.deadline_ms = Some(millis(deadline));
+        self.options.call_options.deadline_ms = Some(millis(deadline));
         self
     }
 
     /// Limits how long each task may wait for a slot. The time counts from when the task's
     /// dependencies have ended and its delay is over.
     pub fn queue_timeout(mut self, timeout: Duration) -> Self {
-        self.options.policy.queue_timeout_ms = Some(millis(timeout));
+        self.options.call_options.queue_timeout_ms = Some(millis(timeout));
         self
     }
 
@@ -397,25 +384,25 @@ impl<M: OnError> Parallel<M> {
     ///
     /// Tasks of a lost worker run again regardless of this option.
     pub fn retries(mut self, retries: u32) -> Self {
-        self.options.policy.retries = retries;
+        self.options.call_options.retries = Some(retries);
         self
     }
 
     /// Sets the pause before the first retry. The pause doubles with each retry, up to `max`.
     pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
-        self.options.policy.backoff = Backoff { first_ms: millis(first), max_ms: millis(max) };
+        self.options.call_options.set_backoff(first, max);
         self
     }
 
     /// Sets the priority. Of one identity's calls, those with a higher priority start first. The default is 0.
     pub fn priority(mut self, priority: i16) -> Self {
-        self.options.policy.priority = priority;
+        self.options.call_options.priority = Some(priority);
         self
     }
 
     /// Sets the resources that each task needs while it runs. The default is one slot.
     pub fn resources(mut self, resources: Resources) -> Self {
-        self.options.policy.resources = resources;
+        self.options.call_options.resources = Some(CallResources::Owned(resources));
         self
     }
 
@@ -424,7 +411,7 @@ impl<M: OnError> Parallel<M> {
     /// With `false`, such a task ends as abandoned. A task then never runs twice, so
     /// [`retries`](Self::retries) has no effect.
     pub fn idempotent(mut self, idempotent: bool) -> Self {
-        self.options.policy.idempotent = idempotent;
+        self.options.call_options.idempotent = Some(idempotent);
         self
     }
 
@@ -433,14 +420,14 @@ impl<M: OnError> Parallel<M> {
     /// The first result counts, and the other call is cancelled. Both run at once, so their side effects overlap.
     /// It cannot be combined with [`idempotent(false)`](Self::idempotent).
     pub fn speculate(mut self, speculate: bool) -> Self {
-        self.options.speculates = speculate;
+        self.options.call_options.speculate = Some(speculate);
         self
     }
 
     /// Sets whether the cluster records these tasks for `allhands job ID --timeline` and `--graph`.
     /// The default is `true`. Recording costs a little per range of tasks, and nothing per task.
     pub fn record(mut self, record: bool) -> Self {
-        self.options.policy.record = record;
+        self.options.call_options.record = Some(record);
         self
     }
 
@@ -520,7 +507,7 @@ impl<M: OnError> Parallel<M> {
     /// Puts the calls into a group, unless a call names its own. The group is shown with the job,
     /// and can be cancelled with [`cancel_group`](Cluster::cancel_group).
     pub fn group(mut self, name: impl Into<String>) -> Self {
-        self.options.policy.group = Some(name.into());
+        self.options.call_options.group = Some(Cow::Owned(name.into()));
         self
     }
 

@@ -30,7 +30,7 @@ use super::cached::CachedCalls;
 use super::groups::Groups;
 use super::resume::Keys;
 use crate::error::{Finished, Reason, RunError};
-use crate::function::call::{Call, Patch};
+use crate::function::call::{Call, CallOptions, Patch};
 use crate::function::entry::Entry;
 use crate::function::registry::described;
 use crate::indices::Indices;
@@ -87,7 +87,8 @@ pub(super) struct Plan<'a> {
 /// What a part has, unless its calls override it. Calls with other defaults go to other parts.
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
-    pub(super) policy: Policy,
+    pub(super) call_options: CallOptions,
+    /// The variables and files of the batch.
     pub(super) options: BatchOptions,
     name: Option<String>,
     pub(super) shared: MapContext,
@@ -116,8 +117,8 @@ impl MapContext {
 /// One part of the call: a batch of tasks with one policy.
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
-    policy: Policy,
-    speculates: bool,
+    /// The encoded options of its calls, without the variables and files of `defaults`.
+    encoded_options: (Policy, BatchOptions),
     pub(super) defaults: Arc<PartDefaults>,
     /// Its functions, by number.
     pub(super) entries: Vec<&'static Entry>,
@@ -148,12 +149,12 @@ impl Run {
     /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being taken one by one.
     pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
         let Plan { options, stop_after, errors_count, mut shared } = plan;
-        let mut policy = options.policy.clone();
+        let mut call_options = options.call_options.clone();
         let unreadable = |error| RunError::new(Reason::Cluster(error), Finished::default());
         let keys = Keys::of(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
         // Failures stop a named run only while its program is there to hear of them.
-        policy.fail_after = stop_after.filter(|_| keys.is_none());
-        policy.errors_count = errors_count;
+        call_options.fail_after = stop_after.filter(|_| keys.is_none());
+        call_options.errors_count = Some(errors_count);
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
         let rules = Rules { hold, stop_after, errors_count, replicas };
         let inbox = Arc::new(Inbox::new(rules, options.call.clone().unwrap_or_default()));
@@ -172,7 +173,7 @@ impl Run {
         own.env.extend(cached.variable().map_err(unreadable)?);
         own.env.splice(..0, surroundings::environment(elsewhere));
         let name = options.name.clone();
-        let defaults = Arc::new(PartDefaults { policy, options: own, name, shared });
+        let defaults = Arc::new(PartDefaults { call_options, options: own, name, shared });
         let mut planned = backend.cluster().map(|cluster| cluster.session().plan());
         planned.iter_mut().for_each(|planned| planned.set(None));
         Ok(Self {
@@ -216,7 +217,7 @@ impl Run {
 
     /// The deadline that the user gave, in milliseconds.
     pub(super) fn deadline_ms(&self) -> Option<u64> {
-        self.defaults.policy.deadline_ms
+        self.defaults.call_options.deadline_ms
     }
 
     /// The defaults of the next task.
@@ -376,15 +377,18 @@ impl Run {
         let index = self.given;
         let entry = call.entry;
         let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
-        let policy = policy_of(&self.defaults.policy, call)?;
-        let speculates = self.defaults.options.speculates || call.speculates();
-        super::options::check_speculation(speculates, &policy)?;
+        check_in_parallel(call)?;
+        let mut call_options = call.options(&self.defaults.call_options);
+        call_options.check().map_err(Reason::Option)?;
+        // `memo` and `defer` in `#[task]` apply only to submitted calls.
+        call_options.equal_calls = None;
+        // Once encoded, an option that is set to its default equals one that is not set.
+        let encoded_options = call.encode_options(call_options.clone(), BatchOptions::default());
         let shared = &self.defaults.shared;
         let function = || described(entry, name, shared.label(entry));
         for (place, part) in self.parts.iter_mut().enumerate() {
             let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults)
-                && part.policy == policy
-                && part.speculates == speculates;
+                && part.encoded_options == encoded_options;
             if !is_alike || part.sealed || part.indices.tasks() == PART_TASKS_MAX {
                 continue;
             }
@@ -399,12 +403,14 @@ impl Run {
         // The deadline applies to the whole call, so a later part has less time.
         let passed = self.parts.first().map_or(Duration::ZERO, |_| self.begun.elapsed());
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(passed));
+        call_options.deadline_ms =
+            call_options.deadline_ms.map(|limit| limit.saturating_sub(passed));
+        let (policy, options) = call.encode_options(call_options, self.defaults.options.clone());
         let spec = BatchSpec {
             name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.shared.label(entry)),
             functions: vec![function()],
-            policy: Policy { deadline_ms, ..policy.clone() },
-            options: BatchOptions { speculates, ..self.defaults.options.clone() },
+            policy,
+            options,
         };
         let bytes = spec_bytes(&spec);
         if bytes > SPEC_BYTES_MAX {
@@ -433,8 +439,7 @@ impl Run {
         let defaults = Arc::clone(&self.defaults);
         self.parts.push(OpenBatch {
             outbox,
-            policy,
-            speculates,
+            encoded_options,
             defaults,
             entries,
             indices,
@@ -490,7 +495,7 @@ impl Run {
     /// per part: an incomplete range would wait for the caller, and the caller for it. In a task it is at least one
     /// group.
     pub(super) fn least_ahead(&self) -> usize {
-        let size = self.defaults.policy.batch_size.map_or(0, |size| size as usize);
+        let size = self.defaults.call_options.batch_size.map_or(0, |size| size as usize);
         size.saturating_mul(self.parts.len().max(1)).max(self.groups.size + self.threads)
     }
 
@@ -499,7 +504,7 @@ impl Run {
     /// ranges run. Until then it returns the count of ended tasks at which to call it again. In a task, every group is
     /// complete.
     pub(super) fn complete_ranges(&mut self) -> Option<u64> {
-        let size = self.defaults.policy.batch_size?;
+        let size = self.defaults.call_options.batch_size?;
         if self.parts.len() < 2 || self.groups.size > 0 {
             return None;
         }
@@ -597,25 +602,17 @@ impl Drop for Run {
     }
 }
 
-/// The policy of one task: `base` with the task's own options applied.
-///
-/// # Errors
-/// An option is invalid, or not allowed in a `Parallel`.
-pub(super) fn policy_of(base: &Policy, call: &Call) -> Result<Policy, Reason> {
-    let patch = call.patch();
-    patch.map_or(Ok(()), Patch::check).map_err(Reason::Option)?;
-    if patch.is_some_and(|patch| patch.equal_calls.is_some()) {
+/// Rejects options of a call that are invalid, or not allowed in a `Parallel`.
+pub(super) fn check_in_parallel(call: &Call) -> Result<(), Reason> {
+    call.check_options().map_err(Reason::Option)?;
+    if call.patch().is_some_and(|patch| patch.options.equal_calls.is_some()) {
         return Err(Reason::Option(
             "`memo` and `defer` cannot be used in a `Parallel`, which never skips duplicate \
              calls: remove the option, or submit the calls one by one, as in \
              `f::delayed(x).memo().submit()`",
         ));
     }
-    let mut policy = base.clone();
-    call.apply_policy(&mut policy);
-    // `memo` and `defer` in `#[task]` apply only to submitted calls.
-    policy.equal_calls = None;
-    Ok(policy)
+    Ok(())
 }
 
 fn of_cluster(error: ClusterError) -> Reason {

@@ -67,7 +67,7 @@ impl UntypedRun {
         ahead: ReadAhead,
         ordered: bool,
     ) -> Result<Self, RunError> {
-        let window = Window::new(ahead, &plan.options.policy);
+        let window = Window::new(ahead, &plan.options.call_options.policy());
         let run = Run::open(Plan { stop_after: None, ..plan }, false)?;
         let base = Arc::clone(run.defaults());
         Ok(Self {

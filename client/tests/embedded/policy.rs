@@ -95,6 +95,18 @@ fn call_scheduled_for_later_does_not_block_other_calls() {
     assert!(SystemTime::now() >= soon);
 }
 
+#[allhands::task(idempotent = false)]
+fn pay(amount: u64) -> u64 {
+    amount
+}
+
+#[allhands::test]
+fn single_call_can_speculate_unless_its_task_must_not_run_twice() {
+    assert_eq!(delayed(add)(1, 2).speculate(true).submit().unwrap().result().unwrap(), 3);
+    let error = delayed(pay)(1).speculate(true).submit().unwrap_err();
+    assert!(error.to_string().contains("`speculate` starts a slow call"), "{error}");
+}
+
 #[allhands::test]
 fn task_can_wait_for_a_child_task_scheduled_for_later() {
     fn parent(file: std::path::PathBuf) -> u64 {

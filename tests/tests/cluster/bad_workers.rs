@@ -67,6 +67,13 @@ fn speculating(bad_worker: u32, n: u64) -> u64 {
     work(Bad::Hangs, bad_worker, n)
 }
 
+/// A task whose calls hang on the bad worker, and ask for speculation one by one.
+fn submit_speculating_calls(bad_worker: u32) -> Vec<u64> {
+    let calls = (0..CALLS).map(|n| delayed(work)(Bad::Hangs, bad_worker, n).speculate(true));
+    let executions: Vec<_> = calls.map(|call| call.submit().unwrap()).collect();
+    executions.into_iter().map(|execution| execution.result().unwrap()).collect()
+}
+
 fn pid_of(dev: &Dev, worker: &str) -> u32 {
     dev.pid(worker).as_raw_nonzero().get().unsigned_abs()
 }
@@ -80,6 +87,9 @@ pub(crate) fn function_can_ask_for_speculation() {
     let cluster = connect(&dev);
     let executions: Vec<_> = calls().map(|call| cluster.submit(call).unwrap()).collect();
     assert!(executions.into_iter().map(|one| one.result().unwrap()).eq(0..CALLS));
+    let cluster = connect(&dev);
+    let parent = cluster.submit(delayed(submit_speculating_calls)(pid)).unwrap();
+    assert_eq!(parent.result().unwrap(), Vec::from_iter(0..CALLS));
 }
 
 /// Marks its worker as busy, and waits for the file `open`. Returns the worker's pid.

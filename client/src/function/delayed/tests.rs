@@ -92,8 +92,8 @@ fn options_set_on_a_call_override_those_of_the_task_attribute() {
         .queue_timeout(Duration::MAX)
         .priority(-4)
         .resources(Resources::cpus(2).with("gpu", 1));
-    let mut policy = Policy { n_jobs: 7, retries: 1, ..Policy::default() };
-    call.call.apply_policy(&mut policy);
+    let defaults = CallOptions { n_jobs: Some(7), retries: Some(1), ..CallOptions::UNSET };
+    let policy = call.call.policy(&defaults);
     let backoff = allhands_common::policy::Backoff { first_ms: 5, max_ms: 1000 };
     let expected = Policy {
         n_jobs: 7,
@@ -109,9 +109,24 @@ fn options_set_on_a_call_override_those_of_the_task_attribute() {
 }
 
 #[test]
+fn call_without_options_has_the_default_policy() {
+    assert_eq!(CallOptions::UNSET, CallOptions::default());
+    assert_eq!(delayed(add)(1, 2).call.policy(&CallOptions::UNSET), Policy::default());
+}
+
+#[test]
+fn speculate_reaches_the_batch_of_a_submitted_call() {
+    for speculate in [false, true] {
+        let call = delayed(add)(1, 2).speculate(speculate).call;
+        let spec = call.spec(call.function_name().unwrap(), Vec::new());
+        assert_eq!(spec.options.speculates, speculate);
+        assert_eq!(spec.policy, Policy::default());
+    }
+}
+
+#[test]
 fn zero_timeout_is_rounded_up_to_one_millisecond() {
-    let mut policy = Policy::default();
-    delayed(add)(1, 2).timeout(Duration::ZERO).call.apply_policy(&mut policy);
+    let policy = delayed(add)(1, 2).timeout(Duration::ZERO).call.policy(&CallOptions::UNSET);
     assert_eq!(policy.timeout_ms, Some(1));
 }
 

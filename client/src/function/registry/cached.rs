@@ -33,7 +33,7 @@ pub(crate) struct Cached {
 impl Cached {
     /// The settings from `#[task(cache)]`, if the task has them.
     pub(super) fn of_task(state: &FunctionState, entry: &'static Entry) -> Option<Self> {
-        let declared = state.task()?.policy.caching.as_ref()?;
+        let declared = state.task()?.caching.as_ref()?;
         Self::new(entry, state, Some(declared), declared.namespace, declared.max_age_ms)
     }
 
@@ -44,7 +44,7 @@ impl Cached {
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
         let state = state_of(entry);
-        let declared = state.task().and_then(|task| task.policy.caching.as_ref());
+        let declared = state.task().and_then(|task| task.caching.as_ref());
         let namespace =
             namespace.or_else(|| declared.map(|declared| declared.namespace)).unwrap_or_default();
         let max_age_ms = max_age_ms.or_else(|| declared.and_then(|declared| declared.max_age_ms));
@@ -141,7 +141,7 @@ enum Twins {
 
 impl Twins {
     fn of(task: &Task) -> Self {
-        let version = |task: &Task| match task.policy.caching.as_ref().map(|it| it.version) {
+        let version = |task: &Task| match task.caching.as_ref().map(|it| it.version) {
             None | Some(Version::Source) => Err(task.digest),
             Some(own) => Ok(own),
         };

@@ -51,9 +51,10 @@ impl Merged {
     }
 
     fn submit(&mut self, mut call: Call) -> Result<Call> {
-        let Options { policy, call: number, cluster, .. } = &self.options;
+        let Options { call_options, call: number, cluster, .. } = &self.options;
         if self.base.is_none() {
-            let base = ParallelOptions::new(policy, self.of_batches.clone(), number.clone());
+            let base =
+                ParallelOptions::new(call_options.clone(), self.of_batches.clone(), number.clone());
             let given = self.options.given()?;
             self.base = Some(Arc::new(ParallelOptions { given, ..base }));
         }
@@ -66,8 +67,8 @@ impl Source for (&mut Merged, &mut (dyn Source + '_)) {
     fn next(&mut self) -> Option<Call> {
         let (merged, source) = self;
         let call = merged.refused.is_none().then(|| source.next())??;
-        let of_task = call.entry.task().is_some_and(|task| task.policy.equal_calls.is_some());
-        if !of_task && call.patch().is_none_or(|patch| patch.equal_calls.is_none()) {
+        let of_task = call.entry.task().is_some_and(|task| task.options.equal_calls.is_some());
+        if !of_task && call.patch().is_none_or(|patch| patch.options.equal_calls.is_none()) {
             return Some(call);
         }
         merged.submit(call).map_err(|error| merged.refused = Some(error)).ok()

@@ -204,7 +204,9 @@ impl Tree {
         let options = &mut self.options;
         // A named run has a session of its own, and its long results belong to that.
         options.cluster = flow.cluster().cloned();
-        (options.resume, options.pre_dispatch, options.policy.batch_size) = (None, None, None);
+        options.resume = None;
+        options.pre_dispatch = None;
+        options.call_options.batch_size = None;
         (options.verbose, options.progress) = (0, None);
         // A group may be longer than a call is allowed to be.
         options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
@@ -213,7 +215,7 @@ impl Tree {
 
     fn open_round(&self, source: &mut dyn Source, pass_on: PassOn) -> Result<Flow> {
         let mut options = self.options.clone();
-        if let Some(limit_ms) = &mut options.policy.deadline_ms {
+        if let Some(limit_ms) = &mut options.call_options.deadline_ms {
             *limit_ms = limit_ms.saturating_sub(millis(self.begun.elapsed())).max(1);
         }
         Flow::open(&options, self.shared.clone(), Some(1), source, pass_on)

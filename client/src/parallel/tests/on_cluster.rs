@@ -124,6 +124,29 @@ fn timeout_of_one_call_does_not_apply_to_others_in_the_same_run() {
 }
 
 #[test]
+fn speculate_on_a_call_overrides_its_parallel() {
+    for default in [false, true] {
+        let (cluster, told) = watched(Manner::default());
+        let plain = |n| delayed(square)(n);
+        let calls = [plain(1), plain(2).speculate(!default), plain(3).speculate(default)];
+        let parallel = Parallel::new().on(&cluster).speculate(default);
+        assert_eq!(parallel.run(calls).unwrap(), [1, 4, 9]);
+        let opened = told.lock().unwrap().opened.clone();
+        let mut parts: Vec<_> =
+            opened.iter().map(|(spec, tasks)| (*tasks, spec.options.speculates)).collect();
+        parts.sort_unstable();
+        assert_eq!(parts, [(1, !default), (2, default)]);
+    }
+}
+
+#[test]
+fn call_cannot_speculate_in_a_parallel_that_is_not_idempotent() {
+    let parallel = Parallel::new().on(&cluster(Manner::default())).idempotent(false);
+    let error = parallel.run([delayed(square)(1).speculate(true)]).unwrap_err();
+    assert!(error.to_string().contains("`speculate` starts a slow call"), "{error}");
+}
+
+#[test]
 fn parallel_calls_with_one_task_each_are_combined_into_shared_batches() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster);
