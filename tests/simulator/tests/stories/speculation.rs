@@ -60,6 +60,17 @@ fn new_leader_speculates_without_having_seen_a_call_end() {
 }
 
 #[test]
+fn single_call_without_known_peers_is_copied_only_by_a_new_leader() {
+    let behaviour = |_, _, tries| if tries == 0 { HANGS } else { GOOD };
+    let mut fleet = Fleet::new((2, 1), 1, speculating(Policy::default()), behaviour);
+    fleet.run_until(10_000);
+    assert_eq!(fleet.tries[&0].len(), 1);
+    let fleet = fleet.change_leader().run();
+    assert_eq!(fleet.tries[&0].len(), 2);
+    assert_eq!(fleet.failed(), 0);
+}
+
+#[test]
 fn copies_count_for_n_jobs() {
     let behaviour = |_, index, _| if index == 1 { Try::Takes(20_000) } else { GOOD };
     let one = Policy { n_jobs: 1, ..Policy::default() };

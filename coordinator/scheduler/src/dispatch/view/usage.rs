@@ -211,7 +211,10 @@ impl Dispatcher {
             let batch = state.batches.get(&attempt.batch)?;
             let measured = self.backlog.cost(state, attempt.batch, batch).task_ns;
             // The peers may have ended under an earlier leader. Then a needless copy is better than a job that hangs.
-            let unmeasured = (batch.spec.options.speculates && batch.ended() > 0).then_some(0);
+            // A call that a task submits is a batch of its own, which does not show its peers.
+            let is_inherited_single_call = batch.tasks == 1 && running.attempt.term < self.term();
+            let may_have_peers = batch.ended() > 0 || is_inherited_single_call;
+            let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
             let peers_us = measured.or(unmeasured).map(|ns| ns / 1000);
             // The list's own age does not count: the task may have ended, with its outcome on the way.
             let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_TIMES);
