@@ -137,7 +137,7 @@ impl Agent {
 
     /// Sends the unsent calls whose number is below `made`.
     fn flush_calls_before(&mut self, made: u64, out: &mut Vec<AgentAction>) {
-        if !self.registered {
+        if !self.registration.is_accepted() {
             return;
         }
         let Calls { all, unsent, .. } = &mut self.calls;
@@ -148,7 +148,7 @@ impl Agent {
         for id in core::mem::replace(unsent, rest) {
             let call = self.calls.all.get_mut(&id).filter(|call| call.sent.is_none());
             let Some(call) = call else { continue };
-            call.sent = Some(self.heartbeats);
+            call.sent = Some(self.heartbeats.count());
             let named = 4 * call.child.named_bytes();
             let ChildCall { context, segment, .. } = &call.child;
             let more = context.bytes.len() + segment.bytes.len() + named + CALL_BYTES;
@@ -167,7 +167,7 @@ impl Agent {
 
     /// Queues overdue calls to be sent again, or `all` of them for a new leader.
     pub(crate) fn repeat_calls(&mut self, all: bool) {
-        let now = self.heartbeats;
+        let now = self.heartbeats.count();
         let late = |sent: u64| all || sent + ANSWER_HEARTBEATS <= now;
         let Calls { all, unsent, .. } = &mut self.calls;
         for (id, call) in all.iter_mut().filter(|(_, call)| call.sent.is_some_and(late)) {
@@ -198,7 +198,7 @@ impl Agent {
 
     /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until it has been sent.
     pub(crate) fn send_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
-        if self.registered {
+        if self.registration.is_accepted() {
             // Earlier calls go first, so that the cancel covers them.
             self.flush_calls(out);
             out.push(AgentAction::Send(cancel.clone()));
@@ -206,13 +206,13 @@ impl Agent {
                 return;
             }
         }
-        let sent = self.registered.then_some(self.heartbeats);
+        let sent = self.registration.is_accepted().then_some(self.heartbeats.count());
         self.cancels.push_back(PendingCancel { made: self.calls.made, sent, message: cancel });
     }
 
     /// Drops the cancels that the leader must have committed by now.
     pub(crate) fn forget_cancels(&mut self) {
-        let now = self.heartbeats;
+        let now = self.heartbeats.count();
         let is_old = |cancel: &mut PendingCancel| {
             cancel.sent.is_some_and(|sent| sent + CANCEL_HEARTBEATS <= now)
         };
@@ -226,7 +226,7 @@ impl Agent {
             self.flush_calls_before(made, out);
             out.push(AgentAction::Send(message.clone()));
             if !is_of_group(&message) {
-                let sent = Some(self.heartbeats);
+                let sent = Some(self.heartbeats.count());
                 self.cancels.push_back(PendingCancel { made, sent, message });
             }
         }
@@ -240,7 +240,7 @@ impl Agent {
             return;
         };
         if has_hidden_answer {
-            self.doubt();
+            self.heartbeats.require_inventory();
         }
         if let Some(owner) = unwanted_by {
             let (batch, tasks) = (child.batch, TaskRange::new(0, child.tasks));

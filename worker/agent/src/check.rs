@@ -68,10 +68,7 @@ impl Agent {
                 return broken("an outcome is held back for a call", what);
             }
         }
-        let bytes: usize = self.owed.values().map(|owed| owed.segment.len()).sum();
-        if bytes != self.owed_bytes {
-            return broken("owed bytes are counted", format!("{bytes}, not {}", self.owed_bytes));
-        }
+        self.reports.check()?;
         for (id, owed) in self.all_owed() {
             let open = self.attempts.get(&id).map(|attempt| &attempt.open);
             if open.is_some_and(|open| open.intersection(owed.range).next().is_some()) {

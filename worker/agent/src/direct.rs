@@ -297,7 +297,9 @@ impl Agent {
     }
 
     fn ask_for_link(&self, now: Instant, job: JobId, link: &mut Link, out: &mut Vec<AgentAction>) {
-        if !self.registered || link.asked.is_some_and(|asked| now < asked + ASK_EVERY) {
+        if !self.registration.is_accepted()
+            || link.asked.is_some_and(|asked| now < asked + ASK_EVERY)
+        {
             return;
         }
         if link.asked.replace(now).is_none() {
@@ -316,7 +318,7 @@ impl Agent {
             }
             waits
         });
-        if is_awaited || !self.registered {
+        if is_awaited || !self.registration.is_accepted() {
             return;
         }
         for (id, asked) in link.arguments.iter_mut() {

@@ -15,14 +15,64 @@ use super::{Agent, AgentAction};
 /// How long a draining worker waits while all its tasks are blocked: the run time of a few tasks.
 const BLOCKED_GRACE: Duration = Duration::from_secs(10);
 
+/// How far the worker is on its way out of the cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Draining {
+    is_active: bool,
+    leaving: Option<bool>,
+    /// Since when all remaining tasks have been blocked.
+    blocked_since: Option<Instant>,
+}
+
+impl Draining {
+    /// Whether the worker was told to stop, and so accepts no tasks.
+    pub(crate) const fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    const fn start(&mut self) {
+        self.is_active = true;
+    }
+
+    /// The last [`Leaving`](crate::AgentEvent::Leaving) event. Each heartbeat repeats it.
+    pub(crate) const fn leaving(&self) -> Option<bool> {
+        self.leaving
+    }
+
+    pub(crate) const fn set_leaving(&mut self, leaving: bool) {
+        self.leaving = Some(leaving);
+    }
+
+    /// When blocked tasks are returned, if nothing changes.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.blocked_since.map(|since| since + BLOCKED_GRACE)
+    }
+
+    /// Tracks how long all remaining tasks have been blocked. Returns `true` when their executors
+    /// must be killed.
+    fn poll_blocked(&mut self, now: Instant, are_all_blocked: bool) -> bool {
+        if !are_all_blocked {
+            self.blocked_since = None;
+            return false;
+        }
+        let since = self.blocked_since.get_or_insert(now);
+        let is_overdue = *since + BLOCKED_GRACE <= now;
+        if is_overdue {
+            // The `Died` events take a moment, so the executors must not be killed again at once.
+            *since = now;
+        }
+        is_overdue
+    }
+}
+
 impl Agent {
     /// Starts draining, and returns all unstarted tasks.
     pub(crate) fn drain(&mut self, out: &mut Vec<AgentAction>) {
-        if self.draining {
+        if self.draining.is_active() {
             return;
         }
-        self.draining = true;
-        if self.registered {
+        self.draining.start();
+        if self.registration.is_accepted() {
             out.push(AgentAction::Send(FromWorker::Draining));
         }
         let all: Vec<AttemptId> = self.attempts.keys().copied().collect();
@@ -38,24 +88,15 @@ impl Agent {
         (owed, open)
     }
 
-    /// When blocked tasks are returned, if nothing changes.
-    pub(crate) fn drain_deadline(&self) -> Option<Instant> {
-        self.blocked_since.map(|since| since + BLOCKED_GRACE)
-    }
-
     /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too long.
     pub(crate) fn drain_blocked(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let busy = self.executors.values().any(|executor| executor.is_busy());
-        let idle = self.draining && !busy && self.waiting.is_empty() && self.deferred.is_empty();
+        let idle = self.draining.is_active()
+            && !busy
+            && self.waiting.is_empty()
+            && self.deferred.is_empty();
         let executors = if idle { self.all_blocked() } else { Vec::new() };
-        if executors.is_empty() {
-            self.blocked_since = None;
-            return;
-        }
-        let since = *self.blocked_since.get_or_insert(now);
-        if since + BLOCKED_GRACE <= now {
-            // Their `Died` events are on the way: do not kill again at once.
-            self.blocked_since = Some(now);
+        if self.draining.poll_blocked(now, !executors.is_empty()) {
             out.extend(executors.into_iter().map(|executor| AgentAction::Kill { executor }));
         }
     }
@@ -75,7 +116,7 @@ impl Agent {
 
     /// On a draining worker, returns the pieces that a dead executor left.
     pub(crate) fn drain_rest(&mut self) {
-        if self.draining {
+        if self.draining.is_active() {
             let all: Vec<AttemptId> = self.attempts.keys().copied().collect();
             all.into_iter().for_each(|id| self.give_back_waiting(id));
         }

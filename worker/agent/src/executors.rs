@@ -25,9 +25,6 @@ use super::starts::Phase;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
 
-/// Failed starts in a row after which a program counts as unable to run here.
-const FAILED_STARTS_MAX: u8 = 2;
-
 /// How long an executor may be idle before it is stopped.
 const IDLE: Duration = Duration::from_secs(300);
 
@@ -449,10 +446,7 @@ impl Agent {
                 }
                 return;
             }
-            let failed = self.failed_starts.entry(executor.kind.program).or_insert(0);
-            *failed += 1;
-            if *failed >= FAILED_STARTS_MAX {
-                self.failed_starts.remove(&executor.kind.program);
+            if self.programs.count_failed_start(executor.kind.program) {
                 self.waiting.extend(executor.loads.iter().map(|loaded| loaded.piece));
                 let message = match cause {
                     Cause::Program { message } => message.clone(),

@@ -1,10 +1,12 @@
-//! What a heartbeat says.
+//! When a heartbeat is due, and what it says.
 //!
 //! The inventory lets the leader repair whatever a lost order has caused. With thousands of blocked tasks it would keep both
 //! sides busy, so such a worker sends it only while there is a reason.
 
 use alloc::vec::Vec;
+use core::time::Duration;
 
+use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::FromWorker;
 
@@ -13,19 +15,62 @@ use crate::{Agent, AgentAction};
 /// With no more blocked tasks than this, every heartbeat has the inventory.
 const BLOCKED_LISTED_MAX: usize = 8;
 
-/// For how many heartbeats a doubt lasts. The first may be overtaken, or come before the leader can use it.
-const DOUBT_HEARTBEATS: u64 = 8;
+/// How many heartbeats have the inventory once it is required. The first may be overtaken, or come
+/// before the leader can use it.
+const INVENTORY_HEARTBEATS: u64 = 8;
 
-impl Agent {
-    /// Notes that the leader may be wrong about what this worker holds, or has received.
-    pub(crate) const fn doubt(&mut self) {
-        self.doubts_until = self.heartbeats + DOUBT_HEARTBEATS;
+/// The heartbeats of the current registration. Their count is the clock for resending messages.
+#[derive(Debug)]
+pub(crate) struct Heartbeats {
+    count: u64,
+    /// The last heartbeat that must have the inventory.
+    inventory_until: u64,
+    deadline: Instant,
+}
+
+impl Heartbeats {
+    pub(crate) const fn new(now: Instant) -> Self {
+        Self { count: 0, inventory_until: 0, deadline: now }
     }
 
+    pub(crate) const fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// When the next heartbeat is due.
+    pub(crate) const fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Starts counting for a new registration.
+    pub(crate) fn restart(&mut self, now: Instant) {
+        self.count = 0;
+        self.deadline = now + Duration::from_millis(HEARTBEAT_MS);
+        self.require_inventory();
+    }
+
+    /// Counts a heartbeat, and schedules the next one.
+    pub(crate) fn advance(&mut self, now: Instant) {
+        self.count += 1;
+        self.deadline = now + Duration::from_millis(HEARTBEAT_MS);
+    }
+
+    /// Notes that the leader may be wrong about what this worker holds, or has received.
+    pub(crate) const fn require_inventory(&mut self) {
+        self.inventory_until = self.count + INVENTORY_HEARTBEATS;
+    }
+
+    const fn is_inventory_required(&self) -> bool {
+        self.count <= self.inventory_until
+    }
+}
+
+impl Agent {
     pub(crate) fn send_heartbeat(&self, now: Instant, out: &mut Vec<AgentAction>) {
-        let (number, processed) = (self.heartbeats, self.processed);
+        let number = self.heartbeats.count();
+        let processed = self.registration.processed();
         let blocked: usize = self.executors.values().map(|it| it.suspended.len()).sum();
-        let is_sure = number > self.doubts_until && self.may_ask_leader();
+        let is_sure = !self.heartbeats.is_inventory_required() && self.may_ask_leader();
         let heartbeat = if is_sure && blocked > BLOCKED_LISTED_MAX {
             let loads = self.executors.values().filter_map(|executor| executor.loads().front());
             let running =

@@ -15,7 +15,6 @@ use bytes::Bytes;
 
 use super::memory::Grants;
 use super::{Agent, AgentAction};
-use crate::reports::Gathered;
 
 /// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
 const HELD_BYTES_MAX: usize = 1 << 20;
@@ -169,9 +168,8 @@ impl Agent {
 
     /// All uncommitted outcomes with their attempts, whether they were reported, or are being gathered, delivered or copied.
     pub(crate) fn all_owed(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
-        let reported = self.owed.iter().map(|((id, _), owed)| (*id, owed));
-        reported
-            .chain(self.gathered.values().flat_map(Gathered::parts))
+        self.reports
+            .outcomes()
             .chain(self.direct.delivering())
             .chain(self.residents.copies.waiting())
     }
@@ -199,34 +197,10 @@ impl Agent {
         self.forget_if_over(id);
     }
 
-    pub(crate) fn keep_owed(&mut self, id: AttemptId, owed: Owed) {
-        self.owed_bytes += owed.segment.len();
-        let replaced = self.owed.insert((id, owed.range.start), owed);
-        self.owed_bytes -= replaced.map_or(0, |owed| owed.segment.len());
-    }
-
-    /// Queues all reported outcomes again, for a new leader.
-    pub(crate) fn repeat_owed(&mut self) {
-        self.reports.extend(self.owed.iter().map(|((attempt, _), owed)| owed.report(*attempt)));
-    }
-
     /// Drops owed outcomes on which the leader has decided.
     pub(crate) fn settle(&mut self, id: AttemptId, range: TaskRange) {
         self.direct.settle(id, range);
-        let theirs = self.owed.range((id, 0)..=(id, u32::MAX));
-        let touched = theirs.filter(|(_, owed)| !owed.range.intersection(range).is_empty());
-        for key in touched.map(|(key, _)| *key).collect::<Vec<_>>() {
-            let Some(owed) = self.owed.remove(&key) else { continue };
-            self.owed_bytes -= owed.segment.len();
-            if range.covers(owed.range) {
-                continue;
-            }
-            // A retried task is settled alone, in the midst of an outcome segment: the rest stays owed.
-            let Ok(segment) = Segment::parse(owed.segment.clone()) else { continue };
-            for rest in RangeSet::of(range).gaps(owed.range) {
-                owed.part(&segment, rest).into_iter().for_each(|rest| self.keep_owed(id, rest));
-            }
-        }
+        self.reports.acknowledge(id, range);
     }
 
     /// Forgets an attempt that has no open task.
@@ -250,7 +224,7 @@ impl Agent {
         program: allhands_common::program::ProgramId,
         cause: &Cause,
     ) {
-        self.programs.insert(program, super::ProgramState::Failed(cause.clone()));
+        self.programs.mark_failed(program);
         let needs = |agent: &Self, batch: &BatchId| {
             agent.batches.get(batch).is_some_and(|batch| batch.shared.program.id == program)
         };

@@ -25,6 +25,8 @@ mod heartbeat;
 mod holdings;
 mod memory;
 mod orders;
+mod programs;
+mod registration;
 mod reports;
 mod resident;
 mod samples;
@@ -33,21 +35,15 @@ mod starts;
 mod suspended;
 mod watches;
 
-use self::reports::Gathered;
-use self::resident::Residents;
-
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::time::Duration;
 
 use allhands_common::execution::{Awaited, Dependency, Earlier, Given};
 use allhands_common::failure::Cause;
-use allhands_common::findings::Findings;
 use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
-use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::options::BatchOptions;
 use allhands_common::planted::planted;
 use allhands_common::program::{Platform, Program, ProgramId};
@@ -60,14 +56,20 @@ use allhands_common::wire::history::Observation;
 use allhands_common::wire::measured::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
 use allhands_common::wire::resident::{FromKeeper, ToKeeper};
-use allhands_common::wire::worker::{ChildCall, Ended, FromWorker, Registration, Shared, ToWorker};
+use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
 
 use calls::{Calls, PendingCancel};
 use direct::Direct;
+use drain::Draining;
 use executors::Executor;
+use heartbeat::Heartbeats;
 use holdings::{Attempt, Batch, Owed, Piece};
 use memory::Memory;
+use programs::Programs;
+use registration::RegistrationState;
+use reports::Reports;
+use resident::Residents;
 use samples::Untold;
 
 use allhands_common::hashed::HashMap;
@@ -75,12 +77,6 @@ use allhands_common::sorted::SortedMap;
 pub use direct::{ClientEvent, JobClient};
 pub use resident::{KeeperEvent, PeerLink};
 pub use samples::{ExecutorSample, Sample};
-
-/// How long a worker without a leader keeps running its tasks.
-const ORPHAN_GRACE: Duration = Duration::from_secs(600);
-
-/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an executor's stderr tail.
-const REPORT_ENDS_MAX: usize = 200;
 
 /// A worker's identity and capacity.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -307,31 +303,16 @@ pub struct Load {
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,
-    /// Highest term seen. Messages of lower terms are refused.
-    term: Term,
-    /// Whether the leader of `term` has accepted the registration.
-    registered: bool,
-    /// Whether that leader's release knows [`FromWorker::Measured`].
-    may_send_measurements: bool,
+    registration: RegistrationState,
+    heartbeats: Heartbeats,
+    reports: Reports,
+    draining: Draining,
     /// The last [`AgentEvent::Slots`], until it has taken effect.
     wanted_slots: Option<u32>,
-    /// Since when the worker has had no leader.
-    alone_since: Option<Instant>,
-    /// Number of the last processed message from the leader.
-    processed: u64,
-    heartbeats: u64,
-    /// The last heartbeat that must have the inventory.
-    doubts_until: u64,
-    next_heartbeat: Instant,
-    draining: bool,
-    /// The last [`AgentEvent::Leaving`]. Each heartbeat repeats it.
-    leaving: Option<bool>,
-    /// Likewise for [`AgentEvent::Disk`].
+    /// The last [`AgentEvent::Disk`]. Each heartbeat repeats it.
     disk_fault: Option<DiskFault>,
-    /// Since when all remaining tasks of a draining worker have been blocked.
-    blocked_since: Option<Instant>,
     batches: HashMap<BatchId, Batch>,
-    programs: SortedMap<ProgramId, ProgramState>,
+    programs: Programs,
     attempts: SortedMap<AttemptId, Attempt>,
     /// Cancelled attempts, and when to kill the executors that still run them.
     kills: SortedMap<AttemptId, Instant>,
@@ -343,9 +324,6 @@ pub struct Agent {
     free: Resources,
     memory: Memory,
     untold: Untold,
-    /// Outcomes that were reported, and their bytes.
-    owed: SortedMap<(AttemptId, u32), Owed>,
-    owed_bytes: usize,
     direct: Direct,
     residents: Residents,
     /// Calls made by tasks here that are not known to be committed.
@@ -356,27 +334,10 @@ pub struct Agent {
     cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
     deferred: SortedMap<(AttemptId, u32), Owed>,
-    /// For each program: how many executors in a row died before they were ready.
-    failed_starts: SortedMap<ProgramId, u8>,
     /// When idle executors next try to steal work.
     next_balance: Option<Instant>,
-    /// Reports that are not sent yet.
-    reports: Vec<Ended>,
-    /// Outcomes that [may wait](Self::may_wait), and are joined before they are reported.
-    gathered: SortedMap<AttemptId, Gathered>,
-    /// Descriptions of calls that wait for the next report.
-    observations: Vec<(AttemptId, Observation)>,
-    findings: SortedMap<JobId, Findings>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
     abandoned: Vec<(AttemptId, TaskRange)>,
-}
-
-/// Whether a program is available on this worker.
-#[derive(Debug, Clone, PartialEq)]
-enum ProgramState {
-    Fetching,
-    Ready,
-    Failed(Cause),
 }
 
 impl Agent {
@@ -388,39 +349,25 @@ impl Agent {
             config,
             memory: Memory::default(),
             untold: Untold::default(),
-            term: Term(0),
-            registered: false,
-            may_send_measurements: false,
+            registration: RegistrationState::new(now),
             wanted_slots: None,
-            alone_since: Some(now),
-            processed: 0,
-            heartbeats: 0,
-            doubts_until: 0,
-            next_heartbeat: now,
-            draining: false,
-            leaving: None,
+            heartbeats: Heartbeats::new(now),
+            draining: Draining::default(),
             disk_fault: None,
-            blocked_since: None,
             batches: HashMap::default(),
-            programs: SortedMap::new(),
+            programs: Programs::default(),
             attempts: SortedMap::new(),
             kills: SortedMap::new(),
             waiting: VecDeque::new(),
             executors: SortedMap::new(),
             next_executor: ExecutorId(0),
-            owed: SortedMap::new(),
-            owed_bytes: 0,
             direct: Direct::default(),
             calls: Calls::default(),
             looks: SortedMap::new(),
             cancels: VecDeque::new(),
             deferred: SortedMap::new(),
-            failed_starts: SortedMap::new(),
             next_balance: None,
-            reports: Vec::new(),
-            gathered: SortedMap::new(),
-            observations: Vec::new(),
-            findings: SortedMap::new(),
+            reports: Reports::default(),
             abandoned: Vec::new(),
         }
     }
@@ -450,7 +397,8 @@ impl Agent {
         self.flush_reports(is_sending, out);
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
-        let has_drained = self.draining && self.attempts.is_empty() && self.owes_nothing();
+        let has_drained =
+            self.draining.is_active() && self.attempts.is_empty() && self.owes_nothing();
         if has_drained && !self.residents.are_needed() {
             out.push(AgentAction::Exit);
         }
@@ -460,14 +408,9 @@ impl Agent {
         match event {
             AgentEvent::Tick => {}
             AgentEvent::Connected { term } => self.connected(now, term, out),
-            AgentEvent::Disconnected => {
-                self.registered = false;
-                self.alone_since.get_or_insert(now);
-            }
+            AgentEvent::Disconnected => self.registration.disconnect(now),
             AgentEvent::Leader(message) => self.handle_leader_message(now, message, out),
-            AgentEvent::ProgramReady(program) => {
-                self.programs.insert(program, ProgramState::Ready);
-            }
+            AgentEvent::ProgramReady(program) => self.programs.mark_ready(program),
             AgentEvent::ProgramFailed(program, cause) => self.program_failed(program, &cause),
             AgentEvent::Executor(executor, event) => {
                 self.handle_executor_event(now, executor, event, out)
@@ -476,7 +419,7 @@ impl Agent {
             AgentEvent::Keeper(worker, event) => self.handle_keeper_event(now, worker, event, out),
             AgentEvent::Peer(link, request) => self.serve_peer(link, request, out),
             AgentEvent::Drain => self.drain(out),
-            AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
+            AgentEvent::Leaving(leaving) => self.draining.set_leaving(leaving),
             AgentEvent::Disk(fault) => self.disk_fault = fault,
             AgentEvent::Sampled(sample) => self.sampled(now, &sample, out),
             AgentEvent::Slots(slots) => self.wanted_slots = Some(slots),
@@ -485,12 +428,12 @@ impl Agent {
 
     /// When [`AgentEvent::Tick`] must come at the latest.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let heartbeat = self.registered.then_some(self.next_heartbeat);
-        let orphan = self.alone_since.map(|since| since + ORPHAN_GRACE);
+        let heartbeat = self.registration.is_accepted().then_some(self.heartbeats.deadline());
+        let orphan = self.registration.orphan_deadline();
         let idle = self.idle_deadline();
         let cancels = self.kills.iter().filter(|(id, _)| self.attempts.contains_key(id));
         let cancels = cancels.map(|(_, at)| *at).min();
-        let drained = self.drain_deadline();
+        let drained = self.draining.deadline();
         let links = self.direct.next_deadline();
         let starts = self.start_deadline();
         let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links, starts];
@@ -513,12 +456,9 @@ impl Agent {
     }
 
     fn connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {
-        if term < self.term {
+        if !self.registration.begin(term) {
             return;
         }
-        self.term = term;
-        self.registered = false;
-        self.may_send_measurements = false;
         self.residents.begin_registration();
         let held = self.send_inventory(now, out);
         out.push(AgentAction::Send(FromWorker::Register(Registration {
@@ -527,7 +467,7 @@ impl Agent {
             name: self.config.name.clone(),
             resources: self.config.resources.clone(),
             platform: self.config.platform.clone(),
-            draining: self.draining,
+            draining: self.draining.is_active(),
             held,
             // The shell fills this in: it owns the store.
             store_info: Box::default(),
@@ -535,9 +475,8 @@ impl Agent {
     }
 
     fn fire_timers(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
-        if self.registered && self.next_heartbeat <= now {
-            self.next_heartbeat = now + Duration::from_millis(HEARTBEAT_MS);
-            self.heartbeats += 1;
+        if self.registration.is_accepted() && self.heartbeats.deadline() <= now {
+            self.heartbeats.advance(now);
             self.forget_cancels();
             self.repeat_calls(false);
             self.flush_calls(out);
@@ -548,8 +487,7 @@ impl Agent {
             self.repeat_watches(false, out);
             self.repeat_looks(false, out);
         }
-        if self.alone_since.is_some_and(|since| since + ORPHAN_GRACE <= now) {
-            self.alone_since = None;
+        if self.registration.expire(now) {
             self.end_everything(out);
         }
         self.kill_overdue(now, out);
@@ -561,7 +499,9 @@ impl Agent {
 
     /// Changes the number of slots, if that is wanted and no task may count on those that go.
     fn resize(&mut self, out: &mut Vec<AgentAction>) {
-        let Some(slots) = self.wanted_slots.filter(|_| self.registered) else { return };
+        let Some(slots) = self.wanted_slots.filter(|_| self.registration.is_accepted()) else {
+            return;
+        };
         let taken = self.config.resources.cpus - self.free.cpus;
         if slots >= self.config.resources.cpus || taken == 0 && self.is_idle() {
             self.wanted_slots = None;
@@ -574,11 +514,11 @@ impl Agent {
     fn send_measurements(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let starting = self.starting_attempts();
         let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
-        let leaving = self.leaving.map(Measurement::Leaving);
+        let leaving = self.draining.leaving().map(Measurement::Leaving);
         let disk = self.disk_fault.clone().map(Measurement::Disk);
         let all: Vec<_> =
             [starting, leaving, disk].into_iter().chain(self.sampled_news(now)).flatten().collect();
-        if self.may_send_measurements && !all.is_empty() {
+        if self.registration.may_send_measurements() && !all.is_empty() {
             out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
         }
     }

@@ -34,22 +34,16 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         match message {
-            ToWorker::Registered { term } if term == self.term => {
-                self.registered = true;
-                self.alone_since = None;
-                (self.processed, self.heartbeats) = (0, 0);
-                self.next_heartbeat = now + Duration::from_millis(super::HEARTBEAT_MS);
-                self.report_gathered(|_, _| true);
-                // Unsent reports are covered by the owed outcomes or by the inventory.
-                self.reports.clear();
-                self.doubt();
-                self.repeat_findings(out);
+            ToWorker::Registered { term } if term == self.registration.term() => {
+                self.registration.accept();
+                self.heartbeats.restart(now);
+                self.reports.restart(out);
                 self.repeat_calls(true);
                 self.repeat_cancels(out);
                 self.repeat_watches(true, out);
                 self.repeat_looks(true, out);
                 if !crate::planted("owed_not_repeated") {
-                    self.repeat_owed();
+                    self.reports.resend_unacknowledged();
                 }
                 // The leader resends every batch that it uses in this registration.
                 let batch_ids: SortedSet<BatchId> = self.batches.keys().copied().collect();
@@ -57,22 +51,22 @@ impl Agent {
             }
             // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.
             ToWorker::Orders { term, number, orders }
-                if term == self.term && self.registered && number > self.processed =>
+                if self.registration.is_new_message(term, number) =>
             {
-                if number > self.processed + 1 {
-                    self.doubt();
+                if number > self.registration.processed() + 1 {
+                    self.heartbeats.require_inventory();
                 }
-                self.processed = number;
+                self.registration.mark_processed(number);
                 for order in orders {
                     self.carry_out(now, order, out);
                 }
             }
             ToWorker::Jobs(jobs) => {
-                self.may_send_measurements = true;
+                self.registration.allow_measurements();
                 self.keep_jobs(&jobs);
                 self.memory.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
-                self.findings.retain(|job, _| jobs.contains(job));
+                self.reports.keep_jobs(&jobs);
                 self.residents.copies.keep_jobs(&jobs);
             }
             ToWorker::TakeStacks(job) => self.take_stacks(job, out),
@@ -82,7 +76,7 @@ impl Agent {
             ToWorker::Reader(message) => self.hear_as_reader(now, message, out),
             ToWorker::Partner(job, worker) => self.residents.copies.set_partner(now, job, worker),
             ToWorker::WantValues(ids) => self.serve_leader(ids, out),
-            ToWorker::WantInventory => self.doubt(),
+            ToWorker::WantInventory => self.heartbeats.require_inventory(),
             ToWorker::MayLeave => self.residents.may_leave = true,
             ToWorker::Registered { .. }
             | ToWorker::Orders { .. }
@@ -166,7 +160,7 @@ impl Agent {
         let refuse = |agent: &mut Self, how| {
             agent.reports.push(Ended { attempt: id, batch, range, how });
         };
-        if self.draining || !self.batches.contains_key(&batch) {
+        if self.draining.is_active() || !self.batches.contains_key(&batch) {
             // If the batch is unknown, its order was lost, and the leader will send it again.
             return refuse(self, RangeEnd::Returned);
         }
@@ -374,9 +368,7 @@ impl Agent {
         self.attempts.clear();
         self.batches.clear();
         self.kills.clear();
-        self.owed.clear();
-        self.gathered.clear();
-        self.owed_bytes = 0;
+        self.reports.drop_outcomes();
         self.direct.drop_outcomes();
         self.residents.copies.clear();
         self.calls = Calls::default();

@@ -80,7 +80,7 @@ impl Agent {
 
     /// Whether there is a leader that knows the messages of this protocol.
     pub(crate) const fn may_ask_leader(&self) -> bool {
-        self.registered && self.residents.is_allowed
+        self.registration.is_accepted() && self.residents.is_allowed
     }
 
     pub(crate) fn hear_as_reader(
@@ -142,7 +142,8 @@ impl Agent {
             }
             ToKeeper::Keep { owner, value } => {
                 // The leader of an earlier term may not know the batch, and would have it forgotten.
-                let may_keep = !self.draining && value.id.attempt.term <= self.term;
+                let may_keep =
+                    !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
                 let shelf = &mut self.residents.shelf;
                 let bytes = value.bytes().filter(|bytes| may_keep && shelf.has_room(bytes.len()));
                 let by = bytes.map(|bytes| {

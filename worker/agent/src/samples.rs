@@ -147,7 +147,9 @@ impl Agent {
             };
             executor.watched.calls.retain(|task, _| is_open(task));
             let batch = one.running.first().and_then(|(attempt, _)| self.batch_of(*attempt));
-            if let Some(batch) = batch.filter(|_| self.may_send_measurements && self.registered) {
+            if let Some(batch) = batch.filter(|_| {
+                self.registration.may_send_measurements() && self.registration.is_accepted()
+            }) {
                 let function = (batch.shared.job, batch.shared.spec.label().into());
                 self.untold.used.entry(function).or_default().add(used);
             }

@@ -13,7 +13,7 @@ use allhands_common::wire::worker::{RangeEnd, Shared};
 
 use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
-use super::{Agent, AgentAction, Load, ProgramState, Spawn, gpus};
+use super::{Agent, AgentAction, Load, Spawn, gpus};
 
 /// Pieces queue at one executor up to this expected run time, which is about the cost of a few messages.
 const SHORT_NS: u64 = 1_000_000;
@@ -60,7 +60,10 @@ impl Agent {
             .get(&piece.attempt)
             .is_some_and(|attempt_state| !attempt_state.fetching.is_empty())
             || self.residents.inputs.are_missing(piece.attempt);
-        if !self.has_program(piece, out) || is_fetching || self.owed_bytes > OWED_BYTES_MAX {
+        if !self.has_program(piece, out)
+            || is_fetching
+            || self.reports.unacknowledged_bytes() > OWED_BYTES_MAX
+        {
             return false;
         }
         if self.is_undivided(piece.attempt)
@@ -190,15 +193,14 @@ impl Agent {
         let Some(program) = self.shared_by(piece).map(|shared| &shared.program) else {
             return false;
         };
-        match self.programs.get(&program.id) {
-            Some(ProgramState::Ready) => true,
-            Some(ProgramState::Fetching) => false,
-            Some(ProgramState::Failed(_)) | None => {
-                out.push(AgentAction::FetchProgram(program.clone()));
-                self.programs.insert(program.id, ProgramState::Fetching);
-                false
-            }
+        if self.programs.is_ready(program.id) {
+            return true;
         }
+        if !self.programs.is_fetching(program.id) {
+            out.push(AgentAction::FetchProgram(program.clone()));
+            self.programs.mark_fetching(program.id);
+        }
+        false
     }
 
     /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their process.

@@ -63,7 +63,7 @@ impl Agent {
     /// Handles the end of an executor's handshake.
     pub(crate) fn started(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
-        self.failed_starts.remove(&executor.kind.program);
+        self.programs.reset_failed_starts(executor.kind.program);
         match executor.phase {
             Phase::Quick(_) => self.make_ready(now, id, out),
             Phase::Slow => executor.phase = Phase::Parked(Some(now + SAVE_UP)),
@@ -129,16 +129,13 @@ impl Agent {
         let slow = || self.executors.values().filter(|executor| executor.phase == Phase::Slow);
         let is_slow = |kind: &ExecutorKind| slow().any(|executor| executor.kind == *kind);
         let waiting = self.waiting.iter().copied().filter(|piece| {
-            self.kind_of(*piece).is_some_and(|(kind, _)| self.fetches(&kind) || is_slow(&kind))
+            self.kind_of(*piece)
+                .is_some_and(|(kind, _)| self.programs.is_fetching(kind.program) || is_slow(&kind))
         });
         let loaded = slow().flat_map(Executor::loads).map(|loaded| loaded.piece);
         let all: SortedSet<AttemptId> = waiting.chain(loaded).map(|piece| piece.attempt).collect();
         let others = || self.executors.values().filter(|executor| executor.phase != Phase::Slow);
         all.into_iter().filter(|id| !others().any(|executor| executor.has_any(*id))).collect()
-    }
-
-    fn fetches(&self, kind: &ExecutorKind) -> bool {
-        self.programs.get(&kind.program) == Some(&super::ProgramState::Fetching)
     }
 }
 

@@ -194,12 +194,14 @@ fn stderr_of_many_crashed_processes_is_reported_within_the_message_size_limit() 
     step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
     let stderr_tail = "w".repeat(STDERR_TAIL_BYTES_MAX);
     let cause = Cause::ExecutorDied { signal: Some(9), exit: None, stderr_tail, deaths: 1 };
-    agent.reports.extend((0..1000u32).map(|index| Ended {
-        attempt: attempt(index.into()),
-        batch: BATCH,
-        range: TaskRange::new(index, index + 1),
-        how: RangeEnd::Killed { cause: cause.clone() },
-    }));
+    for index in 0..1000u32 {
+        agent.reports.push(Ended {
+            attempt: attempt(index.into()),
+            batch: BATCH,
+            range: TaskRange::new(index, index + 1),
+            how: RangeEnd::Killed { cause: cause.clone() },
+        });
+    }
     let reported = reports(step(&mut agent, AgentEvent::Tick));
     assert_eq!(attempts(&reported), (0..1000).collect::<Vec<_>>());
 }

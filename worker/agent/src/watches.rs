@@ -22,8 +22,8 @@ impl Agent {
     /// Forwards a task's poll for an outcome to the leader.
     pub(crate) fn look(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get(&id) else { return };
-        self.looks.entry(of).or_default().insert(id, self.heartbeats);
-        if self.registered {
+        self.looks.entry(of).or_default().insert(id, self.heartbeats.count());
+        if self.registration.is_accepted() {
             let owner = executor.kind.owner.clone();
             out.push(AgentAction::Send(FromWorker::Look { owner, of }));
         }
@@ -31,7 +31,8 @@ impl Agent {
 
     /// Repeats overdue polls, or all polls if the leader is new.
     pub(crate) fn repeat_looks(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
-        let (now, executors) = (self.heartbeats, &self.executors);
+        let now = self.heartbeats.count();
+        let executors = &self.executors;
         for (of, by) in self.looks.iter_mut() {
             by.retain(|id, _| executors.contains_key(id));
             for (id, sent) in by.iter_mut() {
@@ -57,7 +58,7 @@ impl Agent {
     ) {
         let Some(executor_state) = self.executors.get_mut(&executor) else { return };
         executor_state.watching.add(task, &of, now);
-        if self.registered {
+        if self.registration.is_accepted() {
             let owner = executor_state.kind.owner.clone();
             out.push(AgentAction::Send(FromWorker::Watch { owner, of }));
         }

@@ -138,7 +138,8 @@ impl Agent {
             let mut ahead_bytes = 0;
             for one in waiting.iter_mut().filter(|one| one.unanswered > 0) {
                 ahead_bytes += one.owed.segment.len();
-                let has_room = !self.draining && self.residents.shelf.has_room(ahead_bytes);
+                let has_room =
+                    !self.draining.is_active() && self.residents.shelf.has_room(ahead_bytes);
                 let reach = match one.sent_to {
                     Some(worker) if self.residents.fetcher.is_up(worker) => continue,
                     None if has_room => self.reach_partner(now, of.job, partner, requests, out),

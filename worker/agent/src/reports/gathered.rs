@@ -1,0 +1,81 @@
+//! Joins the outcomes of neighbouring tasks, so that they need only one report.
+
+use alloc::vec::Vec;
+
+use allhands_common::limit::{DIRECT_BYTES_MIN, HEARTBEAT_MS, SEGMENT_BYTES_TARGET};
+use allhands_common::range::TaskRange;
+use allhands_common::segment::Segment;
+use allhands_common::sorted::SortedMap;
+
+use crate::holdings::{Attempt, Owed};
+
+/// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for up to this many heartbeats.
+const SPREAD_HEARTBEATS: u64 = 5;
+
+/// The outcomes of one attempt that wait to be joined.
+#[derive(Debug)]
+pub(super) struct Gathered {
+    /// By first task.
+    parts: SortedMap<u32, Owed>,
+    /// From this heartbeat on they go with any message.
+    due: u64,
+    /// The slots of the attempt.
+    width: u32,
+    /// A part that has run for so long is not joined, so that a slow task keeps its own time in the history.
+    slow_us: u64,
+}
+
+impl Gathered {
+    /// Starts to gather the outcomes of `attempt`, at the heartbeat with this number.
+    pub(super) fn new(attempt: &Attempt, heartbeat: u64) -> Self {
+        let is_spread = attempt.width > 1;
+        let usual_us = if is_spread { attempt.task_ns.unwrap_or(0) / 1000 } else { 0 };
+        Self {
+            parts: SortedMap::new(),
+            due: if is_spread { heartbeat + SPREAD_HEARTBEATS } else { heartbeat },
+            width: attempt.width,
+            slow_us: 2 * usual_us.max(HEARTBEAT_MS * 1000),
+        }
+    }
+
+    pub(super) const fn due(&self) -> u64 {
+        self.due
+    }
+
+    pub(super) fn insert(&mut self, outcomes: Owed) {
+        self.parts.insert(outcomes.range.start, outcomes);
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = &Owed> {
+        self.parts.values()
+    }
+
+    /// Its outcomes, with neighbours joined.
+    pub(super) fn joined(self) -> Vec<Owed> {
+        let parts: Vec<Owed> = self.parts.into_iter().map(|(_, owed)| owed).collect();
+        let bytes_max = (DIRECT_BYTES_MIN * self.width as usize).min(SEGMENT_BYTES_TARGET);
+        let mut bytes = 0;
+        let neighbours = parts.chunk_by(|earlier, later| {
+            bytes += earlier.segment.len();
+            let may_join = earlier.range.end == later.range.start
+                && earlier.run_us.max(later.run_us) < self.slow_us
+                && bytes + later.segment.len() < bytes_max;
+            bytes *= usize::from(may_join);
+            may_join
+        });
+        neighbours
+            .flat_map(|all| join(all).map_or_else(|| all.to_vec(), |one| alloc::vec![one]))
+            .collect()
+    }
+}
+
+fn join(neighbours: &[Owed]) -> Option<Owed> {
+    let [first, .., last] = neighbours else { return None };
+    Some(Owed {
+        batch: first.batch,
+        range: TaskRange::new(first.range.start, last.range.end),
+        segment: Segment::concat(neighbours.iter().map(|owed| &owed.segment))?,
+        run_us: neighbours.iter().map(|owed| owed.run_us).sum(),
+        dependencies: neighbours.iter().flat_map(|owed| &owed.dependencies).copied().collect(),
+    })
+}

@@ -1,0 +1,208 @@
+//! Queues reports for the leader, and keeps outcomes until it acknowledges them.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use allhands_common::findings::Findings;
+use allhands_common::id::{AttemptId, JobId};
+use allhands_common::limit::BUNDLE_BYTES_MAX;
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
+use allhands_common::sorted::SortedMap;
+use allhands_common::violation::Violation;
+use allhands_common::wire::history::Observation;
+use allhands_common::wire::note::Note;
+use allhands_common::wire::worker::{Ended, FromWorker};
+
+use super::gathered::Gathered;
+use crate::AgentAction;
+use crate::holdings::{Attempt, Owed};
+use crate::registration::RegistrationState;
+
+/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an executor's stderr tail.
+const REPORT_ENDS_MAX: usize = 200;
+
+/// What the worker has yet to tell the leader, or may have to tell the next one.
+#[derive(Debug, Default)]
+pub(crate) struct Reports {
+    unsent: Vec<Ended>,
+    /// Outcomes that wait to be joined before they are reported.
+    gathered: SortedMap<AttemptId, Gathered>,
+    /// Outcomes that were reported, by attempt and first task.
+    unacknowledged: SortedMap<(AttemptId, u32), Owed>,
+    unacknowledged_bytes: usize,
+    /// Descriptions of calls that wait for the next report.
+    observations: Vec<(AttemptId, Observation)>,
+    findings: SortedMap<JobId, Findings>,
+}
+
+impl Reports {
+    /// Queues a report that is sent at most once. If it is lost, the inventory makes up for it.
+    pub(crate) fn push(&mut self, report: Ended) {
+        self.unsent.push(report);
+    }
+
+    pub(super) fn push_outcomes(&mut self, id: AttemptId, outcomes: Owed) {
+        self.unsent.push(outcomes.report(id));
+        self.keep_until_acknowledged(id, outcomes);
+    }
+
+    pub(super) fn push_observation(&mut self, id: AttemptId, observation: Observation) {
+        self.observations.push((id, observation));
+    }
+
+    /// Keeps a finding, to repeat it to each new leader.
+    pub(super) fn keep_finding(&mut self, job: JobId, note: Note) {
+        self.findings.entry(job).or_default().keep(note);
+    }
+
+    /// Forgets the findings of all other jobs.
+    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+        self.findings.retain(|job, _| jobs.contains(job));
+    }
+
+    pub(super) fn is_gathering(&self, id: AttemptId) -> bool {
+        self.gathered.contains_key(&id)
+    }
+
+    /// Holds outcomes back, to join them with later ones of their attempt.
+    pub(super) fn gather(
+        &mut self,
+        id: AttemptId,
+        attempt: &Attempt,
+        heartbeat: u64,
+        outcomes: Owed,
+    ) {
+        self.gathered
+            .entry(id)
+            .or_insert_with(|| Gathered::new(attempt, heartbeat))
+            .insert(outcomes);
+    }
+
+    /// Queues the gathered outcomes that are due, or whose attempt has another report. They go
+    /// before the reports of later events. `is_due` gets the heartbeat that they wait for.
+    pub(super) fn queue_gathered(&mut self, is_due: impl Fn(AttemptId, u64) -> bool) {
+        let has_report = |id| self.unsent.iter().any(|report| report.attempt == id);
+        let due = self
+            .gathered
+            .iter()
+            .filter(|&(&id, gathered)| is_due(id, gathered.due()) || has_report(id));
+        for id in due.map(|(id, _)| *id).rev().collect::<Vec<_>>() {
+            let joined = self.gathered.remove(&id).map(Gathered::joined).unwrap_or_default();
+            self.unsent.splice(..0, joined.iter().map(|outcomes| outcomes.report(id)));
+            for outcomes in joined {
+                self.keep_until_acknowledged(id, outcomes);
+            }
+        }
+    }
+
+    /// Sends the queued reports, or drops them if there is no leader. Observations go with a
+    /// report, or with `all`.
+    pub(super) fn flush(
+        &mut self,
+        all: bool,
+        registration: &RegistrationState,
+        out: &mut Vec<AgentAction>,
+    ) {
+        let reports = core::mem::take(&mut self.unsent);
+        // These go first: the leader forgets an attempt with its last report.
+        if all || !reports.is_empty() {
+            let observations = self.observations.drain(..).filter(|_| registration.is_accepted());
+            let send = |(id, what)| AgentAction::Send(FromWorker::Observed(id, what));
+            out.extend(observations.map(send));
+        }
+        if reports.is_empty() || !registration.is_accepted() {
+            return;
+        }
+        let processed = registration.processed();
+        let mut ended = Vec::new();
+        let mut bytes = 0;
+        for report in reports {
+            let more = report.bytes();
+            if bytes + more > BUNDLE_BYTES_MAX && !ended.is_empty()
+                || ended.len() >= REPORT_ENDS_MAX
+            {
+                let ended = core::mem::take(&mut ended);
+                out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
+                bytes = 0;
+            }
+            bytes += more;
+            ended.push(report);
+        }
+        out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
+    }
+
+    /// Empties the queue for a new registration, and repeats the findings.
+    pub(crate) fn restart(&mut self, out: &mut Vec<AgentAction>) {
+        self.queue_gathered(|_, _| true);
+        // The unacknowledged outcomes and the inventory cover all unsent reports.
+        self.unsent.clear();
+        let messages = self.findings.values().flat_map(Findings::messages);
+        out.extend(messages.map(|notes| AgentAction::Send(FromWorker::Notes(notes))));
+    }
+
+    /// Queues all reported outcomes again, for a new leader.
+    pub(crate) fn resend_unacknowledged(&mut self) {
+        for ((id, _), outcomes) in &self.unacknowledged {
+            self.unsent.push(outcomes.report(*id));
+        }
+    }
+
+    fn keep_until_acknowledged(&mut self, id: AttemptId, outcomes: Owed) {
+        self.unacknowledged_bytes += outcomes.segment.len();
+        let replaced = self.unacknowledged.insert((id, outcomes.range.start), outcomes);
+        self.unacknowledged_bytes -= replaced.map_or(0, |outcomes| outcomes.segment.len());
+    }
+
+    /// Drops the reported outcomes on which the leader has decided.
+    pub(crate) fn acknowledge(&mut self, id: AttemptId, range: TaskRange) {
+        let of_attempt = self.unacknowledged.range((id, 0)..=(id, u32::MAX));
+        let overlapping =
+            of_attempt.filter(|(_, outcomes)| !outcomes.range.intersection(range).is_empty());
+        for key in overlapping.map(|(key, _)| *key).collect::<Vec<_>>() {
+            let Some(outcomes) = self.unacknowledged.remove(&key) else { continue };
+            self.unacknowledged_bytes -= outcomes.segment.len();
+            if range.covers(outcomes.range) {
+                continue;
+            }
+            // A retried task is acknowledged alone, so the rest of its segment must stay.
+            let Ok(segment) = Segment::parse(outcomes.segment.clone()) else { continue };
+            for gap in RangeSet::of(range).gaps(outcomes.range) {
+                if let Some(rest) = outcomes.part(&segment, gap) {
+                    self.keep_until_acknowledged(id, rest);
+                }
+            }
+        }
+    }
+
+    /// The reported and the gathered outcomes, with their attempts.
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+        let reported = self.unacknowledged.iter().map(|((id, _), outcomes)| (*id, outcomes));
+        let gathered = self
+            .gathered
+            .iter()
+            .flat_map(|(&id, gathered)| gathered.parts().map(move |outcomes| (id, outcomes)));
+        reported.chain(gathered)
+    }
+
+    pub(crate) const fn unacknowledged_bytes(&self) -> usize {
+        self.unacknowledged_bytes
+    }
+
+    pub(crate) fn drop_outcomes(&mut self) {
+        self.gathered.clear();
+        self.unacknowledged.clear();
+        self.unacknowledged_bytes = 0;
+    }
+
+    /// Checks the count of unacknowledged bytes.
+    pub(crate) fn check(&self) -> Result<(), Violation> {
+        let bytes: usize =
+            self.unacknowledged.values().map(|outcomes| outcomes.segment.len()).sum();
+        if bytes != self.unacknowledged_bytes {
+            let what = format!("{bytes}, not {}", self.unacknowledged_bytes);
+            return Err(Violation { rule: "unacknowledged bytes are counted", what });
+        }
+        Ok(())
+    }
+}
