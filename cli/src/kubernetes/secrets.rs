@@ -59,8 +59,10 @@ pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
     match saved {
         Some(saved) => ensure!(
             saved == release,
-            "the flags differ from those in {}: leave them out, or give a new directory",
-            dir.join(SAVED).display()
+            "the flags differ from those in {}, which has {}: leave them out, or give a new \
+             directory",
+            dir.join(SAVED).display(),
+            saved.flags_that_differ(&release).join(" and ")
         ),
         None => create(&release, dir, command.days)?,
     }
@@ -114,6 +116,22 @@ fn create(release: &Release, dir: &Path, days: u32) -> anyhow::Result<()> {
 }
 
 impl Release {
+    /// The flags of this release, with their values, for which `other` has another value.
+    fn flags_that_differ(&self, other: &Self) -> Vec<String> {
+        let other_flags = other.flags();
+        self.flags().into_iter().filter(|flag| !other_flags.contains(flag)).collect()
+    }
+
+    fn flags(&self) -> [String; 4] {
+        let Self { name, context, namespace, coordinators } = self;
+        [
+            format!("`--release {name}`"),
+            format!("`--context {}`", quote(context)),
+            format!("`--namespace {namespace}`"),
+            format!("`--coordinators {coordinators}`"),
+        ]
+    }
+
     /// The defaults of the flags.
     fn usual(context: Option<&str>) -> anyhow::Result<Self> {
         let words = [

@@ -60,7 +60,7 @@ fn secrets_have_one_identity_each_and_change_only_at_a_renewal() {
     for (words, cause) in [
         ("init d --namespace taken", "has the Secrets of another cluster"),
         ("init d --coordinators 2", "1, 3 or 5"),
-        ("init c --namespace other", "the flags differ"),
+        ("init c --namespace other", "which has `--namespace "),
         ("renew d", "has not made"),
     ] {
         let (code, _, stderr) = run(&mut kubernetes(words));
