@@ -40,11 +40,11 @@ def run(cluster: Cluster, commands: list[list[str]], took: dict[int, float], num
     return program.returncode
 
 
-def held(pid: int, folder: Path) -> str:
+def held(pid: int, directory: Path) -> str:
     status = dict(line.split(":") for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     memory = int(status["RssAnon"].split()[0]) / 1024
     files = len(list(Path(f"/proc/{pid}/fd").iterdir()))
-    disk = subprocess.run(["du", "-sm", folder], capture_output=True, text=True, check=False)
+    disk = subprocess.run(["du", "-sm", directory], capture_output=True, text=True, check=False)
     return f"{memory:.1f} MiB, {files} files, {disk.stdout.split()[0]} MiB on disk"
 
 

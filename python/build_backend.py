@@ -20,9 +20,9 @@ os.environ["MATURIN_NO_MISSING_BUILD_BACKEND_WARNING"] = "1"
 
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
-    with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([Path(__file__).with_name("wheel"), "--for-pip", folder], check=True)
-        (wheel,) = Path(folder).iterdir()
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run([Path(__file__).with_name("wheel"), "--for-pip", directory], check=True)
+        (wheel,) = Path(directory).iterdir()
         move(wheel, Path(wheel_directory, wheel.name))
         return wheel.name
 

@@ -30,6 +30,6 @@ class _Aliases:
         module.__spec__ = module.__spec__.loader_state
 
 
-_folders = sys.modules["allhands"].__path__
-_folders += [f"{_folders[0]}/{name}" for name in SUBPACKAGES]
+_package_path = sys.modules["allhands"].__path__
+_package_path += [f"{_package_path[0]}/{name}" for name in SUBPACKAGES]
 sys.meta_path.insert(0, _Aliases())

@@ -1,7 +1,7 @@
-"""Manages the folder given to `Memory(location)`.
+"""Manages the directory given to `Memory(location)`.
 
-The results are in the cluster's cache. The folder holds only a random marker that is part of every
-cache key, so removing the folder invalidates the results, as in joblib.
+The results are in the cluster's cache. The directory holds only a random marker that is part of every
+cache key, so removing the directory invalidates the results, as in joblib.
 """
 
 import os
@@ -30,9 +30,9 @@ def note(owner: object, location: str) -> None:
 
 
 def places(directory: str) -> dict[str, Place]:
-    """Map the path of each `Memory(location)` folder to the id that cache keys use for it.
+    """Map the path of each `Memory(location)` directory to the id that cache keys use for it.
 
-    The program sends these ids to workers, which may be unable to read the folders themselves.
+    The program sends these ids to workers, which may be unable to read the directories themselves.
     """
     paths = {path_of(location, directory) for location in list(_locations.values())}
     return {path: place_of(path, may_make=True) for path in paths}
@@ -52,11 +52,11 @@ def place_of(path: str, *, may_make: bool) -> Place:
     with suppress(OSError):
         if may_make and not file.exists():
             file.parent.parent.mkdir(parents=True, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=file.parent.parent) as folder:
-                Path(folder, "new").mkdir()
-                Path(folder, "new", file.name).write_text(f"*\n# {os.urandom(8).hex()}\n")
+            with tempfile.TemporaryDirectory(dir=file.parent.parent) as directory:
+                Path(directory, "new").mkdir()
+                Path(directory, "new", file.name).write_text(f"*\n# {os.urandom(8).hex()}\n")
                 # The rename fails harmlessly if another process has already created the marker.
-                os.rename(f"{folder}/new", file.parent)
+                os.rename(f"{directory}/new", file.parent)
     with suppress(OSError):
         mark = file.read_bytes()[-17:].strip().decode(errors="replace")
     return Place(as_namespace(os.path.realpath(path)), mark)

@@ -25,7 +25,7 @@ from joblib.parallel import (
 
 from allhands import _backends, _policy
 from allhands._errors import TaskTimeoutError
-from allhands._serialize._arrays import Folder
+from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _session, _warnings
 from allhands._submit._calls import Call, Caller, checked, name_of
@@ -65,7 +65,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         options = _backends.options_of(self, options)
         supported = ("max_nbytes", "mmap_mode", "initializer", "initargs")
         self._settings = {name: options[name] for name in supported if name in options}
-        self._settings["folder"] = Folder.of_joblib(options.get("temp_folder"))
+        self._settings["directory"] = ArrayDirectory.of_joblib(options.get("temp_folder"))
         self._policy = _policy.among("allhands.joblib", options)
         needs_processes = self._policy or options.get("initializer")
         if options.get("prefer") == "threads" and _backends.may_use_threads(needs_processes):

@@ -62,7 +62,7 @@ class _Namespace(NamedTuple):
     def __str__(self) -> str:
         """Return the name under which allhands 0.1.0 cached the results of this `Memory`.
 
-        For a folder, the name is made from its path, without resolving symbolic links.
+        For a directory, the name is made from its path, without resolving symbolic links.
         """
         return _folders.as_namespace(self._path()) if self.is_place else os.path.normpath(self.name)
 
@@ -552,7 +552,7 @@ class Memory:
     Parameters
     ----------
     location : str, path or None
-        A folder that names this cache. The results are stored elsewhere, but deleting the folder
+        A directory that names this cache. The results are stored elsewhere, but deleting the directory
         clears them. `None` turns caching off.
     backend, mmap_mode, compress, backend_options
         Ignored, with a warning. They exist for compatibility with joblib.
@@ -560,7 +560,7 @@ class Memory:
         At 20 or more, each lookup is logged to the logger "allhands". 2 to 19 are ignored, with a
         warning.
     namespace : str, optional
-        A name that replaces `location`, to share results between folders or machines.
+        A name that replaces `location`, to share results between directories or machines.
 
     Raises
     ------

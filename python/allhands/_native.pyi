@@ -318,7 +318,7 @@ def name_environment(
     """
 
 def digest_files(paths: list[str]) -> bytes:
-    """A digest of the paths and contents of files and folders."""
+    """A digest of the paths and contents of files and directories."""
 
 def name_files(files: list[str], outputs: list[str]) -> list[tuple[str, str]]:
     """Register files for workers. Returns the variables that name their current version."""

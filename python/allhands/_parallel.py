@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 from allhands import _backends, _native, _policy
 from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
-from allhands._serialize._arrays import Folder
+from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _reduce, _session, _warnings
 from allhands._submit._calls import Call, Caller, name_of, named, read_piece
@@ -73,7 +73,7 @@ class Parallel:
     batch_size : int or "auto"
         How many calls a process gets at a time. "auto" adapts to the duration of the calls.
     temp_folder : str or path, optional
-        The folder for large arrays. The default is `JOBLIB_TEMP_FOLDER`, or else `TMPDIR`.
+        The directory for large arrays. The default is `JOBLIB_TEMP_FOLDER`, or else `TMPDIR`.
     max_nbytes : int, str or None
         Arrays above this size, by default "1M", are stored once and memory-mapped by the tasks.
     mmap_mode : {"r", "r+", "w+", "c", None}
@@ -574,7 +574,7 @@ class Parallel:
             cap = jobs if self.n_jobs != -1 and _session.may_exceed(jobs) else -1
         threads = self._has_threads() and not is_single
         return Caller(
-            folder=Folder.of_joblib(self._temp_folder),
+            directory=ArrayDirectory.of_joblib(self._temp_folder),
             lifetime=Lifetime.ROUND if threads else Lifetime.CALL,
             workers=0 if threads else max(min(self.n_jobs, ahead or jobs), 0),
             may_share=threads,

@@ -18,15 +18,15 @@ from support import DevCluster, HiddenCluster, can_hide, remove
 
 import allhands
 
-#: The variable that names the folder of `_fetched_python`.
+#: The variable that names the directory of `_fetched_python`.
 FETCHED = "PYTEST_FETCHED_PYTHON"
 
 
 def pytest_configure(config):
     # The processes of xdist inherit it.
     if not hasattr(config, "workerinput"):
-        folder = os.environ[FETCHED] = tempfile.mkdtemp(prefix="pytest-python-")
-        config.add_cleanup(lambda: remove(folder))
+        directory = os.environ[FETCHED] = tempfile.mkdtemp(prefix="pytest-python-")
+        config.add_cleanup(lambda: remove(directory))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -38,37 +38,37 @@ def _own_surroundings(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def projects(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("projects")
-    yield folder
-    shutil.rmtree(folder)
+    directory = tmp_path_factory.mktemp("projects")
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture
 def project(projects):
-    """The folder in which `program` runs."""
+    """The directory in which `program` runs."""
     return Path(tempfile.mkdtemp(dir=projects))
 
 
 def _fetched_python(projects):
     """A worker's copy of this Python. It is large, so it travels once for all pytest processes."""
-    folder = Path(os.environ[FETCHED])
-    with open(folder / "lock", "w") as lock:
+    directory = Path(os.environ[FETCHED])
+    with open(directory / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (folder / "cluster").exists():
-            with HiddenCluster(folder, projects, workers=1) as cluster:
+        if not (directory / "cluster").exists():
+            with HiddenCluster(directory, projects, workers=1) as cluster:
                 command = [sys.executable, "-c", "import allhands; allhands.task(int)()"]
-                env = os.environ | {"ALLHANDS_CLUSTER": str(cluster.folder)}
+                env = os.environ | {"ALLHANDS_CLUSTER": str(cluster.directory)}
                 subprocess.run(command, cwd=projects, env=env, check=True)
-    return folder / "cluster/data/worker-1/trees"
+    return directory / "cluster/data/worker-1/trees"
 
 
 @pytest.fixture(scope="session")
 def dev(tmp_path_factory, projects):
     """Workers as on other machines."""
-    folder, trees = tmp_path_factory.mktemp("dev"), can_hide() and _fetched_python(projects)
-    with HiddenCluster(folder, projects, trees=trees) as cluster:
+    directory, trees = tmp_path_factory.mktemp("dev"), can_hide() and _fetched_python(projects)
+    with HiddenCluster(directory, projects, trees=trees) as cluster:
         yield cluster
-    remove(cluster.folder / "data")
+    remove(cluster.directory / "data")
 
 
 @pytest.fixture(scope="session")
@@ -76,7 +76,7 @@ def relocating(tmp_path_factory, projects):
     """Likewise, but they cannot give the program's files their own paths. It is for `Laptop`."""
     with HiddenCluster(tmp_path_factory.mktemp("relocating"), projects, "--relocate") as cluster:
         yield cluster
-    remove(cluster.folder / "data")
+    remove(cluster.directory / "data")
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def with_gpu(tmp_path, projects):
     trees = can_hide() and _fetched_python(projects)
     with HiddenCluster(tmp_path, projects, "--resource=gpu=1", workers=1, trees=trees) as cluster:
         yield cluster
-    remove(cluster.folder / "data")
+    remove(cluster.directory / "data")
 
 
 @pytest.fixture(scope="session")
@@ -107,7 +107,7 @@ def cluster(request):
     """Where this process, and programs that it starts, send calls. This process has two slots."""
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "remote":
-            patch.setenv("ALLHANDS_CLUSTER", str(request.getfixturevalue("dev").folder))
+            patch.setenv("ALLHANDS_CLUSTER", str(request.getfixturevalue("dev").directory))
         allhands.init(slots=2)
         yield request.param
         allhands.shutdown()
@@ -126,7 +126,7 @@ def _shared_disk(request, cluster):
 
     with pytest.MonkeyPatch.context() as patch:
         if cluster == "remote":
-            patch.setenv("ALLHANDS_CLUSTER", str(request.getfixturevalue("sharing").folder))
+            patch.setenv("ALLHANDS_CLUSTER", str(request.getfixturevalue("sharing").directory))
         connect()
         yield
     connect()

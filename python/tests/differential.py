@@ -253,7 +253,7 @@ FILES = {
     **{path_of(module): module_text(module, 0) for module in ("shop", "kit.parts")},
     "kit/__init__.py": "from . import parts\n\ndef total(n):\n    return parts.weight(n) + 1\n",
     "kit/late.py": "def double(n):\n    return 2 * n\n",
-    **{f"{folder}/data.txt": folder for folder in (".", "north", "south")},
+    **{f"{directory}/data.txt": directory for directory in (".", "north", "south")},
 }
 
 
@@ -813,20 +813,20 @@ def generate(seed):
 PEERS = {"inline": (generate, STAND_IN), "joblib": (changing.generate, changing.STAND_IN)}
 
 
-def run(folder, files):
+def run(directory, files):
     """Whether the program has succeeded, and the lines that it has printed."""
     for path, text in files.items():
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        (folder / path).write_text(text)
-    env = os.environ | {"ALLHANDS_CACHE": str(folder / "results")}
+        (directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (directory / path).write_text(text)
+    env = os.environ | {"ALLHANDS_CACHE": str(directory / "results")}
     env["ALLHANDS_FILES"] = ":".join(path for path in files if path.endswith(".txt"))
     # Not a pipe, which a process that outlives the program would keep open.
-    # Workers see the folder of tallies, even if that of the program is hidden from them.
-    with open(folder / "printed", "w") as printed, tempfile.TemporaryDirectory() as tallies:
+    # Workers see the directory of tallies, even if that of the program is hidden from them.
+    with open(directory / "printed", "w") as printed, tempfile.TemporaryDirectory() as tallies:
         try:
             status = subprocess.call(
                 [sys.executable, "-u", "main.py", tallies],
-                cwd=folder,
+                cwd=directory,
                 env=env,
                 stdout=printed,
                 stderr=printed,
@@ -834,7 +834,7 @@ def run(folder, files):
             )
         except subprocess.TimeoutExpired:
             status = "none, as it hangs"
-    lines = (folder / "printed").read_text(errors="replace").splitlines()
+    lines = (directory / "printed").read_text(errors="replace").splitlines()
     # These notices depend on how fast the machine is.
     notices = "allhands: sending ", "allhands: the job waits only for slow calls"
     lines = [line for line in lines if not line.startswith(notices)]
@@ -844,18 +844,18 @@ def run(folder, files):
 def difference(seeds, parent=None, peer="inline"):
     """Runs a script with and without allhands. On a difference, reports it and keeps the files."""
     seed = f"{seeds[0]}..{seeds[-1] + 1}" if seeds[1:] else seeds[0]
-    folder = Path(tempfile.mkdtemp(prefix=f"differential-{seed}-", dir=parent))
+    directory = Path(tempfile.mkdtemp(prefix=f"differential-{seed}-", dir=parent))
     make, stand_in = PEERS[peer]
     files = make(*seeds)
-    is_sound, expected = run(folder / "without", files | {"allhands.py": stand_in})
+    is_sound, expected = run(directory / "without", files | {"allhands.py": stand_in})
     if not is_sound:
-        return "\n".join([f"seed {seed} fails without allhands, in {folder}", *expected])
-    _, got = run(folder / "with", files)
+        return "\n".join([f"seed {seed} fails without allhands, in {directory}", *expected])
+    _, got = run(directory / "with", files)
     if got == expected:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
         return None
     diff = difflib.unified_diff(expected, got, "without", "with", n=1, lineterm="")
-    return "\n".join([f"seed {seed} differs, in {folder}", *diff])
+    return "\n".join([f"seed {seed} differs, in {directory}", *diff])
 
 
 def seeds(text):

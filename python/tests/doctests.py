@@ -22,7 +22,7 @@ def public_names():
 
 
 def run(name, docstring):
-    """Returns the number of failed examples. Each docstring gets its own globals and folder."""
+    """Returns the number of failed examples. Each docstring gets its own globals and directory."""
     test = doctest.DocTestParser().get_doctest(docstring, {"__name__": "__main__"}, name, name, 0)
     with contextlib.chdir(tempfile.mkdtemp(dir=".")):
         return doctest.DocTestRunner().run(test).failed

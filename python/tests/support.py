@@ -27,21 +27,21 @@ HIDE = """
 
 @functools.cache
 def can_hide():
-    """Whether this system allows the user namespaces in which workers miss some folders."""
+    """Whether this system allows the user namespaces in which workers miss some directories."""
     return subprocess.run([*UNSHARE, "true"], check=False).returncode == 0
 
 
 class DevCluster:
     """`allhands dev` with workers of one slot."""
 
-    def __init__(self, folder, coordinators, *flags, command=(COMMAND,), workers=2):
-        self.folder = folder / "cluster"
+    def __init__(self, directory, coordinators, *flags, command=(COMMAND,), workers=2):
+        self.directory = directory / "cluster"
         size = [f"--coordinators={coordinators}", f"--workers={workers}", "--slots=1"]
-        with open(folder / "log", "w") as log:
-            command = [*command, "dev", "--dir", self.folder, *size, *flags]
+        with open(directory / "log", "w") as log:
+            command = [*command, "dev", "--dir", self.directory, *size, *flags]
             self._process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
         is_ready = self._process.stdout.readline()
-        self._log = (folder / "log").read_text()
+        self._log = (directory / "log").read_text()
         assert is_ready, self._log
 
     def __enter__(self):
@@ -58,7 +58,7 @@ class DevCluster:
         os.kill(self.pid(member), signal.SIGKILL)
 
     def status(self):
-        command = [COMMAND, "status", "--json", "--cluster", self.folder]
+        command = [COMMAND, "status", "--json", "--cluster", self.directory]
         return json.loads(subprocess.check_output(command))
 
     def kill_leader(self):
@@ -71,13 +71,13 @@ class HiddenCluster(DevCluster):
     Each starts with hard links to `trees`: the copies that an earlier worker has fetched.
     """
 
-    def __init__(self, folder, projects, *flags, workers=2, trees=None):
-        super().__init__(folder, 1, workers=0)
+    def __init__(self, directory, projects, *flags, workers=2, trees=None):
+        super().__init__(directory, 1, workers=0)
         python = os.path.dirname(os.__file__) if sys.base_prefix == "/usr" else sys.base_prefix
         hidden = projects, sys.prefix, python, Path(__file__).parents[1], Path.cwd()
-        hidden = [one for one in hidden if not folder.is_relative_to(one)]
+        hidden = [one for one in hidden if not directory.is_relative_to(one)]
         hide = [*UNSHARE, "sh", "-c", HIDE, "sh", *hidden, "--"]
-        self._command = [*hide, shutil.copy(COMMAND, folder)] if can_hide() else [COMMAND]
+        self._command = [*hide, shutil.copy(COMMAND, directory)] if can_hide() else [COMMAND]
         self._workers = []
         try:
             for number in range(1, workers + 1):
@@ -88,21 +88,21 @@ class HiddenCluster(DevCluster):
             raise
 
     def _start(self, name, flags, trees):
-        data = self.folder / "data" / name
+        data = self.directory / "data" / name
         data.mkdir(parents=True)
         if trees:
             # A failure is harmless: the worker fetches any files that are missing.
             subprocess.run(["cp", "--archive", "--link", trees, data], check=False)
-        add = [COMMAND, "init", self.folder, "--add", f"worker:{name}"]
+        add = [COMMAND, "init", self.directory, "--add", f"worker:{name}"]
         subprocess.run(add, check=True, capture_output=True)
         command = [*self._command, "worker", "--apart", "--slots=1", "--name", name, *flags]
-        command += ["--coordinators", (self.folder / "cluster").read_text().strip()]
-        command += ["--identity", self.folder / name, "--dir", data]
-        with open(self.folder / f"logs/{name}.log", "w") as log:
+        command += ["--coordinators", (self.directory / "cluster").read_text().strip()]
+        command += ["--identity", self.directory / name, "--dir", data]
+        with open(self.directory / f"logs/{name}.log", "w") as log:
             self._workers.append(subprocess.Popen(command, cwd=data, stdout=log, stderr=log))
 
     def _have_joined(self):
-        assert all(one.poll() is None for one in self._workers), f"see {self.folder}/logs"
+        assert all(one.poll() is None for one in self._workers), f"see {self.directory}/logs"
         return len(self.status()["workers"]) == len(self._workers)
 
     def __exit__(self, *exception):
@@ -113,19 +113,19 @@ class HiddenCluster(DevCluster):
         super().__exit__()
 
 
-def remove(folder):
+def remove(directory):
     """Removes a read-only tree without changing its files' modes, which hard links share."""
     subprocess.run(
-        ["find", folder, "-type", "d", "-exec", "chmod", "u+rwx", "{}", "+"], check=False
+        ["find", directory, "-type", "d", "-exec", "chmod", "u+rwx", "{}", "+"], check=False
     )
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
 
 
 class Laptop:
     """A venv with allhands, and a project that uses it. It is small, so it travels quickly."""
 
-    def __init__(self, folder, cluster):
-        self.project, self.cluster, venv = folder / "project", cluster, folder / "venv"
+    def __init__(self, directory, cluster):
+        self.project, self.cluster, venv = directory / "project", cluster, directory / "venv"
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
         self.python, (self.packages,) = venv / "bin/python", venv.glob("lib/*/site-packages")
         for name in "allhands", "cloudpickle", "joblib":
@@ -155,24 +155,24 @@ def until(condition):
     return True
 
 
-def meet(folder, number, count):
+def meet(directory, number, count):
     """A barrier for tasks: returns once `count` calls are running at the same time."""
-    (folder / str(number)).touch()
-    return until(lambda: len(list(folder.iterdir())) == count)
+    (directory / str(number)).touch()
+    return until(lambda: len(list(directory.iterdir())) == count)
 
 
-def alone(folder):
+def alone(directory):
     """Raises if another call of this function is running at the same time."""
-    (folder / "taken").mkdir()
+    (directory / "taken").mkdir()
     time.sleep(0.02)
-    (folder / "taken").rmdir()
+    (directory / "taken").rmdir()
     return True
 
 
-def fail_if_first(folder):
+def fail_if_first(directory):
     """The first call to start raises, and the others hang. Calls may start out of order."""
     try:
-        (folder / "first").mkdir()
+        (directory / "first").mkdir()
     except FileExistsError:
         time.sleep(1000)
     else:

@@ -15,7 +15,7 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._serialize._arrays import PLAIN_BYTES_MIN, Arrays, Folder, _mapped_path
+from allhands._serialize._arrays import PLAIN_BYTES_MIN, ArrayDirectory, Arrays, _mapped_path
 from allhands._serialize._pickling import pack, unpack
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -86,7 +86,7 @@ def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path)
 
 def test_writing_a_large_value_to_the_temp_folder_twice_gives_the_same_hash(tmp_path):
     call(abs, 1)
-    arrays, table = Arrays(folder=Folder(str(tmp_path))), list(range(1000))
+    arrays, table = Arrays(directory=ArrayDirectory(str(tmp_path))), list(range(1000))
     first, again = (pack(table, arrays, 100)[1][0].fingerprint() for _ in range(2))
     assert first == again
 

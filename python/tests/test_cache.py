@@ -258,7 +258,7 @@ def test_result_cached_under_the_key_format_of_the_previous_release_is_migrated(
     assert [cached(until), cached(until), old.find()] == ["released", "released", None]
 
 
-def test_removing_the_cache_folder_invalidates_its_results(memory):
+def test_removing_the_cache_directory_invalidates_its_results(memory):
     shutil.rmtree(memory.location)
     draw, seen = memory.cache(lambda: uuid4()), set()
     with allhands.Executor(1) as executor:
@@ -268,7 +268,7 @@ def test_removing_the_cache_folder_invalidates_its_results(memory):
     assert len(seen) == 3
 
 
-def test_cluster_worker_gets_cache_hits_even_without_the_cache_folder(memory, cluster):
+def test_cluster_worker_gets_cache_hits_even_without_the_cache_directory(memory, cluster):
     draw = memory.cache(lambda: uuid4())
     first = draw()
     got = allhands.task(lambda: shutil.rmtree(memory.location) or draw())()
@@ -290,7 +290,7 @@ def test_symlinks_in_a_cache_location_are_resolved(tmp_path):
     assert allhands.Memory(link).eval(draw) != seen[0]
 
 
-def test_caching_works_if_the_folder_cannot_be_created():
+def test_caching_works_if_the_directory_cannot_be_created():
     draw = allhands.Memory(f"/dev/null/{uuid4()}").cache(lambda: uuid4())
     assert draw() == draw() == allhands.task(draw)()
 

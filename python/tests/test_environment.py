@@ -20,7 +20,7 @@ SHOW_ERROR = """
 
 @pytest.fixture
 def laptop(project, dev, _hiding):
-    return Laptop(project, dev.folder)
+    return Laptop(project, dev.directory)
 
 
 def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
@@ -197,7 +197,7 @@ def test_scan_of_an_editable_install_reads_paths_as_python_writes_them(tmp_path)
     assert list(_editable(str(tmp_path), {"editable.py"})) == paths * 2
 
 
-def test_scan_of_an_editable_install_finds_namespace_packages_but_no_other_folders(tmp_path):
+def test_scan_of_an_editable_install_finds_namespace_packages_but_no_other_directories(tmp_path):
     for file in "corp/two/__init__.py", "scripts/run.py", "src/loose/one.py", "src/runs/a.csv":
         (tmp_path / file).parent.mkdir(parents=True)
         (tmp_path / file).touch()
@@ -255,5 +255,7 @@ def test_files_are_not_sent_to_a_worker_that_has_them(program, sharing, project)
         allhands.init(files=["program.py"])
         print(*allhands.task(lambda: (sys.prefix, os.getcwd()))())
     """
-    assert program(text, ALLHANDS_CLUSTER=str(sharing.folder)).stdout == f"{sys.prefix} {project}\n"
-    assert not list(sharing.folder.glob("**/trees/*"))
+    assert (
+        program(text, ALLHANDS_CLUSTER=str(sharing.directory)).stdout == f"{sys.prefix} {project}\n"
+    )
+    assert not list(sharing.directory.glob("**/trees/*"))

@@ -122,7 +122,7 @@ def test_manual_examples_print_their_stated_output(request, cluster, program, pa
     if page in NEED_A_CLUSTER:
         if cluster == "embedded":
             pytest.skip("the page says that it needs a cluster")
-        env["ALLHANDS_CLUSTER"] = str(request.getfixturevalue(NEED_A_CLUSTER[page]).folder)
+        env["ALLHANDS_CLUSTER"] = str(request.getfixturevalue(NEED_A_CLUSTER[page]).directory)
     if page == "resume":
         request.getfixturevalue("_shared_disk")
     ended = program(block, **env)

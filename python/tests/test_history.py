@@ -13,7 +13,7 @@ from support import COMMAND, until
 @pytest.fixture
 def command(sharing):
     def run(*arguments):
-        line = [COMMAND, *map(str, arguments), "--cluster", sharing.folder]
+        line = [COMMAND, *map(str, arguments), "--cluster", sharing.directory]
         return subprocess.check_output(line, text=True)
 
     return run
@@ -26,7 +26,7 @@ def start(sharing, project, request):
     def run(text):
         head = f"import sys, time, allhands\nallhands.init(name={request.node.name!r})\n"
         (project / "job.py").write_text(head + "from allhands import Parallel, delayed\n" + text)
-        env = os.environ | {"ALLHANDS_CLUSTER": str(sharing.folder)}
+        env = os.environ | {"ALLHANDS_CLUSTER": str(sharing.directory)}
         line = [sys.executable, project / "job.py"]
         program = subprocess.Popen(
             line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c

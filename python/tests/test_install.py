@@ -70,19 +70,19 @@ def test_python_next_to_the_worker_binary_is_found_when_tasks_run_as_another_use
             print(error)
     """
     # The unprivileged user cannot enter pytest's directories, and perhaps not the real Python's.
-    with tempfile.TemporaryDirectory() as folder, DevCluster(tmp_path, 1) as dev:
-        os.chmod(folder, 0o711)
-        python = Path(folder, f"python{allhands._shipping._launcher.PYTHON}")
+    with tempfile.TemporaryDirectory() as directory, DevCluster(tmp_path, 1) as dev:
+        os.chmod(directory, 0o711)
+        python = Path(directory, f"python{allhands._shipping._launcher.PYTHON}")
         script(python, 'echo "$0 runs as $(id -u)" >&2; exit 78')
         for name in "worker-1", "worker-2":
             dev.kill(name)
-        subprocess.run([COMMAND, "init", dev.folder, "--add", "worker:other"], check=True)
-        command = [shutil.copy(COMMAND, folder), "worker", "--user=65534:65534"]
-        command += ["--coordinators", (dev.folder / "cluster").read_text().strip()]
-        command += ["--identity", dev.folder / "other", "--dir", Path(folder, "data")]
+        subprocess.run([COMMAND, "init", dev.directory, "--add", "worker:other"], check=True)
+        command = [shutil.copy(COMMAND, directory), "worker", "--user=65534:65534"]
+        command += ["--coordinators", (dev.directory / "cluster").read_text().strip()]
+        command += ["--identity", dev.directory / "other", "--dir", Path(directory, "data")]
         with subprocess.Popen(command) as worker:
             try:
-                printed = program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout
+                printed = program(text, ALLHANDS_CLUSTER=str(dev.directory)).stdout
             finally:
                 worker.terminate()
     assert f"{python} runs as 65534" in printed

@@ -164,14 +164,14 @@ def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(
         import os, pathlib, sys, tempfile, allhands, joblib
         from support import alone, meet, until
         os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
-        def folder():
+        def directory():
             return pathlib.Path(tempfile.mkdtemp(dir=sys.argv[1]))
         for parallel in allhands.Parallel(3), joblib.Parallel(3, "allhands"):
-            place = folder()
+            place = directory()
             parallel(joblib.delayed(meet)(place, n, 3) for n in range(3))
         with allhands.Executor() as usual, allhands.Executor(2) as wide:
-            assert all(wide.map(meet, [folder()] * 2, range(2), [2] * 2))
-            assert all(usual.map(alone, [folder()] * 6))
+            assert all(wide.map(meet, [directory()] * 2, range(2), [2] * 2))
+            assert all(usual.map(alone, [directory()] * 6))
         until(lambda: allhands._native.slots() == 1)
     """
     assert not program(text, tmp_path, PYTHONPATH=str(Path(__file__).parent)).stderr

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]
 JOBLIB = Path(joblib.__file__).parent / "test"
 DEBIAN = Path("/usr/lib")
 
-FOLDER = "reads the cache's folder"
+DIRECTORY = "reads the cache's directory"
 COLLISION = "expects a warning that two functions share their results: here they do not"
 
 
@@ -29,28 +29,28 @@ PARALLEL_EXCEPTIONS = {"test_error_capture[allhands]": private("_workers")}
 #: The expected failures, with their reasons. Most read the cache's directory through
 #: `store_backend`.
 MEMORY_EXCEPTIONS = {
-    "TestAutoGitignore::test_memory_creates_gitignore": FOLDER,
-    "test__get_items": FOLDER,
+    "TestAutoGitignore::test_memory_creates_gitignore": DIRECTORY,
+    "test__get_items": DIRECTORY,
     "test__get_items_to_delete": private("_get_items_to_delete"),
-    "test_call_and_shelve_lazily_load_stored_result": FOLDER,
-    "test_func_dir": FOLDER,
+    "test_call_and_shelve_lazily_load_stored_result": DIRECTORY,
+    "test_func_dir": DIRECTORY,
     "test_memorized_result_forwards_mmap_mode": private("_call_id"),
-    "test_memorized_result_pickle": FOLDER,
-    "test_memory_clear": FOLDER,
+    "test_memorized_result_pickle": DIRECTORY,
+    "test_memory_clear": DIRECTORY,
     "test_memory_in_memory_function_code_change": COLLISION,
     "test_memory_name_collision": COLLISION,
-    "test_memory_numpy_check_mmap_mode": FOLDER,
-    "test_memory_objects_repr": FOLDER,
-    "test_memory_pickle_dump_load[memory_kwargs0]": FOLDER,
-    "test_memory_pickle_dump_load[memory_kwargs1]": FOLDER,
-    "test_memory_recomputes_after_an_error_while_loading_results": FOLDER,
-    "test_memory_reduce_size_age_limit": FOLDER,
-    "test_memory_reduce_size_bytes_limit": FOLDER,
-    "test_memory_reduce_size_items_limit": FOLDER,
+    "test_memory_numpy_check_mmap_mode": DIRECTORY,
+    "test_memory_objects_repr": DIRECTORY,
+    "test_memory_pickle_dump_load[memory_kwargs0]": DIRECTORY,
+    "test_memory_pickle_dump_load[memory_kwargs1]": DIRECTORY,
+    "test_memory_recomputes_after_an_error_while_loading_results": DIRECTORY,
+    "test_memory_reduce_size_age_limit": DIRECTORY,
+    "test_memory_reduce_size_bytes_limit": DIRECTORY,
+    "test_memory_reduce_size_items_limit": DIRECTORY,
     "test_memory_warning_collision_detection": COLLISION,
     "test_memory_warning_lambda_collisions": COLLISION,
-    "test_parallel_call_cached_function_defined_in_jupyter[False]": FOLDER,
-    "test_parallel_call_cached_function_defined_in_jupyter[True]": FOLDER,
+    "test_parallel_call_cached_function_defined_in_jupyter[False]": DIRECTORY,
+    "test_parallel_call_cached_function_defined_in_jupyter[True]": DIRECTORY,
     "test_persistence": private("_get_args_id"),
 }
 
@@ -84,16 +84,16 @@ FUTURES_EXCEPTIONS = {
 }
 
 
-def run(folder, chosen, conftest):
+def run(directory, chosen, conftest):
     """The names of the cases that have passed, and of those that have failed."""
-    (folder / "conftest.py").write_text(conftest)
+    (directory / "conftest.py").write_text(conftest)
     env = {name: value for name, value in os.environ.items() if name != "ALLHANDS_CLUSTER"}
     flags = ["-q", "--timeout=120", "--tb=short", "--junit-xml=cases.xml", "-k", chosen]
     command = [sys.executable, "-m", "pytest", *flags]
-    ended = subprocess.run(command, cwd=folder, env=env | {"PYTHONPATH": str(folder)})
+    ended = subprocess.run(command, cwd=directory, env=env | {"PYTHONPATH": str(directory)})
     assert ended.returncode in (0, 1), "the suite has not run to its end"
     passed, failed = set(), set()
-    for case in ElementTree.parse(folder / "cases.xml").iter("testcase"):
+    for case in ElementTree.parse(directory / "cases.xml").iter("testcase"):
         classes = re.findall(r"\.(?:ProcessPoolSpawn)?([A-Z]\w*)$", case.get("classname"))
         name = "::".join([*classes, case.get("name")])
         marks = {mark.tag for mark in case}
@@ -141,10 +141,10 @@ def cpythons_suite():
     """Returns the source of CPython's futures tests, by path. Older versions have a single file."""
     python = f"python{sysconfig.get_python_version()}"
     for library in Path(sysconfig.get_path("stdlib")), DEBIAN / python:
-        folder = library / "test"
+        directory = library / "test"
         patterns = "test_concurrent_futures.py", "test_concurrent_futures/*.py"
-        if files := [file for pattern in patterns for file in folder.glob(pattern)]:
-            return {file.relative_to(folder): file.read_text() for file in files}
+        if files := [file for pattern in patterns for file in directory.glob(pattern)]:
+            return {file.relative_to(directory): file.read_text() for file in files}
     return pytest.fail(f"this Python has no test_concurrent_futures: install lib{python}-testsuite")
 
 

@@ -231,12 +231,12 @@ def test_program_survives_deletion_of_its_temporary_files(embedded, program, pro
     text = """
         import os, pathlib, shutil, allhands, long
         allhands.task(long.f)()
-        for folder in pathlib.Path(os.environ["TMPDIR"]).iterdir():
-            shutil.rmtree(folder)
+        for directory in pathlib.Path(os.environ["TMPDIR"]).iterdir():
+            shutil.rmtree(directory)
         print(allhands.Executor().submit(long.f).result())
     """
-    with tempfile.TemporaryDirectory() as folder:
-        assert program(text, TMPDIR=folder).stdout == "1\n"
+    with tempfile.TemporaryDirectory() as directory:
+        assert program(text, TMPDIR=directory).stdout == "1\n"
 
 
 def test_waiting_for_results_does_not_block_other_gevent_greenlets(program, tmp_path):

@@ -31,10 +31,12 @@ def parameters(name):
     return own | {*allhands._policy.SharedPolicy.__annotations__} if name == "Parallel" else own
 
 
-def run_examples(names, folder, **env):
+def run_examples(names, directory, **env):
     command = [sys.executable, doctests.__file__, *names]
     inherited = {name: value for name, value in os.environ.items() if name != "ALLHANDS_CLUSTER"}
-    ended = subprocess.run(command, cwd=folder, env=inherited | env, capture_output=True, text=True)
+    ended = subprocess.run(
+        command, cwd=directory, env=inherited | env, capture_output=True, text=True
+    )
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
@@ -60,4 +62,4 @@ def test_docstring_examples_pass(tmp_path):
 
 def test_docstring_examples_of_detached_jobs_pass_on_a_remote_cluster(project, sharing):
     # These workers share the disk. Otherwise each of the ten jobs would pack the environment again.
-    run_examples(DETACHED, project, ALLHANDS_CLUSTER=str(sharing.folder))
+    run_examples(DETACHED, project, ALLHANDS_CLUSTER=str(sharing.directory))

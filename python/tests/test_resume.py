@@ -137,7 +137,7 @@ def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
         "effect.py": "import math\nmath.own = @\ndef get(): return math.own",
         "spaced/inner.py": "def get(): return @",
         "computed.py": "VALUE = @",
-        "folder@/input": "@",
+        "directory@/input": "@",
     }
     script = """
         import importlib, os, random, sys
@@ -164,7 +164,7 @@ def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
         os.environ["OWN"] = "@"
         run(lambda: os.path.expandvars("$OWN"))
         del os.environ["OWN"]
-        os.chdir("folder@")
+        os.chdir("directory@")
         run(lambda: open("input").read())
     """
 
@@ -203,10 +203,10 @@ def test_resumable_run_does_not_deduplicate_equal_calls(cluster):
     assert len({*draws[0], *draws[1]}) == 10
 
 
-def _once(folder, n):
-    if n == 2 and not (folder / "mended").exists():
+def _once(directory, n):
+    if n == 2 and not (directory / "mended").exists():
         raise KeyError(n)
-    (folder / str(n)).mkdir()
+    (directory / str(n)).mkdir()
     return n
 
 

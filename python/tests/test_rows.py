@@ -69,11 +69,11 @@ def test_arrays_come_back_writable(run, length):
 def test_unchanged_closure_of_a_map_is_unpickled_once_in_each_process(tmp_path):
     class Table:
         def __init__(self):
-            self.folder = tmp_path
+            self.directory = tmp_path
 
         def __setstate__(self, state):
             vars(self).update(state)
-            (self.folder / str(os.getpid())).touch(exist_ok=False)
+            (self.directory / str(os.getpid())).touch(exist_ok=False)
 
     table = Table()
     assert mapped(lambda n: table and n, range(2000)) == list(range(2000))

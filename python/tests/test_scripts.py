@@ -173,11 +173,11 @@ def test_module_may_make_calls_during_import(program, project):
     """)
 
 
-def test_worker_without_the_project_folder_can_import_and_list_its_modules(
+def test_worker_without_the_project_directory_can_import_and_list_its_modules(
     program, project, cluster
 ):
     if cluster == "embedded":
-        pytest.skip("the folder is there")
+        pytest.skip("the directory is there")
     files = {
         "plugins/__init__.py": "",
         "plugins/reader.py": "",

@@ -18,13 +18,13 @@ needs_compiler = pytest.mark.skipif(not shutil.which("cc"), reason="there is no 
 
 @pytest.fixture
 def laptop(project, dev):
-    return Laptop(project, dev.folder)
+    return Laptop(project, dev.directory)
 
 
 @pytest.fixture(params=["dev", "relocating"])
 def either(project, request):
     """A `Laptop` for each kind of worker: one keeps the files' paths, and one relocates them."""
-    return Laptop(project, request.getfixturevalue(request.param).folder)
+    return Laptop(project, request.getfixturevalue(request.param).directory)
 
 
 def warnings(laptop):
@@ -127,7 +127,7 @@ def test_file_left_outside_the_outputs_gives_one_warning(either):
     assert not (either.project / "frames").exists()
 
 
-def test_file_or_folder_that_only_the_program_has_gives_a_warning_even_if_handled(either):
+def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_handled(either):
     names = ["opened", "asked", "listed", "globbed", "searched", "walked", "copied"]
     for name in names:
         either.write(f"{name}/file.txt", "")
@@ -203,11 +203,11 @@ def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_war
 
 
 @pytest.mark.parametrize("make", ["touch", "mkdir"])
-def test_what_a_task_renames_into_a_folder_of_its_worker_gives_a_warning(
+def test_what_a_task_renames_into_a_directory_of_its_worker_gives_a_warning(
     project, projects, relocating, make
 ):
-    """Both machines have a folder `projects`, but not the same one."""
-    laptop, final = Laptop(project, relocating.folder), projects / uuid.uuid4().hex
+    """Both machines have a directory `projects`, but not the same one."""
+    laptop, final = Laptop(project, relocating.directory), projects / uuid.uuid4().hex
     laptop.run(f"""
         import pathlib, allhands
         @allhands.task
@@ -299,7 +299,7 @@ def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(eithe
     assert either.stderr == ""
 
 
-def test_no_warning_for_an_import_if_allhands_is_outside_the_folder_of_packages(laptop):
+def test_no_warning_for_an_import_if_allhands_is_outside_the_directory_of_packages(laptop):
     target = laptop.project.parent / "target"
     shutil.copytree(laptop.packages / "allhands", target / "allhands")
     (target / "allhands-0.dist-info").mkdir()
@@ -322,12 +322,14 @@ with allhands.joblib():
     grid.fit(*datasets.load_iris(return_X_y=True))
 allhands.task(platform.platform)()
 """
-    env = os.environ | {"ALLHANDS_CLUSTER": str(dev.folder)}
+    env = os.environ | {"ALLHANDS_CLUSTER": str(dev.directory)}
     command = [sys.executable, "-Werror::RuntimeWarning", "-c", text]
     subprocess.run(command, cwd=project, env=env, check=True)
 
 
-def test_no_warning_for_a_file_that_a_task_waits_for_or_a_folder_that_it_removes(laptop, tmp_path):
+def test_no_warning_for_a_file_that_a_task_waits_for_or_a_directory_that_it_removes(
+    laptop, tmp_path
+):
     laptop.write("data/file.txt", "")
     laptop.run(f"""
         import os, pathlib, shutil, tempfile, time, allhands
@@ -427,7 +429,7 @@ def test_tasks_have_the_programs_paths(laptop):
 
 
 def test_errors_name_the_cause_if_the_worker_relocates(project, relocating):
-    laptop = Laptop(project, relocating.folder)
+    laptop = Laptop(project, relocating.directory)
     laptop.write("data/word.txt", "")
     searched, opened = laptop.run("""
         import glob, os, allhands
@@ -478,10 +480,10 @@ def library(path, source, *flags):
     subprocess.run(command, input=source, text=True, check=True)
 
 
-def numbers(folder, number):
-    """Builds `libnumber.so` in `folder`. Returns the flags that link to it."""
-    library(folder / "libnumber.so", f"int number() {{ return {number}; }}")
-    return f"-L{folder}", "-lnumber"
+def numbers(directory, number):
+    """Builds `libnumber.so` in `directory`. Returns the flags that link to it."""
+    library(directory / "libnumber.so", f"int number() {{ return {number}; }}")
+    return f"-L{directory}", "-lnumber"
 
 
 OUTER = "int number(); int outer() { return number(); }"
@@ -497,7 +499,7 @@ CALL_OUTER = """
 @needs_compiler
 @pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
 def test_library_path_of_the_program_overrides_a_runpath(project, request, workers):
-    laptop = Laptop(project, request.getfixturevalue(workers).folder)
+    laptop = Laptop(project, request.getfixturevalue(workers).directory)
     numbers(project / "module", 2)
     runpath = f"-Wl,--enable-new-dtags,-rpath,{project}/old"
     library(laptop.packages / "native/outer.so", OUTER, *numbers(project / "old", 1), runpath)
@@ -508,13 +510,13 @@ def test_library_path_of_the_program_overrides_a_runpath(project, request, worke
 @needs_compiler
 @pytest.mark.parametrize("way", ["rpath", "inherited rpath", "absolute name"])
 def test_library_that_is_found_by_an_absolute_path_travels(laptop, project, way):
-    folder = project / "libraries"
-    linked, rpath = numbers(folder, 5), f"-Wl,--disable-new-dtags,-rpath,{folder}"
-    library(folder / "libmiddle.so", "int number(); int middle() { return number(); }", *linked)
+    directory = project / "libraries"
+    linked, rpath = numbers(directory, 5), f"-Wl,--disable-new-dtags,-rpath,{directory}"
+    library(directory / "libmiddle.so", "int number(); int middle() { return number(); }", *linked)
     source, *flags = {
         "rpath": (OUTER, *linked, rpath),
         "inherited rpath": (OUTER.replace("number", "middle"), linked[0], "-lmiddle", rpath),
-        "absolute name": (OUTER, folder / "libnumber.so"),
+        "absolute name": (OUTER, directory / "libnumber.so"),
     }[way]
     library(laptop.packages / "native/outer.so", source, *flags)
     laptop.write(laptop.packages / "native/__init__.py", "")
@@ -525,7 +527,7 @@ def test_library_that_is_found_by_an_absolute_path_travels(laptop, project, way)
 @pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
 def test_python_that_starts_only_with_a_library_path_runs_tasks(project, request, workers):
     """Imitates a Python from `module load`: a wrapper needs a library and execs Python."""
-    laptop = Laptop(project, request.getfixturevalue(workers).folder)
+    laptop = Laptop(project, request.getfixturevalue(workers).directory)
     real = laptop.python.with_name("real")
     real.symlink_to(Path(sys.executable).resolve())
     laptop.python.unlink()

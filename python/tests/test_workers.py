@@ -23,13 +23,13 @@ TRY = """
 
 @pytest.fixture
 def remote(program, dev):
-    return lambda text: program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout
+    return lambda text: program(text, ALLHANDS_CLUSTER=str(dev.directory)).stdout
 
 
 @pytest.fixture
 def installed(program, sharing):
     """Like `remote`, on workers that have Python and uv."""
-    return lambda text: program(text, ALLHANDS_CLUSTER=str(sharing.folder)).stdout
+    return lambda text: program(text, ALLHANDS_CLUSTER=str(sharing.directory)).stdout
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, project, 
         print(found == search())
     """
     with ThreadPoolExecutor() as thread, DevCluster(tmp_path, 3) as dev:
-        ended = thread.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
+        ended = thread.submit(program, text, ALLHANDS_CLUSTER=str(dev.directory))
         until(lambda: (project / "halfway").exists() or ended.done())
         dev.kill_leader()
         dev.kill("worker-1")
@@ -163,7 +163,7 @@ def test_lost_nondeterministic_result_is_recomputed(program, tmp_path):
         print(len(next(results)) >> 20)
     """
     with DevCluster(tmp_path, 1, "--apart") as dev:
-        assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
+        assert program(text, ALLHANDS_CLUSTER=str(dev.directory)).stdout == "3\n"
 
 
 def test_reduce_recomputes_a_lost_nondeterministic_result(program, project, tmp_path):
@@ -184,11 +184,11 @@ def test_reduce_recomputes_a_lost_nondeterministic_result(program, project, tmp_
     """
 
     def ended():
-        listed = subprocess.check_output([COMMAND, "jobs", "--json", "--cluster", dev.folder])
+        listed = subprocess.check_output([COMMAND, "jobs", "--json", "--cluster", dev.directory])
         return sum(job["ended"] for job in json.loads(listed)["jobs"])
 
     with DevCluster(tmp_path, 1, "--apart") as dev, ThreadPoolExecutor() as threads:
-        run = threads.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
+        run = threads.submit(program, text, ALLHANDS_CLUSTER=str(dev.directory))
         # Wait for calls 0 to 16, and for the task that combines the first sixteen results.
         until(lambda: run.done() or ended() == 18)
         (project / "committed").touch()
@@ -216,7 +216,7 @@ def test_ctrl_c_interrupts_an_array_fetch(program, tmp_path):
     """
     with DevCluster(tmp_path, 1, "--apart") as dev:
         workers = [str(dev.pid(f"worker-{n}")) for n in (1, 2)]
-        ended = program(text, *workers, ALLHANDS_CLUSTER=str(dev.folder))
+        ended = program(text, *workers, ALLHANDS_CLUSTER=str(dev.directory))
     assert ended.stdout == "interrupted\n3\n"
 
 
@@ -227,11 +227,11 @@ def test_job_history_shows_a_failed_call_with_its_arguments(program, dev):
             raise ValueError("no luck")
         allhands.Executor().submit(fit, 0.5, [1, 2], label="a").exception()
     """
-    program(text, ALLHANDS_CLUSTER=str(dev.folder))
+    program(text, ALLHANDS_CLUSTER=str(dev.directory))
 
     def jobs():
         return subprocess.check_output(
-            [COMMAND, "jobs", "--json", "--cluster", dev.folder], text=True
+            [COMMAND, "jobs", "--json", "--cluster", dev.directory], text=True
         )
 
     until(lambda: "ValueError: no luck" in jobs())

@@ -34,7 +34,7 @@ def orphans():
 
 @Memory(namespace="check").cache
 def stamp(n):
-    # Each task runs for longer than the workers' idle timeout.
+    # A task must be able to outlast the workers' idle timeout.
     time.sleep(20 if n % 3 == 0 else 8)
     return socket.gethostname(), time.time_ns()
 

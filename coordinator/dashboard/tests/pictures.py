@@ -11,7 +11,7 @@ from playwright.sync_api import sync_playwright
 
 from cluster import Cluster, launch
 
-FOLDER = Path(__file__).parents[3] / "docs/pictures"
+DIRECTORY = Path(__file__).parents[3] / "docs/pictures"
 PICTURES = [
     ("overview", ("tail", 24), "", 755),
     ("timeline", ("survey", 3), "/timeline?by=calls", 755),
@@ -25,4 +25,4 @@ with tempfile.TemporaryDirectory() as directory, Cluster(directory, 1) as cluste
     for name, shape, tab, height in PICTURES:
         page.set_viewport_size({"width": 1280, "height": height})
         page.goto(f"{cluster.url()}/jobs/{cluster.run(*shape)}{tab}")
-        page.screenshot(path=FOLDER / f"{name}.png")
+        page.screenshot(path=DIRECTORY / f"{name}.png")

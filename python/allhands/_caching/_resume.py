@@ -229,11 +229,13 @@ def _read_package(name: str) -> tuple[str, set[str]]:
     paths: list[Path] = []
     with suppress(ImportError, ValueError):
         if name not in ("allhands", "__main__") and (spec := importlib.util.find_spec(name)):
-            folders = spec.submodule_search_locations
-            if folders is None:
+            directories = spec.submodule_search_locations
+            if directories is None:
                 paths = [Path(spec.origin)] if spec.origin and spec.origin.endswith(".py") else []
-            for folder in folders or ():
-                paths += [] if is_installed(f"{folder}/") else sorted(Path(folder).rglob("*.py"))
+            for directory in directories or ():
+                paths += (
+                    [] if is_installed(f"{directory}/") else sorted(Path(directory).rglob("*.py"))
+                )
     # Executors run the text that the program has loaded, even if the file was edited since.
     loaded = {
         vars(module).get("__file__"): loaded_text(other)

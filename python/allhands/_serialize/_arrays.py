@@ -46,7 +46,7 @@ in_flight: weakref.WeakValueDictionary[object, Array] = weakref.WeakValueDiction
 os.register_at_fork(after_in_child=in_flight.clear)
 
 
-class Folder:
+class ArrayDirectory:
     """Stores arrays as plain files, in `parent` or in the temporary directory."""
 
     def __init__(self, parent: str | None = None) -> None:
@@ -54,7 +54,7 @@ class Folder:
         self._copies: Copies | None = None
 
     @classmethod
-    def of_joblib(cls, temp_folder: str | os.PathLike[str] | None) -> Folder:
+    def of_joblib(cls, temp_folder: str | os.PathLike[str] | None) -> ArrayDirectory:
         parent = temp_folder or os.environ.get("JOBLIB_TEMP_FOLDER")
         return cls(os.path.expanduser(parent) if parent else None)
 
@@ -74,7 +74,7 @@ class Arrays:
     `writable`: arrays unpickle as copy-on-write memory maps instead of read-only ones.
     `as_memmap`: arrays unpickle as `np.memmap`, as in joblib.
     `parts`: a slice of an already stored array is sent as a reference, not as a copy.
-    `folder`: where arrays may be written as plain files; None inside a task.
+    `directory`: where arrays may be written as plain files; None inside a task.
     `same_machine`: a writable `np.memmap` is sent by its path, so a task's writes reach the file.
 
     Outside tasks, read-only `np.memmap` arrays and arrays that an earlier call has stored are
@@ -88,7 +88,7 @@ class Arrays:
         writable: bool = False,
         as_memmap: bool = False,
         parts: bool = False,
-        folder: Folder | None = None,
+        directory: ArrayDirectory | None = None,
         same_machine: bool = False,
     ) -> None:
         self.inline_bytes_max = inline_bytes_max
@@ -99,7 +99,7 @@ class Arrays:
         self.workers = 0
         self._as_memmap = as_memmap
         self._parts = parts
-        self._folder = folder
+        self._directory = directory
         self.same_machine = same_machine
         #: Keeps alive the objects that calls refer to only indirectly, such as locks. Keyed by
         #: `id()`.
@@ -118,9 +118,9 @@ class Arrays:
 
     def put(self, content: bytes | memoryview, needs_hash: bool = False) -> Array:
         self.stored_bytes += len(content)
-        folder = None if needs_hash else self._folder
+        directory = None if needs_hash else self._directory
         is_plain = self.same_machine and len(content) >= self.plain_bytes_min
-        if folder and (folder.parent or is_plain) and (array := folder.put(content)):
+        if directory and (directory.parent or is_plain) and (array := directory.put(content)):
             return array
         try:
             return Array.put(content)
@@ -137,7 +137,7 @@ class Arrays:
         key = (
             len(view),
             bytes(view[:: max(len(view) >> 8, 1)]),
-            self._folder and self._folder.parent,
+            self._directory and self._directory.parent,
         )
         array = in_flight.get(key)
         if self._copied is None:
@@ -206,7 +206,7 @@ class Arrays:
             start += root.offset - _address(root)
             if root.mode in ("r+", "w+") and self.same_machine and self._open(root):
                 return _writable_file, (root.filename, start, length, *layout)
-            whole = self._open(root) if root.mode == "r" and self._folder else None
+            whole = self._open(root) if root.mode == "r" and self._directory else None
         if whole is None or array.nbytes < PART_BYTES_MIN:
             return None
         return _ndarray, (whole.slice(start, start + length), self.writable, kind, *layout)
@@ -224,7 +224,7 @@ class Arrays:
             # A weak reference, so that the stored copy is dropped when the caller drops the array.
             gone = weakref.ref(owner, lambda _: stored.pop(key, None))
             # Keep no copies in a user's `temp_folder`: joblib leaves it empty after the calls.
-            is_kept = self._folder and not self._folder.parent
+            is_kept = self._directory and not self._directory.parent
             stored[key] = gone, self._reuse(owner, content()) if is_kept else self.put(content())
         return stored[key][1]
 

@@ -52,16 +52,16 @@ class Environment:
             if any(data[one] != self._data[one] and may_import(one) for one in data):
                 self._data = data
             self._next_look = begun + (time.monotonic() - begun) / WATCHING_SHARE
-        is_installing = any(_time(folder) != at for folder, at in self._times.items())
+        is_installing = any(_time(directory) != at for directory, at in self._times.items())
         return is_installing or self._seen[1:] != (reloads, self._data)
 
     def variables(self, reloads: object) -> dict[str, str]:
-        self._times = {folder: _time(folder) for folder in _package_folders()}
-        packages = {folder: _names(folder) for folder in self._times}
+        self._times = {directory: _time(directory) for directory in _package_directories()}
+        packages = {directory: _names(directory) for directory in self._times}
         # Include the mtime of each package's metadata, to detect a reinstall of the same version.
         installed = {
-            (folder, name, name.endswith("-info") and _time(f"{folder}/{name}"))
-            for folder, names in packages.items()
+            (directory, name, name.endswith("-info") and _time(f"{directory}/{name}"))
+            for directory, names in packages.items()
             for name in names
         }
         installed |= {(one, "", at) for one, at in self._times.items() if os.path.isfile(one)}
@@ -80,11 +80,11 @@ class Environment:
 def _data_times(package: str) -> dict[str, int]:
     return {
         path: _time(path)
-        for folder, _, names in os.walk(package)
-        if not folder.endswith("/__pycache__")
+        for directory, _, names in os.walk(package)
+        if not directory.endswith("/__pycache__")
         for name in names
         if not name.startswith(".") and not name.endswith((".py", ".so", ".log", "~"))
-        for path in [f"{folder}/{name}"]
+        for path in [f"{directory}/{name}"]
     }
 
 
@@ -99,18 +99,20 @@ def _entries() -> list[str]:
     return [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
 
 
-def _package_folders() -> list[str]:
+def _package_directories() -> list[str]:
     """The entries of `sys.path` into which packages were installed, and its zip files."""
     library = os.path.dirname(os.__file__)
     return [
-        folder
-        for folder in map(_archive_or_folder, _entries())
-        if folder != library and not folder.endswith("/lib-dynload") and os.path.exists(folder)
-        if is_installed(f"{folder}/") or _is_target(folder) or _is_archive(folder)
+        directory
+        for directory in map(_archive_or_directory, _entries())
+        if directory != library
+        and not directory.endswith("/lib-dynload")
+        and os.path.exists(directory)
+        if is_installed(f"{directory}/") or _is_target(directory) or _is_archive(directory)
     ]
 
 
-def _archive_or_folder(entry: str) -> str:
+def _archive_or_directory(entry: str) -> str:
     """Return the zip file that a `sys.path` entry points into, or else the entry itself."""
     existing = entry
     while not os.path.exists(existing):
@@ -130,23 +132,25 @@ def _search_path(packages: list[str]) -> str:
     The result is hexadecimal, because the variable must be UTF-8 and paths need not be.
     """
     entries = [
-        one for one in _entries() if _archive_or_folder(one) in packages or is_installed(f"{one}/")
+        one
+        for one in _entries()
+        if _archive_or_directory(one) in packages or is_installed(f"{one}/")
     ]
     return os.fsencode("\0".join(entries)).hex()
 
 
-def _is_target(folder: str) -> bool:
-    """Whether `folder` appears to have been filled by `pip install --target`.
+def _is_target(directory: str) -> bool:
+    """Whether `directory` appears to have been filled by `pip install --target`.
 
-    Always false for the script's folder and the working directory.
+    Always false for the script's directory and the working directory.
     """
-    is_project = folder in (os.path.abspath(sys.path[0]), _native.directory())
-    return not is_project and any(name.endswith(".dist-info") for name in _names(folder))
+    is_project = directory in (os.path.abspath(sys.path[0]), _native.directory())
+    return not is_project and any(name.endswith(".dist-info") for name in _names(directory))
 
 
-def _names(folder: str) -> set[str]:
+def _names(directory: str) -> set[str]:
     with suppress(OSError):
-        return set(os.listdir(folder)) - {"__pycache__"}
+        return set(os.listdir(directory)) - {"__pycache__"}
     return set()
 
 
@@ -192,18 +196,18 @@ def is_conda() -> bool:
     return os.path.isdir(f"{sys.base_prefix}/conda-meta")
 
 
-def _editable(folder: str, names: set[str]) -> Iterator[str]:
-    """The packages that a `.pth` file or an import hook in `folder` points to."""
+def _editable(directory: str, names: set[str]) -> Iterator[str]:
+    """The packages that a `.pth` file or an import hook in `directory` points to."""
     for name in names:
         is_hook = name.endswith(".py") and "editable" in name
         if not is_hook and not name.endswith(".pth"):
             continue
         with suppress(OSError):
-            text = os.fsdecode(Path(folder, name).read_bytes())
+            text = os.fsdecode(Path(directory, name).read_bytes())
             lines = [] if is_hook else text.splitlines()
             for line in lines:
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
-                    yield from _packages_in(os.path.join(folder, line.rstrip()))
+                    yield from _packages_in(os.path.join(directory, line.rstrip()))
             for path in _named_paths(text) if is_hook else ():
                 # setuptools lists a single-file module without its `.py` suffix.
                 path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
@@ -218,10 +222,10 @@ def _named_paths(source: str) -> Iterator[str]:
             yield ast.literal_eval(found[0])
 
 
-def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
-    """Yield the paths of the Python packages and modules in `folder`, skipping all other files."""
-    for name in () if is_installed(f"{folder}/") else _names(folder):
-        path = os.path.join(folder, name)
+def _packages_in(directory: str, namespaces: int = 0) -> Iterator[str]:
+    """Yield the paths of the Python packages and modules in `directory`, skipping all other files."""
+    for name in () if is_installed(f"{directory}/") else _names(directory):
+        path = os.path.join(directory, name)
         if name.endswith((".py", ".so")):
             stem = name.partition(".")[0]
             if not namespaces and stem.isidentifier() and not SECRET.search(stem):
@@ -238,5 +242,5 @@ def _packages_in(folder: str, namespaces: int = 0) -> Iterator[str]:
                 yield from _packages_in(path, namespaces + 1)
 
 
-def _is_package(folder: str) -> bool:
-    return os.path.isfile(f"{folder}/__init__.py")
+def _is_package(directory: str) -> bool:
+    return os.path.isfile(f"{directory}/__init__.py")

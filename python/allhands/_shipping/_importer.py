@@ -45,21 +45,21 @@ class Importer:
             add_module(name, path, text)
 
     def mirror(self, name: str) -> None:
-        """Write the sent modules to a temporary folder of the job, and add it to `sys.path`.
+        """Write the sent modules to a temporary directory of the job, and add it to `sys.path`.
 
         A task's child processes need real files to import, and so does `pkgutil` to list them.
         """
         mirror = os.path.join(tempfile.gettempdir(), f"modules-{name}")
         if not os.path.exists(mirror):
-            with tempfile.TemporaryDirectory() as folder:
+            with tempfile.TemporaryDirectory() as directory:
                 for module, (path, text) in self.files.items():
                     end = "/__init__.py" if path.endswith("/__init__.py") else ".py"
-                    file = Path(folder, "new", module.replace(".", "/") + end)
+                    file = Path(directory, "new", module.replace(".", "/") + end)
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(text)
                 # The rename fails harmlessly if another executor has already created the directory.
                 with suppress(OSError):
-                    os.rename(f"{folder}/new", mirror)
+                    os.rename(f"{directory}/new", mirror)
         sys.path[:] = [*(one for one in sys.path if one != self._mirror), mirror]
         self._mirror = mirror
 

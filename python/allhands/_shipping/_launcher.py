@@ -66,7 +66,7 @@ def name() -> str:
 
 def arguments() -> list[str]:
     """Return the interpreter arguments that start a process for tasks when there is no cluster."""
-    path = ascii([str(folder) for folder in sys.path])
+    path = ascii([str(directory) for directory in sys.path])
     return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
 
 

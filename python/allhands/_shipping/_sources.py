@@ -88,7 +88,7 @@ def loaded_text(module: str) -> bytes | None:
 
 
 def may_import(package: str) -> bool:
-    """Whether the program may use the package in the folder `package`.
+    """Whether the program may use the package in the directory `package`.
 
     True if the package is already imported, or if its name appears in the program's source.
     """
@@ -204,7 +204,7 @@ class Sources:
         #: The mtime that `%autoreload` reported for each module when we read its source.
         self._times: dict[str, float] = {}
         self._staying = {"allhands"}
-        self._folders: set[str] = set()
+        self._scanned_directories: set[str] = set()
         #: The unimported modules that may hold credentials: their paths, and the word that matched
         #: `SECRET`.
         self._secrets: dict[str, tuple[str, bytes]] = {}
@@ -234,9 +234,9 @@ class Sources:
         names = self._reloaded()
         names += sorted(name for name, one in modules.items() if self._seen.get(name) != id(one))
         self._seen = {name: id(one) for name, one in modules.items()}
-        for folder in map(os.path.realpath, sys.path) if self._travel else ():
-            if folder not in self._folders and not is_installed(f"{folder}/"):
-                self._add_unimported(folder, "")
+        for directory in map(os.path.realpath, sys.path) if self._travel else ():
+            if directory not in self._scanned_directories and not is_installed(f"{directory}/"):
+                self._add_unimported(directory, "")
         for name in names:
             self._add_imported(name)
         if self._secrets:
@@ -276,14 +276,18 @@ class Sources:
         if text is not None:
             self.generation += self.files.get(name, (path, text)) != (path, text)
             self.files[name] = path, text
-            folder = os.path.dirname(path)
-            if self._travel and spec.submodule_search_locations and folder not in self._folders:
-                self._add_unimported(folder, f"{name}.")
+            directory = os.path.dirname(path)
+            if (
+                self._travel
+                and spec.submodule_search_locations
+                and directory not in self._scanned_directories
+            ):
+                self._add_unimported(directory, f"{name}.")
 
-    def _add_unimported(self, folder: str, prefix: str) -> None:
-        """Add a folder's other modules: a task may import one that the program has not."""
-        self._folders.add(folder)
-        for name, path in self._modules(folder, prefix):
+    def _add_unimported(self, directory: str, prefix: str) -> None:
+        """Add a directory's other modules: a task may import one that the program has not."""
+        self._scanned_directories.add(directory)
+        for name, path in self._modules(directory, prefix):
             with suppress(OSError):
                 if path.endswith(".so"):
                     # A package with extension modules is sent with the environment or `files`, not
@@ -319,11 +323,11 @@ class Sources:
                     self._add_file(name, path)
 
     def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
-        """Yield (name, path) for each module under `root`. Packages come before plain folders."""
-        folders = deque([(root, prefix, True)])
-        while folders:
-            folder, prefix, is_package = folders.popleft()
-            for entry in self._entries(folder, is_package):
+        """Yield (name, path) for each module under `root`. Packages come before plain directories."""
+        directories = deque([(root, prefix, True)])
+        while directories:
+            directory, prefix, is_package = directories.popleft()
+            for entry in self._entries(directory, is_package):
                 stem, suffix = os.path.splitext(entry.name)
                 if suffix == ".so" and is_package:
                     yield prefix + stem, entry.path
@@ -335,14 +339,14 @@ class Sources:
                     first = os.path.join(entry, "__init__.py")
                     if os.path.isfile(first):
                         yield prefix + stem, first
-                        self._folders.add(entry.path)
-                        folders.appendleft((entry.path, f"{prefix}{stem}.", is_package))
+                        self._scanned_directories.add(entry.path)
+                        directories.appendleft((entry.path, f"{prefix}{stem}.", is_package))
                     elif not entry.is_symlink() and not _is_environment(entry.path):
-                        folders.append((entry.path, f"{prefix}{stem}.", False))
+                        directories.append((entry.path, f"{prefix}{stem}.", False))
 
-    def _entries(self, folder: str, is_package: bool) -> list[os.DirEntry[str]]:
+    def _entries(self, directory: str, is_package: bool) -> list[os.DirEntry[str]]:
         entries: list[os.DirEntry[str]] = []
-        with suppress(OSError), os.scandir(folder) as listing:
+        with suppress(OSError), os.scandir(directory) as listing:
             for entry in listing:
                 if not is_package and (self._names <= 0 or len(entries) >= 1000):
                     break
@@ -352,14 +356,14 @@ class Sources:
 
 
 def _finds(name: str, path: str) -> bool:
-    """Whether `import name` would find this file or folder."""
+    """Whether `import name` would find this file or directory."""
     spec = PathFinder.find_spec(name)
     places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else []
     return os.path.realpath(path) in map(os.path.realpath, places)
 
 
-def _is_environment(folder: str) -> bool:
-    return any(os.path.exists(f"{folder}/{mark}") for mark in ("pyvenv.cfg", "conda-meta"))
+def _is_environment(directory: str) -> bool:
+    return any(os.path.exists(f"{directory}/{mark}") for mark in ("pyvenv.cfg", "conda-meta"))
 
 
 def _spec(name: str) -> ModuleSpec | None:

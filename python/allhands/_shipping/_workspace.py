@@ -32,8 +32,8 @@ IS_COPY = bool(PYTHON_ROOT or os.environ.get(f"{PYTHON_TREE}_COPY"))
 #: two.
 files_root = ""
 
-#: The folder of this process's workspace. Empty if the worker sees the program's directory.
-folder = ""
+#: The directory of this process's workspace. Empty if the worker sees the program's directory.
+directory = ""
 
 #: The reason why the worker cannot mount files at their original paths, for error messages.
 relocates = ""
@@ -41,7 +41,7 @@ relocates = ""
 #: The default `PATH` of tasks, which applies unless the program sets its own.
 _STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
 
-#: The audit events of the functions that find nothing in a missing folder, without an error.
+#: The audit events of the functions that find nothing in a missing directory, without an error.
 _SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
 
 
@@ -74,12 +74,12 @@ def activate() -> None:
 
 def enter() -> None:
     """Enter this process's workspace. Each child of the fork server has a workspace of its own."""
-    global files_root, folder, relocates
+    global files_root, directory, relocates
     _native.enter_view()
     files_root = os.environ.get("ALLHANDS_FILES_TREE_ROOT", "")
-    folder = os.environ.get("ALLHANDS_WORKSPACE", "")
+    directory = os.environ.get("ALLHANDS_WORKSPACE", "")
     relocates = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
-    if IS_COPY or files_root or folder:
+    if IS_COPY or files_root or directory:
         _make_copies_writable()
     if files_root:
         sys.addaudithook(_guard_searches)
@@ -89,18 +89,18 @@ def change_directory(path: str) -> None:
     """Change to the worker's counterpart of the program's working directory `path`."""
     with suppress(OSError):
         # The directory is missing if the program changed to it after this process started.
-        if folder and not os.path.isdir(files_root + path):
-            os.makedirs(f"{folder}/root{path}")
+        if directory and not os.path.isdir(files_root + path):
+            os.makedirs(f"{directory}/root{path}")
     with suppress(OSError):
         os.chdir(files_root + path)
-    if files_root or folder:
+    if files_root or directory:
         # Packages with extension modules are not sent as source, so they are imported from here.
         sys.path.append(files_root + path)
 
 
 def add_module(name: str, path: str, text: bytes) -> None:
     """Write a module of the program to disk. numba's cache and other tools need a real file."""
-    if folder and not _is_in_environment(name, path):
+    if directory and not _is_in_environment(name, path):
         with suppress(OSError):
             _native.add_module(os.path.normpath(path), text)
 
@@ -143,7 +143,7 @@ def explain(error: BaseException) -> None:
 
 
 def _guard_searches(event: str, args: tuple[Any, ...]) -> None:
-    """Raise `FileNotFoundError` if a task searches a folder that has another path on this worker.
+    """Raise `FileNotFoundError` if a task searches a directory that has another path on this worker.
 
     `glob` or `os.walk` would silently find nothing. This is a hook for `sys.addaudithook`.
     """

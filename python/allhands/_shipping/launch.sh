@@ -36,22 +36,22 @@ elif [ -n "$metadata" ]; then
     home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
     (umask 077 && mkdir -p "$home") || refuse "cannot create $home: set ALLHANDS_ENVIRONMENTS to another folder"
     [ "$(stat -c %u "$home")" = "$(id -u)" ] || refuse "$home belongs to another user: remove it"
-    folder=$home/$digest-$(uname -m)
-    if [ ! -e "$folder/ready" ]; then
+    directory=$home/$digest-$(uname -m)
+    if [ ! -e "$directory/ready" ]; then
         uv=$(find_program uv) || refuse "the script declares dependencies, and this worker has no uv to install them: put it into /usr/local/bin"
         (
             flock 9
-            [ ! -e "$folder/ready" ] || exit 0
+            [ ! -e "$directory/ready" ] || exit 0
             export UV_CACHE_DIR="${UV_CACHE_DIR:-$home/cache}" UV_PYTHON_INSTALL_DIR="${UV_PYTHON_INSTALL_DIR:-$home/python}"
-            rm -rf "$folder" &&
-                PATH=$(dirname "${interpreter:-/usr/bin/python3}"):$PATH "$uv" venv --quiet --no-project --python "$version" "$folder" &&
-                printf '%s\n' "$metadata" >"$folder/script.py" &&
-                printf '%s\n' "$constraints" >"$folder/constraints.txt" &&
-                "$uv" pip install --quiet --python "$folder/bin/python" -r "$folder/script.py" -c "$folder/constraints.txt" allhands &&
-                touch "$folder/ready"
-        ) 9>"$folder.lock" || refuse "uv could not install the dependencies that the script declares"
+            rm -rf "$directory" &&
+                PATH=$(dirname "${interpreter:-/usr/bin/python3}"):$PATH "$uv" venv --quiet --no-project --python "$version" "$directory" &&
+                printf '%s\n' "$metadata" >"$directory/script.py" &&
+                printf '%s\n' "$constraints" >"$directory/constraints.txt" &&
+                "$uv" pip install --quiet --python "$directory/bin/python" -r "$directory/script.py" -c "$directory/constraints.txt" allhands &&
+                touch "$directory/ready"
+        ) 9>"$directory.lock" || refuse "uv could not install the dependencies that the script declares"
     fi
-    interpreter=$folder/bin/python
+    interpreter=$directory/bin/python
 elif [ "$interpreter" = "$of_program" ] && [ -n "${ALLHANDS_LIBRARY_PATH:-}" ]; then
     # A Python from an HPC `module load` needs LD_LIBRARY_PATH to find its shared libraries.
     export LD_LIBRARY_PATH="$ALLHANDS_LIBRARY_PATH${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"

@@ -19,7 +19,7 @@ import cloudpickle
 from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
 from allhands._serialize import _script
-from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Folder
+from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
 from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._shipping import _settings
@@ -92,7 +92,7 @@ class Caller:
         max_nbytes: int | None = INLINE_BYTES_MAX,
         mmap_mode: str | None = "r",
         as_memmap: bool = False,
-        folder: Folder | None = None,
+        directory: ArrayDirectory | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Sequence[object] = (),
         env: Mapping[str, str] | None = None,
@@ -109,7 +109,7 @@ class Caller:
             writable=mmap_mode != "r",
             as_memmap=as_memmap and mmap_mode is not None,
             parts=True,
-            folder=None if _session.in_task() else folder or Folder(),
+            directory=None if _session.in_task() else directory or ArrayDirectory(),
             same_machine=_session.is_embedded(),
         )
         if mmap_mode in ("r+", "w+"):

@@ -58,7 +58,7 @@ class Context(NamedTuple):
     run: str
     slots: int
     levels: dict[str, int]
-    folder: str
+    directory: str
     #: The environment variables that the program has changed.
     variables: Variables
     #: Identifies the cache of each `Memory` directory, by path. Empty without a cluster.
@@ -125,11 +125,11 @@ class Observer:
 
     def look(self) -> Surroundings:
         """Return the program's directory, path and variables. Runs per call, so must be cheap."""
-        folder = _native.directory()
+        directory = _native.directory()
         tracker = tracker_pipe() if _TRACKER in sys.modules else ""
-        places = {} if self._is_embedded else _folders.places(folder)
+        places = {} if self._is_embedded else _folders.places(directory)
         now: tuple[object, ...] = (
-            folder,
+            directory,
             places,
             _native.slots(),
             tracker,
@@ -145,10 +145,10 @@ class Observer:
         ):
             self._seen = now, list(sys.path), list(sys.argv), dict(posix.environ)
             logging.root.isEnabledFor(_PROBE_LEVEL)
-            self._last = self._make(folder, places)
+            self._last = self._make(directory, places)
         return self._last
 
-    def _make(self, folder: str, places: dict[str, _folders.Place]) -> Surroundings:
+    def _make(self, directory: str, places: dict[str, _folders.Place]) -> Surroundings:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
@@ -160,23 +160,29 @@ class Observer:
             local = Local(sys.path, authkey, tracker_pipe())
         names = _launcher.name(), list(map(str, sys.argv)), _output.run
         context = Context(
-            *names, _native.slots(), _output.levels(), folder, later, places, local, sources
+            *names, _native.slots(), _output.levels(), directory, later, places, local, sources
         )
         at_start = _read_at_start(variables)
-        if not self._is_embedded and (folders := self._module_folders(folder)):
-            at_start["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(folders)).hex()
+        if not self._is_embedded and (directories := self._module_directories(directory)):
+            at_start["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(directories)).hex()
         if self._environment:
             at_start |= self._environment.variables(self._reloads())
         return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
 
-    def _module_folders(self, directory: str) -> list[str]:
+    def _module_directories(self, working_directory: str) -> list[str]:
         """Return the directories of the script and its modules, except the working directory."""
         script = getattr(sys.modules.get("__main__"), "__file__", None)
-        folders = {os.path.dirname(script)} if script and os.path.isabs(script) else set()
+        directories = {os.path.dirname(script)} if script and os.path.isabs(script) else set()
         for name, (path, _) in self._sources.files.items():
-            folders.add(path.rsplit("/", name.count(".") + 1 + path.endswith("/__init__.py"))[0])
-        both = {one(folder) for folder in folders for one in (os.path.abspath, os.path.realpath)}
-        return sorted(one for one in both - {directory} if not is_installed(f"{one}/"))
+            directories.add(
+                path.rsplit("/", name.count(".") + 1 + path.endswith("/__init__.py"))[0]
+            )
+        both = {
+            one(directory)
+            for directory in directories
+            for one in (os.path.abspath, os.path.realpath)
+        }
+        return sorted(one for one in both - {working_directory} if not is_installed(f"{one}/"))
 
     def _reloads(self) -> tuple[int, float]:
         return _plugin.reloads, self._sources.last_patch()
@@ -274,8 +280,8 @@ class Adopter:
                 logging.getLogger(name).setLevel(level)
         if context.argv != last.argv:
             sys.argv[:] = context.argv
-        if context.folder != last.folder:
-            _workspace.change_directory(context.folder)
+        if context.directory != last.directory:
+            _workspace.change_directory(context.directory)
         if context.local is not None:
             before = last.local or Local(list(sys.path), b"", "")
             if context.local.path != before.path:

@@ -301,8 +301,8 @@ def directory() -> str:
 
     In a task, that path may not exist on the worker.
     """
-    if entered is not None and not _workspace.files_root and not os.path.isdir(entered.folder):
-        return entered.folder
+    if entered is not None and not _workspace.files_root and not os.path.isdir(entered.directory):
+        return entered.directory
     return os.getcwd().removeprefix(_workspace.files_root)
 
 

@@ -73,11 +73,11 @@ def _note_local_file(error: FileNotFoundError) -> None:
     is_program_of_cluster = "ALLHANDS_CLUSTER" in os.environ
     if not is_program_of_cluster or not isinstance(path, str | os.PathLike):
         return
-    folder = os.path.dirname(os.path.abspath(path))
-    if not os.path.exists(path) and os.path.isdir(folder) and folder != os.getcwd():
+    directory = os.path.dirname(os.path.abspath(path))
+    if not os.path.exists(path) and os.path.isdir(directory) and directory != os.getcwd():
         error.add_note(
             f"If the task writes that file: this machine has the folder, which comes to tasks with "
-            f"allhands.init(outputs=[{os.path.relpath(folder)!r}])"
+            f"allhands.init(outputs=[{os.path.relpath(directory)!r}])"
         )
     elif os.path.exists(path):
         near = os.path.relpath(path)

@@ -70,10 +70,10 @@ def watch() -> None:
     if _workspace.is_on_cluster():
         os._Environ.__getitem__ = get_item  # type: ignore[method-assign]
         os._Environ.__iter__ = iterate  # type: ignore[method-assign]
-    if _workspace.folder:
+    if _workspace.directory:
         _imp.exec_dynamic = exec_dynamic
         sys.addaudithook(_audit)
-    if _workspace.folder and "ALLHANDS_OUTPUT_PATHS" in os.environ:
+    if _workspace.directory and "ALLHANDS_OUTPUT_PATHS" in os.environ:
         os.stat, watched_stat.__module__ = watched_stat, "os"
         for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
             functions.add(watched_stat)
