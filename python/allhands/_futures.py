@@ -190,7 +190,7 @@ class Executor(futures.Executor):
                 if self._maps:
                     # An unfinished `map` may have stored copies of arrays that have since changed.
                     self._pool.caller.arrays.forget()
-                self._pool.caller.look_at_files()
+                self._pool.caller.check_files()
                 return self._pool.submit(name_of(fn), (fn, args, kwargs))
             finally:
                 self._pool.caller.arrays.forget()

@@ -427,7 +427,7 @@ class Parallel:
             return None
         from allhands._caching._resume import Digests
 
-        env = caller.look_around().env
+        env = caller.current_setup().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         paths, outputs = _session.session().files.read(), _session.outputs()
         files = _native.digest_files(paths) if paths else None

@@ -416,9 +416,9 @@ def changed_closure(p):
                 balance += k
                 entries.append(k)
             return deposit, lambda n: (balance + n, len(entries), rate)
-        deposit, look = account(10)
+        deposit, probe = account(10)
         """)
-    p.around(f"deposit({p.number()})", p.calls("look"))
+    p.around(f"deposit({p.number()})", p.calls("probe"))
 
 
 @scene

@@ -76,11 +76,11 @@ def test_nested_call_can_read_its_array_after_the_submitting_task_ends():
 
 @pytest.mark.parametrize("library", [allhands, joblib])
 def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path):
-    def look(a):
+    def probe(a):
         return a.sum(), [file.stat().st_size for file in tmp_path.glob("new/*/*")]
 
     run = library.Parallel(2, "allhands", temp_folder=tmp_path / "new")
-    assert run([delayed(look)(matrix)] * 3) == [(matrix.sum(), [matrix.nbytes])] * 3
+    assert run([delayed(probe)(matrix)] * 3) == [(matrix.sum(), [matrix.nbytes])] * 3
     until(lambda: not os.listdir(tmp_path / "new"))
 
 

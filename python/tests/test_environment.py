@@ -37,12 +37,12 @@ def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
         def word(package):
             return (importlib.resources.files(package) / "word.txt").read_text()
         @allhands.task
-        def look():
+        def probe():
             import sqlite3, ssl
             plain, edited = map(importlib.resources.files, ["plain", "edited"])
             child = subprocess.call([sys.executable, "-c", "import plain, ssl"])
             return word("plain"), (edited / ".env").is_file(), os.access(plain, os.W_OK), child
-        print(*look(), word("edited"))
+        print(*probe(), word("edited"))
         pathlib.Path("repository/edited/word.txt").write_text("edited")
         print(word("edited"))
     """)

@@ -79,13 +79,13 @@ def test_timeout_error_shows_the_stack_trace_of_the_task():
 
 @each_way
 def test_resources_and_env_options_apply_to_tasks(run, tmp_path, cluster):
-    def look(_):
+    def probe(_):
         return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]
 
     if cluster == "remote":
         pytest.skip("its workers have one slot each")
     policy = {"resources": {"cpus": 2}, "env": {"COLOUR": "red"}, "priority": 3}
-    assert run(look, range(3), idempotent=False, **policy) == [(True, "red", "2")] * 3
+    assert run(probe, range(3), idempotent=False, **policy) == [(True, "red", "2")] * 3
 
 
 @each_way
@@ -226,12 +226,12 @@ def test_each_call_of_a_chunk_has_its_own_idempotency_key():
 
 
 def test_context_describes_the_running_task():
-    def look():
+    def probe():
         own = allhands.context()
         own.progress(1, 2)
         return own.task, own.cancelled(), own.deadline > time.monotonic()
 
-    execution = allhands.task(look, timeout=100).submit()
+    execution = allhands.task(probe, timeout=100).submit()
     assert execution.result() == (execution.id, False, True)
     keys = parallel(lambda _: allhands.context().idempotency_key, range(50))
     assert len(set(keys)) == 50

@@ -139,7 +139,7 @@ def test_crash_raises_broken_process_pool():
 def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitted(
     tmp_path, monkeypatch
 ):
-    def look():
+    def probe():
         return os.getenv("MODE"), os.getcwd()
 
     with Executor(1) as executor:
@@ -147,8 +147,8 @@ def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitt
         for mode in None, "train", "test", None:
             monkeypatch.setenv("MODE", mode) if mode else monkeypatch.delenv("MODE", False)
             monkeypatch.chdir(tempfile.mkdtemp(dir=tmp_path))
-            sent.append(executor.submit(look))
-            wanted.append(look())
+            sent.append(executor.submit(probe))
+            wanted.append(probe())
         assert [one.result() for one in sent] == wanted
 
 

@@ -327,11 +327,11 @@ def test_initializer_state_survives_changes_to_other_globals(program):
             settings, Job.device, token = dict(given, device="gpu"), "gpu", os.urandom(8)
             os.chdir("/")
             sys.path.append("/plugins")
-        def look(_):
+        def probe(_):
             return settings["device"], Job.device, os.getcwd(), "/plugins" in sys.path, token
         settings = {"device": "cpu"}
         with allhands.Executor(1, initializer=prepare, initargs=(settings,)) as executor:
-            first = executor.submit(look, settings).result()
+            first = executor.submit(probe, settings).result()
             assert first[:4] == ("gpu", "gpu", "/", True)
             Job.made += 1
             logging.getLogger("other").setLevel(logging.ERROR)
@@ -339,7 +339,7 @@ def test_initializer_state_survives_changes_to_other_globals(program):
             pathlib.Path("written.py").write_text("")
             importlib.invalidate_caches()
             import written
-            assert executor.submit(look, settings).result() == first
+            assert executor.submit(probe, settings).result() == first
     """)
 
 
@@ -368,11 +368,11 @@ def test_tasks_see_the_effects_of_metaclasses_and_init_subclass_in_the_script(sc
         def kind(value):
             return "other"
         kind.register(Tree, lambda value: "tree")
-        def look(model):
+        def probe(model):
             is_required = dataclasses.fields(Row)[0].default is dataclasses.MISSING
             names = sorted(one.name for one in Model.__subclasses__())
             return kind(model), kind(1), names, KINDS, MADE, Planet.MARS.mass, is_required
-        assert there(look, Tree()) == look(Tree())
+        assert there(probe, Tree()) == probe(Tree())
     """)
 
 
@@ -470,19 +470,19 @@ def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it
         import pathlib, sys
         from allhands import Parallel, delayed
         file, memo = pathlib.Path(sys.argv[1], "weight"), {}
-        def look():
+        def probe():
             global model
             model = model or file.read_text()
             return model, memo.setdefault(0, file.read_text())
         def forget():
             memo.clear()
         def outer():
-            return Parallel(2)([delayed(look)()])[0]
+            return Parallel(2)([delayed(probe)()])[0]
         for weight in "1234":
             file.write_text(weight)
             model = None
             forget()
-            for function, initializer in [(look, None), (outer, None), (look, int)]:
+            for function, initializer in [(probe, None), (outer, None), (probe, int)]:
                 got = Parallel(2, initializer=initializer)([delayed(function)()])
                 assert got == [(weight, weight)], got
     """
@@ -506,11 +506,11 @@ def test_global_rng_from_an_initializer_is_not_overwritten_by_that_of_the_progra
 def test_initializer_and_tasks_share_the_globals_of_a_script_run_through_exec(program):
     program("""
         import pathlib, allhands
-        text = "def prepare():\\n    global size\\n    size = 2\\ndef look():\\n    return size"
+        text = "def prepare():\\n    global size\\n    size = 2\\ndef probe():\\n    return size"
         exec(text, other := {"__name__": "__main__", "size": 1})
         del other["__name__"]  # as `%run` does
         executor = allhands.Executor(1, initializer=other["prepare"])
-        assert executor.submit(other["look"]).result() == 2
+        assert executor.submit(other["probe"]).result() == 2
     """)
 
 
@@ -554,19 +554,19 @@ def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(
         (project / f"{name}.py").write_text(text)
     program("""
         import multiprocessing, threading, config, lazy, allhands, early
-        def look():
+        def probe():
             import lazy
             steps = config.STEPS, early.STEPS, late.STEPS
             return steps, early.RATES, config.KINDS, config.Limits.size, lazy.args.fast
         def there(method, **options):
             with allhands.Executor(1, multiprocessing.get_context(method), **options) as executor:
                 config.Limits.size = 2
-                return executor.submit(look).result()
+                return executor.submit(probe).result()
         config.STEPS, config.RATES["a"], lazy.args.fast = 1000, 2, True
         config.lock = threading.Lock()
         import late
-        assert there("fork") == look() == ((1000, 10, 1000), {"a": 2}, ["early"], 2, True)
-        assert there("fork", initializer=look) == look()
+        assert there("fork") == probe() == ((1000, 10, 1000), {"a": 2}, ["early"], 2, True)
+        assert there("fork", initializer=probe) == probe()
         assert there("spawn") == ((10, 10, 10), {"a": 1}, ["early"], 1, False)
     """)
 
@@ -587,14 +587,14 @@ def test_name_imported_from_a_module_keeps_its_old_value_in_tasks_after_a_reload
     program("""
         import importlib, multiprocessing, pathlib, allhands, model, units
         executor = allhands.Executor(1, multiprocessing.get_context("fork"))
-        def look():
+        def probe():
             return model.f(), units.BASE, units.scale()
         units.BASE = 1.5
-        assert executor.submit(look).result() == look()
+        assert executor.submit(probe).result() == probe()
         units.BASE = 1
         pathlib.Path("units.py").write_text("BASE = 22\\ndef scale(): return 22")
         importlib.reload(units)
-        assert executor.submit(look).result() == look() == ((1, 1), 22, 22)
+        assert executor.submit(probe).result() == probe() == ((1, 1), 22, 22)
     """)
 
 

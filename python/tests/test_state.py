@@ -59,16 +59,16 @@ def test_what_an_initializer_sets_lasts_and_what_it_only_reads_does_not(program)
             global model
             model = os.urandom(8)
             tables.append(sizes[0])
-        def look():
+        def probe():
             sizes.append(2)
             assert model and (sizes, tables) == ([1, 2], [1])
             return os.getpid(), model
         def outer():
             return all(run(lambda: model and tables == [1])) and bool(model)
-        rows = [row for _ in range(5) for row in run(look, initializer=prepare)]
+        rows = [row for _ in range(5) for row in run(probe, initializer=prepare)]
         assert is_once_in_each_process(rows) and len(set(rows)) < 5
         assert all(run(outer, 3, initializer=prepare))
-        run(look, initializer=prepare)
+        run(probe, initializer=prepare)
     """)
 
 
@@ -104,7 +104,7 @@ def counter(count=0):
         count += 1
     return step
 step = counter()
-def look(table=index):
+def probe(table=index):
     sizes = tree.inner.inner.inner, slotted.size, Outer.Inner.size, long[-1], data[0]
     return sizes, dict(table), mode is FAST, "gone" in globals(), len(RULES)
 """
@@ -128,7 +128,7 @@ def test_executor_copies_each_change_of_a_module_or_warns_of_it(program, project
         drawn = draw()
         with warnings.catch_warnings(record=True) as told:
             with allhands.Executor(1, multiprocessing.get_context("fork")) as executor:
-                assert executor.submit(config.look).result() == config.look()
+                assert executor.submit(config.probe).result() == config.probe()
                 assert executor.submit(draw).result() == drawn
         named = [str(one.message).split()[6] for one in told]
         assert named == ["config.guarded.inner", "config.step"], named
@@ -149,7 +149,7 @@ MODEL = """
 import config
 SIZE, TABLE, WORDS = config.N * 2, config.TABLE, set("abcdefgh")
 SHAPE = config.OPTIONS["depth"], getattr(config.Train, "rate", 1), len(config.LAYERS)
-def look():
+def probe():
     return SIZE, SHAPE, TABLE, TABLE is config.TABLE, config.N, config.OPTIONS
 """
 
@@ -177,9 +177,9 @@ def test_import_in_an_executor_sees_what_the_script_had_assigned_by_then(program
         config.N = 7
         import late
         config.N = 1
-        def look():
-            return early.look(), model.look(), late.look()
-        assert (got := in_fork(look)) == (look(), []), got
+        def probe():
+            return early.probe(), model.probe(), late.probe()
+        assert (got := in_fork(probe)) == (probe(), []), got
     """)
 
 
@@ -197,14 +197,14 @@ def test_assignment_after_the_imports_gives_no_warning_of_values_that_always_dif
     ("steps", "name"),
     [
         ("config.LAYERS.append(1); import model", "model.SHAPE"),
-        ("allhands._settings._looks_left = 0; config.N = 5; import model", "model.SIZE"),
+        ("allhands._settings._checks_left = 0; config.N = 5; import model", "model.SIZE"),
         ("import model; config.N = 5; importlib.reload(model)", "model.SIZE"),
     ],
 )
 def test_executor_warns_of_a_value_that_its_import_computes_differently(program, steps, name):
     program(f"""{IN_FORK}
         {steps}
-        _, told = in_fork(model.look)
+        _, told = in_fork(model.probe)
         assert len(told) == 1 and "values of {name} than" in told[0], told
     """)
 

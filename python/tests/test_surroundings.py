@@ -133,7 +133,7 @@ def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_han
         either.write(f"{name}/file.txt", "")
     either.run("""
         import contextlib, glob, os, pathlib, shutil, allhands
-        def look():
+        def probe():
             for name in "opened/file.txt", "nowhere":
                 with contextlib.suppress(OSError):
                     open(name)
@@ -143,7 +143,7 @@ def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_han
                 shutil.copytree("copied", "copy")
             os.path.exists("asked/file.txt"), glob.glob("globbed/*.txt"), list(os.walk("walked"))
             list(pathlib.Path("searched").rglob("*.txt"))
-        allhands.Parallel()([allhands.delayed(look)()] * 4)
+        allhands.Parallel()([allhands.delayed(probe)()] * 4)
     """)
     assert advice(either) == sorted(names)
 
@@ -160,7 +160,7 @@ def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(either):
         import ctypes, importlib.resources, os, subprocess, allhands
         allhands.init(files=["named"], outputs=["trials.db"])
         @allhands.task
-        def look():
+        def probe():
             import sqlite3
             sqlite3.connect("trials.db").close()
             ctypes.CDLL(importlib.resources.files("native") / "has.so").has()
@@ -169,7 +169,7 @@ def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(either):
             os.waitpid(child, 0)
             subprocess.run("cat step.sh", shell=True, capture_output=True)
             open("named").close()
-        look()
+        probe()
     """)
     assert advice(either) == names
 
@@ -179,9 +179,9 @@ def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_war
     source = """
         #include <ftw.h>
         #include <glob.h>
-        int look() { glob_t all; return glob("globbed/*.csv", 0, 0, &all) + ftw("tree", 0, 1); }
+        int probe() { glob_t all; return glob("globbed/*.csv", 0, 0, &all) + ftw("tree", 0, 1); }
     """
-    library(either.packages / "native/look.so", source)
+    library(either.packages / "native/probe.so", source)
     either.write(either.packages / "native/__init__.py", "")
     names = ["globbed", "linked", "opened", "tree", "walked"]
     for name in [*names, "walked/named", "unused"]:
@@ -190,14 +190,14 @@ def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_war
         import contextlib, ctypes, importlib.resources, os, allhands
         allhands.init(files=["walked/named"])
         @allhands.task
-        def look():
-            ctypes.CDLL(importlib.resources.files("native") / "look.so").look()
+        def probe():
+            ctypes.CDLL(importlib.resources.files("native") / "probe.so").probe()
             with contextlib.suppress(OSError):
                 os.link("linked/a.csv", "link")
             with contextlib.suppress(OSError):
                 os.open("../opened/a.csv", os.O_RDONLY, dir_fd=os.open("walked", os.O_RDONLY))
             list(os.fwalk("walked"))
-        look()
+        probe()
     """)
     assert advice(either) == names
 
@@ -354,12 +354,12 @@ def test_withheld_variable_gives_a_warning_and_those_that_the_program_sets_trave
         import os, allhands
         os.environ["SET"], os.environ["SET_AGAIN"] = "set", "same"
         names = "DRY_RUN", "SET", "SET_AGAIN", "NOWHERE"
-        def look():
+        def probe():
             # joblib does this at its import, so the children of a program that uses it have it.
             os.environ.setdefault("KMP_INIT_AT_FORK", "FALSE")
             os.environ.get("HOME")
             return tuple(map(os.environ.get, names))
-        print(*set(allhands.Parallel()([allhands.delayed(look)()] * 4)))
+        print(*set(allhands.Parallel()([allhands.delayed(probe)()] * 4)))
     """
     shell = {"DRY_RUN": "hunter2", "SET_AGAIN": "same", "KMP_INIT_AT_FORK": "FALSE"}
     printed = laptop.run(text, HOME=str(laptop.project), **shell)
@@ -422,8 +422,8 @@ def test_tasks_have_the_programs_paths(laptop):
         import os, pathlib, sys, allhands
         allhands.init(files=["word.txt"])
         here = pathlib.Path(__file__).parent
-        look = lambda: (sys.executable, sys.prefix, os.getcwd(), (here / "word.txt").read_text())
-        print(allhands.task(look)() == look())
+        probe = lambda: (sys.executable, sys.prefix, os.getcwd(), (here / "word.txt").read_text())
+        print(allhands.task(probe)() == probe())
     """)
     assert (printed, laptop.stderr) == ("True\n", "")
 

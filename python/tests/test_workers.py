@@ -55,12 +55,12 @@ def test_each_executor_uses_its_own_initializer_and_max_tasks_per_child(remote):
         def prepare(value):
             global prepared
             prepared = value
-        def look(_):
+        def probe(_):
             time.sleep(0.05)
             return prepared, os.getpid()
         for value, limit in (1, None), (2, 1), (3, None):
             with allhands.Executor(None, None, prepare, [value], max_tasks_per_child=limit) as pool:
-                values, processes = zip(*pool.map(look, range(8)))
+                values, processes = zip(*pool.map(probe, range(8)))
             print(*set(values), len(set(processes)) == 8)
     """
     assert remote(text) == "1 False\n2 True\n3 False\n"

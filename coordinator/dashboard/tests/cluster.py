@@ -12,9 +12,9 @@ BUILD = Path(os.environ.get("BUILD", Path(__file__).parents[3] / "target/debug")
 PATIENCE_S = 60
 
 
-def eventually(look):
+def eventually(check):
     deadline = time.monotonic() + PATIENCE_S
-    while not (found := look()):
+    while not (found := check()):
         assert time.monotonic() < deadline, f"not within {PATIENCE_S} s"
         time.sleep(0.1)
     return found

@@ -39,19 +39,19 @@ class Environment:
         self._times: dict[str, int] = {}
         self._editable: list[str] = []
         self._data: dict[str, dict[str, int]] = {}
-        self._next_look = 0.0
+        self._next_poll = 0.0
         self._seen: tuple[object, ...] = ()
         self._variables: dict[str, str] = {}
 
     def is_stale(self, reloads: object) -> bool:
         """Whether the environment may have changed. Cheap enough to run for every call."""
-        if self._editable and (begun := time.monotonic()) >= self._next_look:
+        if self._editable and (begun := time.monotonic()) >= self._next_poll:
             data = {package: _data_times(package) for package in self._editable}
             # Ignore packages that this program does not use. Other programs may write to them, and
             # each new snapshot restarts the executor processes.
             if any(data[one] != self._data[one] and may_import(one) for one in data):
                 self._data = data
-            self._next_look = begun + (time.monotonic() - begun) / WATCHING_SHARE
+            self._next_poll = begun + (time.monotonic() - begun) / WATCHING_SHARE
         is_installing = any(_time(directory) != at for directory, at in self._times.items())
         return is_installing or self._seen[1:] != (reloads, self._data)
 

@@ -43,11 +43,11 @@ _ids: dict[Path, dict[str, int]] = {}
 ITEMS_MAX = 1000
 #: How many more entries of `_ids` may be checked. It bounds the cost for a script with hundreds of
 #: imports.
-_looks_left = 10_000
+_checks_left = 10_000
 
 _importing: set[str] = set()
 #: The modules for which the preceding assignments are unknown, because they were reloaded or were
-#: imported after `_looks_left` ran out.
+#: imported after `_checks_left` ran out.
 _undated: set[str] = set()
 
 #: False in an executor process, which does not track changes to its modules.
@@ -139,7 +139,7 @@ def _mark(spec: ModuleSpec) -> None:
         return None if _importing else _catch_up()
     if name not in _marks and _is_import_of_script():
         _of_script[name] = _pickled(_assigned()) if begins and is_outermost else {}
-        if _looks_left < 0:
+        if _checks_left < 0:
             _undated.add(name)
     items = [] if begins else list(_items(name))
     _marks[name] = {path: (id(value), digest) for path, value, digest in items}
@@ -165,10 +165,10 @@ def _is_import_of_script() -> bool:
 
 def _assigned() -> list[Path]:
     """Return the paths that were assigned a new value since the last call."""
-    global _looks_left
-    _looks_left -= len(_ids)
+    global _checks_left
+    _checks_left -= len(_ids)
     paths: list[Path] = []
-    for holder, before in list(_ids.items()) if _looks_left >= 0 else ():
+    for holder, before in list(_ids.items()) if _checks_left >= 0 else ():
         now = _ids[holder] = _ids_in(holder)
         if now != before:
             paths += [(*holder, key) for key in now if now[key] != before.get(key)]

@@ -118,7 +118,7 @@ class Caller:
         self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
-        self.look_at_files()
+        self.check_files()
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
@@ -165,11 +165,11 @@ class Caller:
     def ancestry(self) -> _nesting.Ancestry | None:
         return _nesting.ancestry(self._handed_down)
 
-    def look_at_files(self) -> None:
+    def check_files(self) -> None:
         if self._session:
-            self._session.look_at_files()
+            self._session.check_files()
 
-    def look_around(self) -> "Setup":
+    def current_setup(self) -> "Setup":
         """Return the options and context to send with a call, rebuilding them after a change."""
         now = self._session.surroundings() if self._session else self._surroundings
         assert now is not None
@@ -195,7 +195,7 @@ class Caller:
         retry_when: object = None,
         is_initializer: bool = False,
     ) -> "Packed":
-        setup, ancestry = self.look_around(), self.ancestry()
+        setup, ancestry = self.current_setup(), self.ancestry()
         try:
             function, args, kwargs = call
             if (
@@ -210,14 +210,14 @@ class Caller:
         except Exception as error:
             raise unsendable(name, error)  # noqa: B904
         # Get the setup again, because pickling the call may have imported modules.
-        return Packed(parcel, self.look_around())
+        return Packed(parcel, self.current_setup())
 
     def pack_shared(
         self, name: str, value: object, inline_bytes_max: int
     ) -> tuple[Parcel, dict[int, object], "Setup"]:
         """Pickle the function and globals that many calls share. See `Sender.pack_shared`."""
         try:
-            return *self._sender.pack_shared(value, inline_bytes_max), self.look_around()
+            return *self._sender.pack_shared(value, inline_bytes_max), self.current_setup()
         except Exception as error:
             raise unsendable(name, error)  # noqa: B904
 
@@ -229,7 +229,7 @@ class Caller:
 
     def run_options(self) -> _native.Options:
         """Return the scheduling options, such as retries, for a whole `Parallel` or `map`."""
-        self.look_around()
+        self.current_setup()
         return self._options({})
 
     def _options(self, env: dict[str, str]) -> _native.Options:

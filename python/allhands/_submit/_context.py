@@ -111,7 +111,7 @@ class Observer:
         self._seen: tuple[object, ...] = ()
         self._last: Surroundings | None = None
 
-    def look_at_files(self) -> None:
+    def check_files(self) -> None:
         """Check the program's packages, and the files given to `init`, for changes.
 
         This reads the disk, so it runs only once per `Parallel`, `map` or single call.
@@ -123,7 +123,7 @@ class Observer:
             if not named.items() <= self._env.items():
                 self._env, self._last = self._env | named, None
 
-    def look(self) -> Surroundings:
+    def snapshot(self) -> Surroundings:
         """Return the program's directory, path and variables. Runs per call, so must be cheap."""
         directory = _native.directory()
         tracker = tracker_pipe() if _TRACKER in sys.modules else ""

@@ -137,7 +137,7 @@ class Pool:
 
     def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
         """Queue an `Executor.map`. Its calls start after all calls that were submitted earlier."""
-        self.caller.look_at_files()
+        self.caller.check_files()
         mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
         _session.streams[id(self)] = self
         mapping.run.pause(True)
@@ -151,13 +151,13 @@ class Pool:
         """Submit more calls of an `Executor.map`."""
         with self._lock:
             mapping.is_feeding = True
-            self._look_at(mapping)
+            self._schedule_poll(mapping)
         try:
             mapping.feed(calls, chunks)
         finally:
             with self._lock:
                 mapping.is_feeding = False
-                self._look_at(mapping)
+                self._schedule_poll(mapping)
 
     def close(self, mapping: Mapping) -> None:
         """Tell the background thread that a map was abandoned. Safe to call from a finalizer."""
@@ -170,9 +170,9 @@ class Pool:
     def _admit(self, mapping: Mapping) -> None:
         mapping.number = next(self._numbers)
         self._maps[mapping.number] = mapping
-        self._look_at(mapping)
+        self._schedule_poll(mapping)
 
-    def _look_at(self, mapping: Mapping) -> None:
+    def _schedule_poll(self, mapping: Mapping) -> None:
         self._busy.add(mapping)
         self._watch.give(mapping.number)
         self._start_thread()

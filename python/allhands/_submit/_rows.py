@@ -266,7 +266,7 @@ class Rows:
         A batch carries the program's working directory, import path and modules as they were when
         it was created. Even pickling an argument can change those, by importing a module.
         """
-        setup = self._caller.look_around()
+        setup = self._caller.current_setup()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
         return self._open(part.label, part.function, part.definitions)

@@ -89,18 +89,18 @@ class Session:
                 self._uploads.pop(key, None)
         return self._uploads
 
-    def look_at_files(self) -> None:
+    def check_files(self) -> None:
         """Check packages and `init(files=...)` for changes, so later calls get the new files."""
         if not self.is_embedded:
             with _lock:
-                self._observer.look_at_files()
+                self._observer.check_files()
 
     def surroundings(self) -> Surroundings:
         """Return the program's current directory, import path and variables, to send to tasks."""
         with _lock:
             if self.has_ended:
                 raise ClusterError(ENDED)
-            return self._observer.look()
+            return self._observer.snapshot()
 
 
 def _has_green_threads() -> bool:
