@@ -136,7 +136,7 @@ class MemorizedResult(Generic[T]):
         with closing(entry):
             # On a miss, reserving the key waits for a large result that another process is
             # uploading.
-            found = entry.read(entry.find() or entry.answer(entry.ask("reserve")))
+            found = entry.read(entry.find() or entry.response(entry.request("reserve")))
         if found is None:
             raise KeyError(f"this result of {self._caching.name} is no longer in the cache")
         value: T = found[0][0]
@@ -403,7 +403,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         (False, 8, True)
         """
         call = self._call(args, kwargs)
-        return call is not None and call.cached(call.entry.ask("find")) is not None
+        return call is not None and call.cached(call.entry.request("find")) is not None
 
     def clear(self, warn: bool = True) -> None:
         """Remove the cached results of all versions of this function.
@@ -454,7 +454,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
             entry.must_not_wait |= is_async and _coroutines.is_in_loop()
             while other := entry.take_turn():
                 other.result()
-            if not refresh and (result := call.cached(entry.ask("reserve"))):
+            if not refresh and (result := call.cached(entry.request("reserve"))):
                 return take(result)
             with entry.computing():
                 return take(call.store(time.perf_counter(), finish(self.func(*args, **kwargs))))
@@ -470,8 +470,8 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
             while other := entry.take_turn():
                 await asyncio.wrap_future(other)
             if not refresh:
-                await _coroutines.ended(asked := entry.ask("reserve"))
-                if result := call.cached(asked):
+                await _coroutines.ended(request := entry.request("reserve"))
+                if result := call.cached(request):
                     return take(result)
             with entry.computing():
                 return take(call.store(time.perf_counter(), await self.func(*args, **kwargs)))
@@ -518,8 +518,8 @@ class _Call:
         if of._verbose >= 20:
             logging.getLogger("allhands").info("Querying %r", self._reference)
 
-    def cached(self, asked: _native.Execution) -> _Result | None:
-        found = self.entry.read(self.entry.answer(asked)) or self._released()
+    def cached(self, request: _native.Execution) -> _Result | None:
+        found = self.entry.read(self.entry.response(request)) or self._released()
         if found is None or (self._is_good and not self._is_good(self._shown(found[0][1]))):
             return None
         return _Result(found[0][0], found[0][1], self._reference)

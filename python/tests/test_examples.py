@@ -41,7 +41,7 @@ def run_tasks_of_the_dag(project, **env):
 def server(monkeypatch):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            server.asked()
+            server.on_request()
             self.send_response(200)
             self.end_headers()
             self.wfile.write(b'{"rates": {"USD": 1.08}}')
@@ -59,7 +59,7 @@ def test_factorials_example_prints_the_expected_output():
 
 
 def test_downloads_example_sends_its_requests_concurrently(server):
-    server.asked = threading.Barrier(4, timeout=120).wait
+    server.on_request = threading.Barrier(4, timeout=120).wait
     assert run("downloads.py", *[server.url] * 4).count(": 24 bytes") == 4
 
 
@@ -69,7 +69,7 @@ def test_cube_example_prints_the_expected_output():
 
 def test_exchange_rate_example_sends_only_one_http_request_in_two_runs(server):
     requests = []
-    server.asked = lambda: requests.append(1)
+    server.on_request = lambda: requests.append(1)
     assert (
         run("rates.py", server.url) + run("rates.py", server.url) == "a euro is 1.08 dollars\n" * 4
     )

@@ -55,7 +55,7 @@ class Cluster:
         words = [BUILD / "allhands", *map(str, words), "--patience", str(PATIENCE_S)]
         return subprocess.check_output(words, env=self.env, text=True)
 
-    def ask(self, *words):
+    def query(self, *words):
         return json.loads(self.command(*words, "--json"))
 
     def process(self, name):
@@ -73,7 +73,7 @@ class Cluster:
         return self.children[-1]
 
     def jobs(self):
-        listed = self.ask("jobs")
+        listed = self.query("jobs")
         return {job["job"] for job in listed["jobs"] + listed["over"]}
 
     def start(self, shape, number):
@@ -84,7 +84,7 @@ class Cluster:
 
     def over(self, job):
         """Waits until the job has ended, and returns its summary."""
-        return eventually(lambda: [one for one in self.ask("jobs")["over"] if one["job"] == job])[0]
+        return eventually(lambda: [one for one in self.query("jobs")["over"] if one["job"] == job])[0]
 
     def run(self, shape, number):
         job = self.start(shape, number)

@@ -41,7 +41,7 @@ def history_bytes(cluster):
 
 def noop_seconds(cluster, streams):
     """Times ten million empty calls, which is long enough for every event stream to send updates."""
-    url = cluster.url(cluster.ask("status")["leader"])
+    url = cluster.url(cluster.query("status")["leader"])
     opened = [urlopen(f"{url}/changes") for _ in range(streams)]
     begun = time.monotonic()
     subprocess.run([BUILD / "examples/shapes", "noop", str(10**7)], env=cluster.env, check=True)

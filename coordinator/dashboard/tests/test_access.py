@@ -32,7 +32,7 @@ def serve_on_all_addresses(cluster, *flags):
     command[place] = command[place].replace("127.0.0.1", "0.0.0.0")
     cluster.kill("coordinator-1")
     cluster.spawn([*command, *flags])
-    cluster.ask("status")
+    cluster.query("status")
 
 
 def test_anonymous_user_on_localhost_can_view_jobs_but_not_cancel_them(cluster):
@@ -63,7 +63,7 @@ def test_non_loopback_address_needs_tls_and_a_login(tmp_path, page):
         eventually(lambda: status(cluster, "GET /", as_holder(cluster, "client")) == 401)
 
         assert page.goto(cluster.url()).status == 401
-        link = cluster.ask("dashboard")["links"]["1"]
+        link = cluster.query("dashboard")["links"]["1"]
         page.goto(link)
         expect(page.locator("main")).to_contain_text(f"{job} shapes")
         assert link.startswith("https") and page.goto(link).status == 401
@@ -73,7 +73,7 @@ def test_login_link_of_a_user_shows_only_their_jobs(cluster):
     job = cluster.run("singles", 1)
     subprocess.run([BUILD / "allhands", "init", cluster.dir, "--add", "client:ann"], check=True)
     for name, rights in [("ann", [404, 403]), ("client", [200, 403]), ("admin", [200, 200])]:
-        link = urlsplit(cluster.ask("dashboard", "--identity", cluster.dir / name)["links"]["1"])
+        link = urlsplit(cluster.query("dashboard", "--identity", cluster.dir / name)["links"]["1"])
         connection = http.client.HTTPConnection(link.netloc)
         connection.request("GET", link.path)
         cookie = connection.getresponse().headers["Set-Cookie"].split(";")[0]

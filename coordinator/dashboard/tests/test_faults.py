@@ -10,7 +10,7 @@ from cluster import Cluster, eventually
 def test_open_pages_survive_the_loss_of_the_leader(tmp_path, page):
     with Cluster(tmp_path) as cluster:
         job = cluster.start("even", 1000)
-        leader = cluster.ask("status")["leader"]
+        leader = cluster.query("status")["leader"]
         of_leader = page.context.new_page()
         of_leader.goto(f"{cluster.url(leader)}/jobs/{job}")
         # The page's first refresh shows that its live updates have started.
@@ -50,12 +50,12 @@ def test_job_history_survives_a_restart_and_the_loss_of_one_copy(tmp_path, page)
     shutil.rmtree(cluster.dir / "data/coordinator-2/history")
     with cluster:
         eventually(lambda: seen(1) == seen(2) == seen(3) == before)
-        assert cluster.ask("jobs")["over"] == [summary]
-        assert cluster.ask("job", job).items() >= (summary | {"batches": [], "running": 0}).items()
+        assert cluster.query("jobs")["over"] == [summary]
+        assert cluster.query("job", job).items() >= (summary | {"batches": [], "running": 0}).items()
         assert (summary["state"], summary["tasks"], summary["failed"]) == ("done", 14, 4)
         error = summary["first_error"]
         assert error["call"].startswith('shapes::parse("')
-        assert error["cause"] in cluster.ask("explain", error["task"])["explanation"][0]
+        assert error["cause"] in cluster.query("explain", error["task"])["explanation"][0]
         assert "parsing" in cluster.command("job", job, "--logs")
         assert "rate" in cluster.command("job", job, "--timeline")
         page.goto(f"{cluster.url(2)}/jobs/{job}")

@@ -54,7 +54,7 @@ def test_dashboard_shows_a_running_job_and_lets_a_logged_in_user_cancel_it(clust
         expect(main.locator("img")).to_have_count(0)
         assert page.evaluate("document.documentElement.scrollWidth") == 375, path
 
-    page.goto(cluster.ask("dashboard")["links"]["1"])
+    page.goto(cluster.query("dashboard")["links"]["1"])
     page.goto(f"{cluster.url()}/jobs/{job}/errors")
     expect(page.locator(".group h2")).to_have_text(["4 ×", "2 ×", "2 ×"])
     page.get_by_role("link", name='parse("")').first.click()
@@ -67,7 +67,7 @@ def test_dashboard_shows_a_running_job_and_lets_a_logged_in_user_cancel_it(clust
 
 def test_task_page_explains_the_state_of_a_task_and_can_cancel_it(cluster, page):
     job = cluster.start("troubled", 600)
-    page.goto(cluster.ask("dashboard")["links"]["1"])
+    page.goto(cluster.query("dashboard")["links"]["1"])
     page.goto(f"{cluster.url()}/jobs/{job}/timeline?by=calls")
     page.locator(".label a", has_text="600000").click()
     expect(page.locator(".explanation")).to_contain_text("the task runs on worker")
@@ -110,7 +110,7 @@ def test_timeline_responds_to_keyboard_and_mouse(cluster, page, survey):
 
 
 def test_pages_show_what_tasks_are_waiting_for(cluster, page):
-    memory = cluster.ask("status")["workers"][0]["memory_bytes"] >> 20
+    memory = cluster.query("status")["workers"][0]["memory_bytes"] >> 20
     for shape, number, text in [("memory", memory, "queued for memory"), ("data", 64, "waits for data")]:
         page.goto(f"{cluster.url()}/jobs/{cluster.run(shape, number)}")
         expect(page.locator(".legend")).to_contain_text(text)
@@ -157,7 +157,7 @@ def test_perfetto_can_read_the_exported_trace(cluster, page, survey, tmp_path):
 
 def test_malformed_urls_cause_no_server_error(cluster, page, survey):
     most = 2**64 - 1
-    answers = {
+    statuses = {
         f"/jobs/{most}": 404,
         "/jobs/x": 400,
         f"/jobs/{survey}/tasks/x": 404,
@@ -165,4 +165,4 @@ def test_malformed_urls_cause_no_server_error(cluster, page, survey):
         f"/jobs/{survey}/timeline?by=calls&under=x&page={most}": 200,
         f"/jobs/{survey}/graph?open=shapes::load&skip={most}": 200,
     }
-    assert {path: page.request.get(cluster.url() + path).status for path in answers} == answers
+    assert {path: page.request.get(cluster.url() + path).status for path in statuses} == statuses

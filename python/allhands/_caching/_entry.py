@@ -60,16 +60,16 @@ class Entry:
         self._turn = own if turn is own else None
         return None if turn is own else turn
 
-    def ask(self, step: Literal["find", "reserve"]) -> _native.Execution:
+    def request(self, step: Literal["find", "reserve"]) -> _native.Execution:
         if self.must_not_wait or step == "find" or (self._results, self._key) in self._uploads:
             return self._results.ask(_options(), "find", self._key)
         self._reserving = self._results.ask(_options(), step, self._key)
         return self._reserving
 
-    def answer(self, asked: _native.Execution) -> Parcel | None:
+    def response(self, request: _native.Execution) -> Parcel | None:
         """Wait for a cache lookup. Returns the pickled result, or None on a miss."""
         try:
-            is_there, parcel = _wait(asked, None) or (False, None)
+            is_there, parcel = _wait(request, None) or (False, None)
         except TaskCancelledError:
             raise
         except TaskError:
@@ -82,7 +82,7 @@ class Entry:
         return parcel if is_there else None
 
     def find(self) -> Parcel | None:
-        return self.answer(self.ask("find"))
+        return self.response(self.request("find"))
 
     def read(self, parcel: Parcel | None) -> tuple[Any] | None:
         """Unpickle a cached result as `(value,)`. Returns None if it is missing or unreadable."""

@@ -134,10 +134,10 @@ def _serve(link: Any) -> None:
     """
     with link, suppress(EOFError, OSError):
         while True:
-            link.send_bytes(_answer(link.recv_bytes()))
+            link.send_bytes(_respond(link.recv_bytes()))
 
 
-def _answer(request: bytes) -> bytes:
+def _respond(request: bytes) -> bytes:
     try:
         identity, name, call = pickle.loads(request)
         if identity not in _objects:
@@ -171,19 +171,19 @@ class _Proxy:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        return self._ask(name, None)
+        return self._request(name, None)
 
     def __enter__(self) -> Any:
-        return self._ask("__enter__", ((), {}))
+        return self._request("__enter__", ((), {}))
 
     def __exit__(self, *exception: object) -> None:
-        self._ask("__exit__", ((None, None, None), {}))
+        self._request("__exit__", ((None, None, None), {}))
 
     def wait_for(self, predicate: Any, timeout: float | None = None) -> Any:
         """`Condition.wait_for`, with the predicate evaluated in this process."""
         return threading.Condition.wait_for(self, predicate, timeout)  # type: ignore[arg-type]
 
-    def _ask(self, name: str, call: object) -> Any:
+    def _request(self, name: str, call: object) -> Any:
         key = os.getpid(), self._address
         if key not in _links.of:
             _links.of[key] = connection.Client(self._address, authkey=current_process().authkey)
@@ -192,7 +192,7 @@ class _Proxy:
         if kind == "error":
             raise value
         if kind == "method":
-            value = vars(self)[name] = lambda *args, **kwargs: self._ask(name, (args, kwargs))
+            value = vars(self)[name] = lambda *args, **kwargs: self._request(name, (args, kwargs))
         return self if kind == "self" else value
 
 

@@ -27,20 +27,20 @@ def serve() -> None:
     _move(os.open(os.devnull, os.O_RDONLY), 0)
     # Without this, a garbage collection in a child would touch, and so copy, every shared page.
     gc.freeze()
-    answer = 0
+    response = 0
     while True:
-        worker.send(answer.to_bytes(4, "little", signed=True))
+        worker.send(response.to_bytes(4, "little", signed=True))
         request, files, _, _ = socket.recv_fds(worker, 1 << 16, 2)
         if not request:
             os._exit(0)
         if request.startswith(b"w"):
-            answer = os.waitpid(int(request[1:]), 0)[1]
+            response = os.waitpid(int(request[1:]), 0)[1]
             continue
         try:
-            answer = os.fork()
+            response = os.fork()
         except OSError:
-            answer = -1
-        if answer == 0:
+            response = -1
+        if response == 0:
             os.setpgid(0, 0)
             worker.close()
             _move(files[0], 1)
@@ -51,9 +51,9 @@ def serve() -> None:
                 os.environ[name] = value
             os.environ[_EXECUTOR] = f"{parent}:{path}"
             return
-        if answer > 0:
+        if response > 0:
             # Set the process group here too: the worker may kill it before the child gets to run.
-            os.setpgid(answer, answer)
+            os.setpgid(response, response)
         for file in files:
             os.close(file)
 
