@@ -39,8 +39,8 @@ def delay(ends: list[int], seconds: float) -> None:
     """Forwards packets between two tun devices, with a delay of `seconds`."""
     held: collections.deque[tuple[float, int, bytes]] = collections.deque()
     while True:
-        patience = max(held[0][0] - time.monotonic(), 0) if held else None
-        for end in select.select(ends, [], [], patience)[0]:
+        timeout = max(held[0][0] - time.monotonic(), 0) if held else None
+        for end in select.select(ends, [], [], timeout)[0]:
             with contextlib.suppress(BlockingIOError):
                 for _ in range(64):
                     held.append(

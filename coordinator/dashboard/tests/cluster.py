@@ -9,13 +9,13 @@ import time
 from pathlib import Path
 
 BUILD = Path(os.environ.get("BUILD", Path(__file__).parents[3] / "target/debug"))
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 def eventually(check):
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not (found := check()):
-        assert time.monotonic() < deadline, f"not within {PATIENCE_S} s"
+        assert time.monotonic() < deadline, f"not within {TIMEOUT_S} s"
         time.sleep(0.1)
     return found
 
@@ -52,7 +52,7 @@ class Cluster:
         return "http://" + (self.dir / "cluster").read_text().strip().split(",")[coordinator - 1]
 
     def command(self, *words):
-        words = [BUILD / "allhands", *map(str, words), "--patience", str(PATIENCE_S)]
+        words = [BUILD / "allhands", *map(str, words), "--patience", str(TIMEOUT_S)]
         return subprocess.check_output(words, env=self.env, text=True)
 
     def query(self, *words):
@@ -88,6 +88,6 @@ class Cluster:
 
     def run(self, shape, number):
         job = self.start(shape, number)
-        assert self.children[-1].wait(10 * PATIENCE_S) == 0
+        assert self.children[-1].wait(10 * TIMEOUT_S) == 0
         self.over(job)
         return job

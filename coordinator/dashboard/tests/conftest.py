@@ -1,9 +1,9 @@
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from cluster import PATIENCE_S, Cluster, launch
+from cluster import TIMEOUT_S, Cluster, launch
 
-expect.set_options(timeout=PATIENCE_S * 1000)
+expect.set_options(timeout=TIMEOUT_S * 1000)
 
 
 @pytest.fixture(scope="session")
@@ -21,7 +21,7 @@ def browser(playwright):
 def page(browser):
     """A browser page. An uncaught JavaScript error fails the test."""
     context = browser.new_context(ignore_https_errors=True)
-    context.set_default_timeout(PATIENCE_S * 1000)
+    context.set_default_timeout(TIMEOUT_S * 1000)
     errors = []
     context.on("weberror", lambda error: errors.append(error.error))
     yield context.new_page()
