@@ -55,15 +55,15 @@ def test_stored_copy_of_an_array_is_removed_when_the_array_is_freed(cluster):
     def where(a):
         return a[-1], _mapped_path(a.ctypes.data), os.getpid()
 
-    long = np.ones(PLAIN_BYTES_MIN // 8)
-    last, path, pid = call(where, long)
-    assert (last, call(where, long)[1] == path or cluster == "remote") == (1, True)
-    long[-1] = 2
-    assert call(where, long)[0] == 2
+    large = np.ones(PLAIN_BYTES_MIN // 8)
+    last, path, pid = call(where, large)
+    assert (last, call(where, large)[1] == path or cluster == "remote") == (1, True)
+    large[-1] = 2
+    assert call(where, large)[0] == 2
     if cluster == "embedded":
         until(lambda: not os.path.exists(path))
         # The executor unmaps the old array when it receives the next one.
-        while call(where, long.copy())[2] != pid:
+        while call(where, large.copy())[2] != pid:
             pass
         until(lambda: path not in Path(f"/proc/{pid}/maps").read_text())
 

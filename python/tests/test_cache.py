@@ -161,8 +161,8 @@ def test_cache_miss_is_computed_even_if_all_workers_are_busy(memory, tmp_path):
     busy = [allhands.task(until).submit((tmp_path / "go").exists) for _ in range(2)]
     run = memory.cache(lambda length: (uuid4(), bytes(length)))
     assert run(1) == run(1)
-    long = run.call_and_shelve(3 << 20)
-    assert long.get() == run(3 << 20)
+    large = run.call_and_shelve(3 << 20)
+    assert large.get() == run(3 << 20)
     (tmp_path / "go").touch()
     assert all(one.result() for one in busy)
 

@@ -69,10 +69,10 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.dump(value)
         data, (named, executions) = self._file.getvalue(), self._named
         self.length = len(data)
-        is_long = len(data) > inline_bytes_max
-        if self._buffers or is_long:
-            outer = Reduced(_inner, None if is_long else data, len(named), self.arrays.writable)
-            named += [*self._buffers, self.arrays.put_once(data)] if is_long else self._buffers
+        is_large = len(data) > inline_bytes_max
+        if self._buffers or is_large:
+            outer = Reduced(_inner, None if is_large else data, len(named), self.arrays.writable)
+            named += [*self._buffers, self.arrays.put_once(data)] if is_large else self._buffers
             data = pickle.dumps(outer)
         return data, named, executions
 

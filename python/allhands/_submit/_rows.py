@@ -50,7 +50,7 @@ DEFINITIONS_MAX = 16
 PRELUDE_BYTES_MAX = 16 << 10
 
 #: Calls whose pickles exceed this size may share large arguments, so bundling them is worth a try.
-LONG_BYTES = 4 << 10
+LARGE_PICKLE_BYTES = 4 << 10
 
 #: The maximum number of calls in a bundle, and the extra bytes allowed over a single call's pickle.
 BUNDLE_CALLS_MAX, BUNDLE_SLACK_BYTES = 1024, 16 << 10
@@ -309,7 +309,7 @@ class Rows:
         part = self._refreshed(part)
         key = self._key(part, is_own, call)
         self._send(part, parcel, call, b"", key, arrays.stored_bytes - before)
-        if pickler.length > LONG_BYTES:
+        if pickler.length > LARGE_PICKLE_BYTES:
             self._bundles.note(1, pickler.length)
         return True
 
