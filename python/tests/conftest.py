@@ -30,7 +30,7 @@ def pytest_configure(config):
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _own_surroundings(tmp_path_factory):
+def _isolated_environment(tmp_path_factory):
     os.environ.pop("ALLHANDS_CLUSTER", None)
     os.environ.pop("ALLHANDS_IDENTITY", None)
     os.environ["ALLHANDS_CACHE"] = str(tmp_path_factory.mktemp("cache"))

@@ -776,7 +776,7 @@ def late_modules(p):
 
 
 @scene
-def surroundings(p):
+def environment(p):
     if p.random() < 0.5:
         p.add("def load_data(n):\n    return pathlib.Path('data.txt').read_text()")
         cached = "Memory('cache', verbose=0).cache(load_data)(0)"

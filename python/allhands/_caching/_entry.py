@@ -142,7 +142,7 @@ def _options() -> _native.Options:
     A large result is written to the cache by a helper task. These options give that task the same
     environment variables as the program's other tasks, so it can reuse their executor processes.
     """
-    now = None if _session.in_task() else _session.session().surroundings()
+    now = None if _session.in_task() else _session.session().call_environment()
     return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)
 
 

@@ -24,7 +24,7 @@ from allhands._serialize._globals import Lifetime, Sender
 from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._shipping import _settings
 from allhands._submit import _session, _slots, _warnings
-from allhands._submit._context import CODE, REPEATED_BYTES_MAX, Surroundings
+from allhands._submit._context import CODE, REPEATED_BYTES_MAX, CallEnvironment
 from allhands._text import arguments_text
 from allhands._worker import _exceptions, _nesting
 
@@ -126,7 +126,9 @@ class Caller:
         self._given, self._may_share, self.retry_when = options, may_share, retry_when
         self._handed_down = {name: options[name] for name in HANDED_DOWN if name in options}
         self._initializer = self._inherited[1:] if self._inherited else []
-        self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
+        self._call_environment = (
+            CallEnvironment(self._inherited[0], {}, {}) if self._inherited else None
+        )
         self._setup: Setup | None = None
         self._at_start: dict[str, str] | None = None
         self._has_own_processes = has_own_processes
@@ -171,9 +173,9 @@ class Caller:
 
     def current_setup(self) -> "Setup":
         """Return the options and context to send with a call, rebuilding them after a change."""
-        now = self._session.surroundings() if self._session else self._surroundings
+        now = self._session.call_environment() if self._session else self._call_environment
         assert now is not None
-        if self._setup is None or now is not self._surroundings:
+        if self._setup is None or now is not self._call_environment:
             if self._at_start is None or not self._has_own_processes:
                 self._at_start = now.at_start
             env = self._at_start | now.env | self._env
@@ -184,7 +186,7 @@ class Caller:
                 self._code = now.env[CODE]
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
             parcels = [now.parcel, *initializer, *self._settings]
-            self._surroundings, self._setup = now, Setup(options, env, parcels)
+            self._call_environment, self._setup = now, Setup(options, env, parcels)
         return self._setup
 
     def pack(

@@ -69,7 +69,7 @@ class Context(NamedTuple):
     sources: bytes
 
 
-class Surroundings(NamedTuple):
+class CallEnvironment(NamedTuple):
     """The pickled `Context`, and the environment variables of the processes that run the calls."""
 
     parcel: Parcel
@@ -109,7 +109,7 @@ class Observer:
         self._packed: tuple[bytes, list[_native.Array]] | None = None
         self._first_variables = dict(posix.environ) if is_embedded else _inherited_variables()
         self._seen: tuple[object, ...] = ()
-        self._last: Surroundings | None = None
+        self._last: CallEnvironment | None = None
 
     def check_files(self) -> None:
         """Check the program's packages, and the files given to `init`, for changes.
@@ -123,7 +123,7 @@ class Observer:
             if not named.items() <= self._env.items():
                 self._env, self._last = self._env | named, None
 
-    def snapshot(self) -> Surroundings:
+    def snapshot(self) -> CallEnvironment:
         """Return the program's directory, path and variables. Runs per call, so must be cheap."""
         directory = _native.directory()
         tracker = tracker_pipe() if _TRACKER in sys.modules else ""
@@ -148,7 +148,7 @@ class Observer:
             self._last = self._make(directory, places)
         return self._last
 
-    def _make(self, directory: str, places: dict[str, _folders.Place]) -> Surroundings:
+    def _make(self, directory: str, places: dict[str, _folders.Place]) -> CallEnvironment:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
@@ -167,7 +167,7 @@ class Observer:
             at_start["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(directories)).hex()
         if self._environment:
             at_start |= self._environment.variables(self._reloads())
-        return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
+        return CallEnvironment((pickle.dumps(context), arrays, []), env, at_start)
 
     def _module_directories(self, working_directory: str) -> list[str]:
         """Return the directories of the script and its modules, except the working directory."""

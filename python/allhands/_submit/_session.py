@@ -24,7 +24,7 @@ from allhands._serialize._pickling import Parcel, pack, unpack
 from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
 from allhands._submit import _warnings
-from allhands._submit._context import Context, Files, Observer, Surroundings, tracker_pipe
+from allhands._submit._context import CallEnvironment, Context, Files, Observer, tracker_pipe
 from allhands._text import error_text
 from allhands._worker import _output, _template
 
@@ -95,7 +95,7 @@ class Session:
             with _lock:
                 self._observer.check_files()
 
-    def surroundings(self) -> Surroundings:
+    def call_environment(self) -> CallEnvironment:
         """Return the program's current directory, import path and variables, to send to tasks."""
         with _lock:
             if self.has_ended:
