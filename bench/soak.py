@@ -26,21 +26,23 @@ LIMITS = ["--cache-bytes=64MiB", "--history-bytes=2MiB"]
 AT_ONCE, REPORTS = 3, 10
 
 
-def run(cluster: Cluster, commands: list[list[str]], took: dict[int, float], number: int) -> int:
-    """Runs one program, and returns its exit code. Records its duration in `took`."""
+def run(
+    cluster: Cluster, commands: list[list[str]], durations: dict[int, float], number: int
+) -> int:
+    """Runs one program, and returns its exit code. Records its duration in `durations`."""
     chance, begun = random.Random(number), time.monotonic()
     which = chance.randrange(len(commands))
     command = ["ip", "netns", "exec", PROGRAM, *commands[which]]
     with subprocess.Popen(command, env=cluster.env, stdout=subprocess.DEVNULL) as program:
         if number % 5 == 4:
-            time.sleep(chance.uniform(0.2, 0.8) * took.get(which, 0.1))
+            time.sleep(chance.uniform(0.2, 0.8) * durations.get(which, 0.1))
             program.kill()
         elif program.wait() == 0:
-            took[which] = time.monotonic() - begun
+            durations[which] = time.monotonic() - begun
     return program.returncode
 
 
-def held(pid: int, directory: Path) -> str:
+def resource_usage(pid: int, directory: Path) -> str:
     status = dict(line.split(":") for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     memory = int(status["RssAnon"].split()[0]) / 1024
     files = len(list(Path(f"/proc/{pid}/fd").iterdir()))
@@ -64,7 +66,9 @@ def main() -> None:
         one = partial(run, cluster, commands, {})
         for first in range(0, step * REPORTS, step):
             exits.update(pool.map(one, range(first, first + step)))
-            daemons = {name: held(pid, Path(home, name)) for name, pid in cluster.pids.items()}
+            daemons = {
+                name: resource_usage(pid, Path(home, name)) for name, pid in cluster.pids.items()
+            }
             print(json.dumps({"exits": exits, **daemons}), flush=True)
     sys.exit(bool(exits.keys() - {0, -9}))
 

@@ -152,7 +152,7 @@ class Cluster:
     def run(self, command: list[str]) -> bool:
         before = self.status()
         leader = self.pids[f"coordinator-{before['leader']}"]
-        (seconds, written), begun = spent(leader), time.monotonic()
+        (seconds, written), begun = cpu_and_disk_usage(leader), time.monotonic()
         ran = subprocess.run(
             ["ip", "netns", "exec", PROGRAM, *command],
             env=self.env,
@@ -165,15 +165,15 @@ class Cluster:
             "exit": ran.returncode,
             "printed": ran.stdout.splitlines()[-5:],
             "seconds": round(time.monotonic() - begun, 2),
-            "leader_cpu_s": round(spent(leader)[0] - seconds, 2),
-            "leader_wrote_mb": round((spent(leader)[1] - written) / 1e6),
+            "leader_cpu_s": round(cpu_and_disk_usage(leader)[0] - seconds, 2),
+            "leader_wrote_mb": round((cpu_and_disk_usage(leader)[1] - written) / 1e6),
             "same_term": self.status().get("term") == before["term"],
         }
         print(json.dumps(line), flush=True)
         return ran.returncode == 0
 
 
-def spent(pid: int) -> tuple[float, int]:
+def cpu_and_disk_usage(pid: int) -> tuple[float, int]:
     """A process's CPU time in seconds, and the bytes that it has written to disk."""
     ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     counts = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())

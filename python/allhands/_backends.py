@@ -7,16 +7,24 @@ from allhands._policy import Policy
 from allhands._submit import _session, _warnings
 
 #: Maps the name of a backend class, such as "LokyBackend", to its short name, such as "loky".
-_NAMED = {
+_BACKEND_NAMES = {
     f"{name.title()}Backend": name
     for name in ("allhands", "loky", "multiprocessing", "sequential", "threading")
 }
 
 #: The backend options that cause no warning: ours, and those that joblib passes to every backend.
-_KNOWN = {*Policy.__annotations__, "initializer", "initargs"}
-_KNOWN |= {"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"}
+_KNOWN_OPTIONS = {*Policy.__annotations__, "initializer", "initargs"}
+_KNOWN_OPTIONS |= {
+    "context",
+    "max_nbytes",
+    "mmap_mode",
+    "prefer",
+    "require",
+    "temp_folder",
+    "verbose",
+}
 
-INLINE = "these calls run in the caller's thread, as with n_jobs=1"
+INLINE_REASON = "these calls run in the caller's thread, as with n_jobs=1"
 
 
 def configured() -> dict[str, Any]:
@@ -35,7 +43,7 @@ def configured() -> dict[str, Any]:
 
 def kind_of(backend: Any) -> Any:
     """Return the name of a built-in backend, such as "loky". Other backends are returned as is."""
-    return _NAMED.get(type(backend).__name__, backend or "allhands")
+    return _BACKEND_NAMES.get(type(backend).__name__, backend or "allhands")
 
 
 def options_of(backend: Any, given: dict[str, Any]) -> dict[str, Any]:
@@ -45,16 +53,18 @@ def options_of(backend: Any, given: dict[str, Any]) -> dict[str, Any]:
         env = dict.fromkeys(backend.MAX_NUM_THREADS_VARS, str(threads))
         options["env"] = env | dict(options.get("env", {}))
     if kind_of(backend) in ("allhands", "loky"):
-        unknown = {name: one is not None for name, one in options.items() if name not in _KNOWN}
-        _warnings.ignore("it has no such option", **unknown)
+        unknown = {
+            name: one is not None for name, one in options.items() if name not in _KNOWN_OPTIONS
+        }
+        _warnings.warn_ignored("it has no such option", **unknown)
     return options
 
 
 def may_use_threads(needs_processes: object) -> bool:
     """Whether calls with `prefer="threads"` can run in this process. Warns if they cannot."""
-    if not needs_processes and _session.is_plain():
+    if not needs_processes and _session.is_local_without_env():
         return True
-    _warnings.tell(
+    _warnings.warn_once(
         'despite prefer="threads", these calls run in other processes, because of the cluster or '
         "another option. They change copies of the program's objects. To share those, use "
         'require="sharedmem"',

@@ -8,7 +8,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from allhands import _native
 from allhands._submit import _coroutines
-from allhands._submit._calls import Outcome, Sent
+from allhands._submit._calls import Outcome, SubmittedCall
 
 T = TypeVar("T", covariant=True)
 
@@ -38,7 +38,7 @@ class Execution(Generic[T]):
     def __await__(self) -> Generator[Any, None, T]:
         """Await the result without blocking the loop. Cancelling this does not cancel the task."""
         if self._ended is None:
-            yield from _coroutines.ended(self._handle).__await__()
+            yield from _coroutines.wait_done(self._handle).__await__()
         return self.result()
 
     def __repr__(self) -> str:
@@ -108,7 +108,7 @@ class Execution(Generic[T]):
 
     def _wait(self, timeout: float | None) -> Outcome:
         if self._ended is None:
-            self._ended = Sent(self._handle).wait(timeout)
+            self._ended = SubmittedCall(self._handle).wait(timeout)
         if self._ended is None:
             raise TimeoutError(f"execution {self.id} did not finish within {timeout} s")
         return self._ended

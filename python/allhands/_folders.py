@@ -17,14 +17,14 @@ class Place(NamedTuple):
 
     namespace: str
     #: The random marker that is stored in the directory, or "" if the directory does not exist.
-    mark: str = ""
+    marker: str = ""
 
 
 #: The `location` of each live `Memory` and cached function in this process, keyed by `id()`.
 _locations: dict[int, str] = {}
 
 
-def note(owner: object, location: str) -> None:
+def register_location(owner: object, location: str) -> None:
     _locations[id(owner)] = location
     weakref.finalize(owner, _locations.pop, id(owner), None).atexit = False
 
@@ -35,7 +35,7 @@ def places(directory: str) -> dict[str, Place]:
     The program sends these ids to workers, which may be unable to read the directories themselves.
     """
     paths = {path_of(location, directory) for location in list(_locations.values())}
-    return {path: place_of(path, may_make=True) for path in paths}
+    return {path: place_of(path, may_create=True) for path in paths}
 
 
 def path_of(location: str, directory: str) -> str:
@@ -46,11 +46,11 @@ def as_namespace(path: str) -> str:
     return os.fsencode(path).decode(errors="backslashreplace")
 
 
-def place_of(path: str, *, may_make: bool) -> Place:
-    """Read the marker in the directory `path`. With `may_make`, create it if it is missing."""
-    file, mark = Path(path, "joblib", "allhands", ".gitignore"), ""
+def place_of(path: str, *, may_create: bool) -> Place:
+    """Read the marker in the directory `path`. With `may_create`, create it if it is missing."""
+    file, marker = Path(path, "joblib", "allhands", ".gitignore"), ""
     with suppress(OSError):
-        if may_make and not file.exists():
+        if may_create and not file.exists():
             file.parent.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=file.parent.parent) as directory:
                 Path(directory, "new").mkdir()
@@ -58,5 +58,5 @@ def place_of(path: str, *, may_make: bool) -> Place:
                 # The rename fails harmlessly if another process has already created the marker.
                 os.rename(f"{directory}/new", file.parent)
     with suppress(OSError):
-        mark = file.read_bytes()[-17:].strip().decode(errors="replace")
-    return Place(as_namespace(os.path.realpath(path)), mark)
+        marker = file.read_bytes()[-17:].strip().decode(errors="replace")
+    return Place(as_namespace(os.path.realpath(path)), marker)

@@ -17,27 +17,27 @@ from allhands._serialize._globals import Lifetime
 from allhands._submit import _session
 from allhands._submit._calls import Call, Caller, name_of
 from allhands._submit._chunking import chunked
-from allhands._submit._mapping import Mapping
-from allhands._submit._pool import Pool, cap, executor_pools
+from allhands._submit._mapping import ExecutorMap
+from allhands._submit._pool import Pool, concurrency_limit, executor_pools
 from allhands._worker import _nesting
-from allhands._worker._ending import PIPES, Dismissal
+from allhands._worker._ending import PIPES_VARIABLE, ShutdownPipes
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_is_ending = False
+_is_exiting = False
 
 
 @atexit.register
-def _finish() -> None:
+def _wait_at_exit() -> None:
     """Wait for pending futures at exit, as the standard library's executors do."""
-    global _is_ending
+    global _is_exiting
     for pool in list(executor_pools):
         if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
             pool.cancel(running=True)
         else:
             pool.wait()
-    _is_ending = True
+    _is_exiting = True
 
 
 class Executor(futures.Executor):
@@ -120,14 +120,14 @@ class Executor(futures.Executor):
             )
         # A unique variable gives this executor its own processes, free of other calls' state.
         env = {**settings.pop("env", {}), "ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
-        env[_nesting.TASKS_MAX] = str(int(max_tasks_per_child or -1))
+        env[_nesting.TASKS_MAX_VARIABLE] = str(int(max_tasks_per_child or -1))
         if max_workers == 1:
             # Programs rely on a single worker keeping its globals, so pin all calls to one process.
             env["ALLHANDS_AFFINITY"] = env["ALLHANDS_PYTHON_EXECUTOR"]
-        self._dismissal = Dismissal() if _session.is_embedded() else None
-        if self._dismissal:
-            env[PIPES] = self._dismissal.pipes
-        settings |= cap(max_workers)
+        self._shutdown_pipes = ShutdownPipes() if _session.is_embedded() else None
+        if self._shutdown_pipes:
+            env[PIPES_VARIABLE] = self._shutdown_pipes.pipes
+        settings |= concurrency_limit(max_workers)
         caller = Caller(
             mmap_mode="c",
             initializer=initializer,
@@ -140,20 +140,20 @@ class Executor(futures.Executor):
             **settings,
         )
         # Keep the processes alive for pending futures, even if the executor is garbage-collected.
-        caller.arrays.in_use[id(self._dismissal)] = self._dismissal
+        caller.arrays.in_use[id(self._shutdown_pipes)] = self._shutdown_pipes
         self._pool = Pool(caller, 1 if max_workers == 1 else settings.get("n_jobs"))
         self._limit = max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
-        self._may_chunk = not _policy.is_of_one_call(settings)
+        self._may_chunk = not _policy.has_per_call_options(settings)
         #: The number of `map` calls that are currently reading their input iterables.
-        self._maps = 0
+        self._feeding_maps = 0
         executor_pools.add(self._pool)
 
     @property
     def _max_workers(self) -> int:
         """The maximum number of calls that run at once. Libraries like dask read this attribute."""
-        return self._limit or max(_session.usual_slots(), 1)
+        return self._limit or max(_session.base_slots(), 1)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
         """Schedule `fn(*args, **kwargs)` without waiting for it.
@@ -187,7 +187,7 @@ class Executor(futures.Executor):
         with self._lock:
             self._check_open()
             try:
-                if self._maps:
+                if self._feeding_maps:
                     # An unfinished `map` may have stored copies of arrays that have since changed.
                     self._pool.caller.arrays.forget()
                 self._pool.caller.check_files()
@@ -195,21 +195,21 @@ class Executor(futures.Executor):
             finally:
                 self._pool.caller.arrays.forget()
 
-    def _feed(self, mapping: Mapping, calls: Iterator[Call], chunks: int | None) -> None:
+    def _feed(self, mapping: ExecutorMap, calls: Iterator[Call], chunks: int | None) -> None:
         with self._lock:
             self._check_open()
-            self._maps += 1
+            self._feeding_maps += 1
         try:
             self._pool.feed(mapping, calls, chunks)
         finally:
             with self._lock:
-                self._maps -= 1
+                self._feeding_maps -= 1
                 self._pool.caller.arrays.forget()
 
     def _check_open(self) -> None:
         if self._pool.broken is not None:
             raise InitializerError(*self._pool.broken.args)
-        if _is_ending:
+        if _is_exiting:
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
@@ -273,10 +273,13 @@ class Executor(futures.Executor):
                 yield fn, row, kwargs
 
         self._check_open()
-        pool, (source, each) = self._pool, chunked(calls(), chunksize if self._may_chunk else 1)
+        pool, (source, calls_per_task) = (
+            self._pool,
+            chunked(calls(), chunksize if self._may_chunk else 1),
+        )
         with self._lock:
             self._check_open()
-            mapping = pool.map(chunksize // each, each > 1, self._lock)
+            mapping = pool.map(chunksize // calls_per_task, calls_per_task > 1, self._lock)
         self._feed(mapping, source, buffersize)
 
         def results() -> Iterator[T]:
@@ -284,7 +287,7 @@ class Executor(futures.Executor):
                 deadline, lambda: self._feed(mapping, source, 1), lambda: pool.is_idle(mapping)
             )
             try:
-                yield from values if each == 1 else chain.from_iterable(values)
+                yield from values if calls_per_task == 1 else chain.from_iterable(values)
             finally:
                 values.close()
                 pool.close(mapping)
@@ -317,7 +320,7 @@ class Executor(futures.Executor):
         try:
             if wait:
                 self._end()
-            elif self._dismissal:
+            elif self._shutdown_pipes:
                 threading.Thread(target=self._end, name="allhands-end", daemon=True).start()
         except KeyboardInterrupt:
             self._pool.cancel(running=True)
@@ -327,8 +330,8 @@ class Executor(futures.Executor):
     def _end(self) -> None:
         self._pool.wait()
         self._pool.caller.release()
-        if self._dismissal:
-            self._dismissal.dismiss()
+        if self._shutdown_pipes:
+            self._shutdown_pipes.stop_processes()
 
     def kill_workers(self) -> None:
         """Cancel all calls, even running ones, and shut down. `terminate_workers` is an alias.

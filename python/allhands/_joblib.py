@@ -28,9 +28,9 @@ from allhands._errors import TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _session, _warnings
-from allhands._submit._calls import Call, Caller, checked, name_of
+from allhands._submit._calls import Call, Caller, name_of, validate_call
 from allhands._submit._chunking import run_all
-from allhands._submit._pool import Future, Pool, cap
+from allhands._submit._pool import Future, Pool, concurrency_limit
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -50,7 +50,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         effective = self.effective_n_jobs(n_jobs)
         if effective == 1:
-            _warnings.ignore(_backends.INLINE, False, **self.backend_kwargs)
+            _warnings.warn_ignored(_backends.INLINE_REASON, False, **self.backend_kwargs)
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         if not self._is_own and parallel is not None:
             # Every `Parallel` in a `with` block gets the same backend object. Give each a private
@@ -65,8 +65,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         options = _backends.options_of(self, options)
         supported = ("max_nbytes", "mmap_mode", "initializer", "initargs")
         self._settings = {name: options[name] for name in supported if name in options}
-        self._settings["directory"] = ArrayDirectory.of_joblib(options.get("temp_folder"))
-        self._policy = _policy.among("allhands.joblib", options)
+        self._settings["directory"] = ArrayDirectory.from_temp_folder(options.get("temp_folder"))
+        self._policy = _policy.read_known("allhands.joblib", options)
         needs_processes = self._policy or options.get("initializer")
         if options.get("prefer") == "threads" and _backends.may_use_threads(needs_processes):
             raise FallbackToBackend(ThreadingBackend(nesting_level=self.nesting_level))
@@ -76,14 +76,16 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return effective
 
     def start_call(self) -> None:
-        settings = self._settings | self._policy | cap(self._running_max)
+        settings = self._settings | self._policy | concurrency_limit(self._running_max)
         caller = Caller(as_memmap=True, lifetime=Lifetime.CALL, **settings)
         self._pool = Pool(caller, settings.get("n_jobs"))
         # joblib submits more batches as earlier ones finish, so the total is not known yet.
         self._pool.expect_more(True)
 
     def compute_batch_size(self) -> int:
-        return 1 if _policy.is_of_one_call(self._policy) else int(super().compute_batch_size())
+        return (
+            1 if _policy.has_per_call_options(self._policy) else int(super().compute_batch_size())
+        )
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
         """Record the duration of a finished batch.
@@ -93,7 +95,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         parallel, pool = self.parallel, self._pool
         # Discount the time spent queueing behind the extra batches. joblib would count it as
         # computation, and choose too small a batch size.
-        super().batch_completed(batch_size, duration / (pool.surplus() if pool else 1))
+        super().batch_completed(batch_size, duration / (pool.in_flight_factor() if pool else 1))
         is_default = str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs"
         if is_default and pool and pool.is_starved():
             with parallel._lock:
@@ -150,13 +152,15 @@ class Delegate(Parallel):  # type: ignore[misc]
     def run(self, owner: Any, calls: Iterable[Call]) -> Any:
         self._owner = owner
         if getattr(self._backend, "uses_threads", False):
-            calls = ((_awaited, checked(call), {}) for call in calls)
+            calls = ((_awaited, validate_call(call), {}) for call in calls)
         elif _backends.kind_of(self._backend) == "multiprocessing":
-            calls = ((_forked, (_picklable(checked(call)),), {}) for call in calls)
+            calls = ((_forked, (_picklable(validate_call(call)),), {}) for call in calls)
         try:
             return self(calls)
         except multiprocessing.TimeoutError as error:
-            raise (error if self.timeout is None or error.args else owner._overdue()) from None
+            raise (
+                error if self.timeout is None or error.args else owner._timeout_error()
+            ) from None
 
     def print_progress(self) -> None:
         super().print_progress()

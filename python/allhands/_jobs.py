@@ -16,14 +16,14 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _OfJob(Execution[T]):
+class _JobExecution(Execution[T]):
     """A handle on a call of a detached job.
 
     If it is used after the program has disconnected from the job, it attaches to the job again.
     """
 
     def __init__(self, handle: _native.Execution, job_id: int, job: "Job | None") -> None:
-        self._own: _native.Execution | None = handle
+        self._attached_handle: _native.Execution | None = handle
         self._id, self._job_id, self._job, self._ended = handle.id(), job_id, job, None
 
     @property
@@ -32,10 +32,10 @@ class _OfJob(Execution[T]):
 
     @property
     def _handle(self) -> _native.Execution:  # type: ignore[override]
-        if self._own is None:
+        if self._attached_handle is None:
             self._job = job(self._job_id)
-            self._own = self._job._job.execution(self._id)
-        return self._own
+            self._attached_handle = self._job._job.execution(self._id)
+        return self._attached_handle
 
 
 class Detached:
@@ -60,7 +60,7 @@ class Detached:
         self._job = _native.Detached(name, seconds("keep", keep))
         #: The job's id, for `allhands.job()` and the command line.
         self.id = self._job.id
-        self._executions: weakref.WeakSet[_OfJob[Any]] = weakref.WeakSet()
+        self._executions: weakref.WeakSet[_JobExecution[Any]] = weakref.WeakSet()
 
     def submit(
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -92,7 +92,9 @@ class Detached:
         8
         """
         task = function if isinstance(function, Task) else Task(function)
-        execution: _OfJob[T] = _OfJob(task._send(args, kwargs, self._job).execution, self.id, None)
+        execution: _JobExecution[T] = _JobExecution(
+            task._send(args, kwargs, self._job).execution, self.id, None
+        )
         self._executions.add(execution)
         return execution
 
@@ -117,7 +119,7 @@ class Detached:
         self._job.leave()
         # Drop the executions' native handles, which would keep this program attached to the job.
         while self._executions:
-            self._executions.pop()._own = None
+            self._executions.pop()._attached_handle = None
         return self.id
 
     def __enter__(self) -> Self:
@@ -197,7 +199,7 @@ class Job:
         >>> sorted(execution.result() for execution in allhands.job(powers.id).results())
         [1, 2, 4]
         """
-        return (_OfJob(one, self.id, self) for one in iter(self._job.results().next, None))
+        return (_JobExecution(one, self.id, self) for one in iter(self._job.results().next, None))
 
     def execution(self, id: str) -> Execution[Any]:
         """Look up one call of the job.
@@ -224,7 +226,7 @@ class Job:
         >>> allhands.job(powers.id).execution(call_id).result()
         8
         """
-        return _OfJob(self._job.execution(id), self.id, self)
+        return _JobExecution(self._job.execution(id), self.id, self)
 
     def cancel(self, reason: str = "a program cancelled the job") -> None:
         """Cancel the job's unfinished calls.

@@ -57,22 +57,26 @@ def expires_after(*args: float, **kwargs: float) -> Validation:
 class _Namespace(NamedTuple):
     name: str
     #: Whether `name` is a directory path. A relative path is resolved again at each call.
-    is_place: bool
+    is_directory: bool
 
     def __str__(self) -> str:
         """Return the name under which allhands 0.1.0 cached the results of this `Memory`.
 
         For a directory, the name is made from its path, without resolving symbolic links.
         """
-        return _folders.as_namespace(self._path()) if self.is_place else os.path.normpath(self.name)
+        return (
+            _folders.as_namespace(self._path())
+            if self.is_directory
+            else os.path.normpath(self.name)
+        )
 
     def place(self) -> _folders.Place:
-        if not self.is_place:
+        if not self.is_directory:
             return _folders.Place(str(self))
         path, context = self._path(), _session.entered
         if context is None or context.local is not None:
-            return _folders.place_of(path, may_make=True)
-        return context.places.get(path) or _folders.place_of(path, may_make=False)
+            return _folders.place_of(path, may_create=True)
+        return context.places.get(path) or _folders.place_of(path, may_create=False)
 
     def _path(self) -> str:
         return _folders.path_of(self.name, "" if os.path.isabs(self.name) else _session.directory())
@@ -85,17 +89,21 @@ def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | N
         # cached.
         with suppress(OSError):
             location.place()
-    if location is not None and location.is_place:
-        _folders.note(owner, location.name)
+    if location is not None and location.is_directory:
+        _folders.register_location(owner, location.name)
     return location
 
 
-def _ignore(backend: object, mmap_mode: object, verbose: int, **others: object) -> None:
+def _warn_ignored_options(
+    backend: object, mmap_mode: object, verbose: int, **others: object
+) -> None:
     """Warn about joblib options that have no effect. Tasks do not repeat the program's warnings."""
     if _session.entered is None:
-        _warnings.ignore("results are in its own cache", backend=backend != "local", **others)
-        _warnings.ignore("large arrays are always 'c'", mmap_mode=mmap_mode and mmap_mode != "c")
-        _warnings.ignore("Memory is silent below 20", verbose=verbose in range(2, 20))
+        _warnings.warn_ignored("results are in its own cache", backend=backend != "local", **others)
+        _warnings.warn_ignored(
+            "large arrays are always 'c'", mmap_mode=mmap_mode and mmap_mode != "c"
+        )
+        _warnings.warn_ignored("Memory is silent below 20", verbose=verbose in range(2, 20))
 
 
 class MemorizedResult(Generic[T]):
@@ -296,7 +304,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         if not isinstance(backend, str):
             # Accept positional arguments in the order that release 0.1.0 used.
             backend, ignore, cache_validation_callback = "local", backend, ignore
-        _ignore(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
+        _warn_ignored_options(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
         self.ignore, self.mmap_mode, self._verbose = ignore or [], mmap_mode, verbose
         self.cache_validation_callback = cache_validation_callback
         self._namespace = _namespace(self, location)
@@ -429,12 +437,12 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         False
         """
         if self._namespace is not None:
-            _reduce(self._namespace, self._caching.name, 0)
+            _evict(self._namespace, self._caching.name, 0)
 
-    def _call(self, args: Any, kwargs: Any) -> "_Call | None":
+    def _call(self, args: Any, kwargs: Any) -> "_CachedCall | None":
         if self._namespace is None or not _cache.is_usable():
             return None
-        return _Call(self, self._namespace, args, kwargs)
+        return _CachedCall(self, self._namespace, args, kwargs)
 
     def _get_or_defer(self, kind: type[Pending], args: Any, kwargs: Any, **how: Any) -> Any:
         if inspect.iscoroutinefunction(self.func) and _coroutines.is_in_loop():
@@ -452,7 +460,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         with closing(call.entry) as entry:
             # Waiting for an equal call would deadlock if it runs on the event loop that we block.
             entry.must_not_wait |= is_async and _coroutines.is_in_loop()
-            while other := entry.take_turn():
+            while other := entry.claim():
                 other.result()
             if not refresh and (result := call.cached(entry.request("reserve"))):
                 return take(result)
@@ -467,10 +475,10 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         if (call := self._call(args, kwargs)) is None:
             return take(_Result(await self.func(*args, **kwargs), {}))
         with closing(call.entry) as entry:
-            while other := entry.take_turn():
+            while other := entry.claim():
                 await asyncio.wrap_future(other)
             if not refresh:
-                await _coroutines.ended(request := entry.request("reserve"))
+                await _coroutines.wait_done(request := entry.request("reserve"))
                 if result := call.cached(request):
                     return take(result)
             with entry.computing():
@@ -497,45 +505,49 @@ class NotMemorizedFunc(MemorizedFunc[P, T]):
         super().__init__(func, None)
 
 
-class _Call:
+class _CachedCall:
     """Looks up and stores the result of one call of a `MemorizedFunc`."""
 
     def __init__(
-        self, of: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
+        self, memorized: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
     ) -> None:
-        caching, self._is_good = of._caching, of.cache_validation_callback
-        self._key = caching.key(of.func, args, kwargs)
-        namespace, mark = location.place()
-        key = self._key.digest + mark
+        caching, self._is_valid = memorized._caching, memorized.cache_validation_callback
+        self._key = caching.key(memorized.func, args, kwargs)
+        namespace, marker = location.place()
+        key = self._key.digest + marker
         self.entry = Entry(caching.function(namespace), caching.name, key)
         self._reference: MemorizedResult[Any] = MemorizedResult(caching, namespace, key)
-        self._earlier = [
+        self._legacy_entries = [
             Entry(caching.function(str(location)), caching.name, other)
-            for other in (self._key.digest, self._key.released)
+            for other in (self._key.digest, self._key.legacy_digest)
             if other is not None and (str(location), other) != (namespace, key)
         ]
-        self._arguments = caching.counted(of.func, args, kwargs) if self._is_good else {}
-        if of._verbose >= 20:
+        self._arguments = (
+            caching.key_arguments(memorized.func, args, kwargs) if self._is_valid else {}
+        )
+        if memorized._verbose >= 20:
             logging.getLogger("allhands").info("Querying %r", self._reference)
 
     def cached(self, request: _native.Execution) -> _Result | None:
-        found = self.entry.read(self.entry.response(request)) or self._released()
-        if found is None or (self._is_good and not self._is_good(self._shown(found[0][1]))):
+        found = self.entry.read(self.entry.response(request)) or self._migrate_legacy_result()
+        if found is None or (
+            self._is_valid and not self._is_valid(self._with_input_args(found[0][1]))
+        ):
             return None
         return _Result(found[0][0], found[0][1], self._reference)
 
     def store(self, begun: float, value: object) -> _Result:
         metadata = {"time": time.time(), "duration": time.perf_counter() - begun}
-        self._key.note_changes()
+        self._key.record_side_effects()
         is_cached = self.entry.store((value, metadata, b""), metadata["duration"])
         return _Result(value, metadata, self._reference if is_cached else None)
 
-    def _shown(self, metadata: dict[str, Any]) -> dict[str, Any]:
+    def _with_input_args(self, metadata: dict[str, Any]) -> dict[str, Any]:
         return metadata | {"input_args": {name: repr(one) for name, one in self._arguments.items()}}
 
-    def _released(self) -> tuple[Any] | None:
+    def _migrate_legacy_result(self) -> tuple[Any] | None:
         """Find a result that allhands 0.1.0 cached under an old key, and move it to the new one."""
-        for old in self._earlier:
+        for old in self._legacy_entries:
             if found := old.read(old.find()):
                 if self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():
                     old.forget()
@@ -598,7 +610,9 @@ class Memory:
 
             if backend not in _STORE_BACKENDS:
                 raise TypeError(f"Unknown location {location} or backend {backend}")
-        _ignore(backend, mmap_mode, verbose, compress=compress, backend_options=backend_options)
+        _warn_ignored_options(
+            backend, mmap_mode, verbose, compress=compress, backend_options=backend_options
+        )
         self.location = None if location is None else os.path.normpath(location)
         self.namespace, self.mmap_mode, self._verbose = namespace, mmap_mode, verbose
         self._namespace = _namespace(
@@ -675,11 +689,11 @@ class Memory:
         >>> rate("EUR") == rate("EUR", verbose=True)
         True
         """
-        is_good = cache_validation_callback
-        if is_good is not None and not callable(is_good):
-            raise ValueError(f"cache_validation_callback needs to be callable. Got {is_good}.")
+        is_valid = cache_validation_callback
+        if is_valid is not None and not callable(is_valid):
+            raise ValueError(f"cache_validation_callback needs to be callable. Got {is_valid}.")
         if func is None:
-            return lambda func: self.cache(func, ignore, verbose, mmap_mode, is_good)
+            return lambda func: self.cache(func, ignore, verbose, mmap_mode, is_valid)
         if isinstance(func, MemorizedFunc):
             func = func.func
         if self._namespace is None:
@@ -690,7 +704,7 @@ class Memory:
             ignore=ignore,
             mmap_mode=self.mmap_mode if mmap_mode is False else mmap_mode,
             verbose=self._verbose if verbose is None else verbose,
-            cache_validation_callback=is_good,
+            cache_validation_callback=is_valid,
         )
 
     def eval(self, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -778,10 +792,10 @@ class Memory:
         """
         if self._namespace is not None:
             age_ms = None if age_limit is None else int(seconds("age_limit", age_limit) * 1000)
-            _reduce(self._namespace, None, items_limit, size_in_bytes(bytes_limit), age_ms)
+            _evict(self._namespace, None, items_limit, size_in_bytes(bytes_limit), age_ms)
 
 
-def _reduce(
+def _evict(
     namespace: _Namespace,
     function: str | None,
     results: int | None,

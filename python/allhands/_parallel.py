@@ -21,21 +21,21 @@ from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _reduce, _session, _warnings
-from allhands._submit._calls import Call, Caller, name_of, named, read_piece
+from allhands._submit._calls import Call, Caller, decode_outcome, name_of, native_function
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
-from allhands._submit._rows import Rows
+from allhands._submit._rows import CallEncoder
 from allhands._units import seconds, size_in_bytes
 from allhands._worker import _nesting
 
 if TYPE_CHECKING:
-    from allhands._caching._resume import Digests
+    from allhands._caching._resume import CallHasher
 
 #: The index of a call, with either its exception or the results of consecutive calls from there on.
-Piece = tuple[int, list[Any] | BaseException]
+IndexedOutcome = tuple[int, list[Any] | BaseException]
 
 #: A limit on the calls in flight that is high enough never to be reached.
-ALL = 1 << 40
+UNLIMITED = 1 << 40
 
 NAME_BYTES_MAX = 128
 
@@ -179,7 +179,7 @@ class Parallel:
         **policy: Unpack[_policy.SharedPolicy],
     ) -> None:
         config = _backends.configured()
-        insists = backend == "threading" or require == "sharedmem"
+        requires_threads = backend == "threading" or require == "sharedmem"
         n_jobs = config.get("n_jobs") if n_jobs is None else n_jobs
         verbose = config.get("verbose", 0) if verbose is _UNSET else verbose
         max_nbytes = config.get("max_nbytes", "1M") if max_nbytes is _UNSET else max_nbytes
@@ -191,11 +191,11 @@ class Parallel:
         kind = _backends.kind_of(backend)
         if kind not in ("allhands", "sequential", "threading") and (kind != "loky" or prefer):
             self._backend = backend
-        _check("return_as", return_as, "list", "generator", "generator_unordered")
-        _check("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
-        _check("prefer", prefer, None, "processes", "threads")
-        _check("require", require, None, "sharedmem")
-        _check("on_error", on_error, "raise", "collect")
+        _check_choice("return_as", return_as, "list", "generator", "generator_unordered")
+        _check_choice("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
+        _check_choice("prefer", prefer, None, "processes", "threads")
+        _check_choice("require", require, None, "sharedmem")
+        _check_choice("on_error", on_error, "raise", "collect")
         if fail_after is not None and fail_after < 1:
             raise ValueError(f"fail_after must be at least 1, not {fail_after}")
         if batch_size != "auto" and not (hasattr(batch_size, "__index__") and batch_size > 0):
@@ -210,7 +210,9 @@ class Parallel:
         self._temp_folder = temp_folder or config.get("temp_folder")
         self._prefers_threads = prefer == "threads"
         self._shares_memory = kind == "threading"
-        _warnings.ignore("these calls need threads", prefer=insists and prefer == "processes")
+        _warnings.warn_ignored(
+            "these calls need threads", prefer=requires_threads and prefer == "processes"
+        )
         if name is not None and not 0 < len(name.encode()) <= NAME_BYTES_MAX:
             raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
         if keep is not None and name is None:
@@ -219,12 +221,14 @@ class Parallel:
         #: The number of failed calls at which the first exception is raised. None means never.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
         _policy.read("Parallel", policy, _policy.SharedPolicy)
-        _warnings.ignore("workers end idle processes", idle_worker_timeout=idle_worker_timeout)
+        _warnings.warn_ignored(
+            "workers end idle processes", idle_worker_timeout=idle_worker_timeout
+        )
         given = _backends.options_of(backend, {**policy})
-        self._policy = _policy.among("Parallel", given)
+        self._policy = _policy.read_known("Parallel", given)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
-        if insists and self._needs_tasks():
+        if requires_threads and self._needs_tasks():
             raise ValueError(
                 "cannot use name, on_error, fail_after or policy options such as retries with "
                 'backend="threading" or require="sharedmem"'
@@ -286,8 +290,8 @@ class Parallel:
         """
         self.n_tasks = len(iterable) if isinstance(iterable, Sized) else None
         self.n_dispatched_tasks = self.n_completed_tasks = 0
-        if backend := self._backend_of_joblib():
-            return self._by_joblib(backend, iterable, self.return_as)
+        if backend := self._joblib_backend():
+            return self._run_with_joblib(backend, iterable, self.return_as)
         chunks = self._chunks(iterable)
         if self.return_as == "list":
             with closing(chunks):
@@ -332,11 +336,15 @@ class Parallel:
         14
         """
         if self._name or self._fail_after != 1:
-            _warnings.tell("reduce ignores name, on_error and fail_after: call Parallel instead")
+            _warnings.warn_once(
+                "reduce ignores name, on_error and fail_after: call Parallel instead"
+            )
         is_lazy = self.return_as != "list"
-        _warnings.ignore("reduce gets only one value", verbose=self.verbose, return_as=is_lazy)
-        if backend := self._backend_of_joblib():
-            values = self._by_joblib(
+        _warnings.warn_ignored(
+            "reduce gets only one value", verbose=self.verbose, return_as=is_lazy
+        )
+        if backend := self._joblib_backend():
+            values = self._run_with_joblib(
                 backend, calls, "generator" if backend == "threading" else "list"
             )
         elif self._is_inline():
@@ -344,7 +352,7 @@ class Parallel:
             values = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
         else:
             caller, timeout = self._caller(is_single=True), self._time_left(time.monotonic())
-            values = _reduce.reduce(caller, calls, function, timeout, self._overdue)
+            values = _reduce.reduce(caller, calls, function, timeout, self._timeout_error)
         return functools.reduce(function, values, *([] if initial is _UNSET else [initial]))
 
     def print_progress(self) -> None:
@@ -366,7 +374,7 @@ class Parallel:
     def _needs_tasks(self) -> bool:
         return bool(self._policy or self._fail_after != 1 or self._name)
 
-    def _backend_of_joblib(self) -> Any:
+    def _joblib_backend(self) -> Any:
         """Return the backend with which joblib is to run the calls, if any."""
         backend = "threading" if self._shares_memory else self._backend
         kind = _backends.kind_of(backend)
@@ -374,25 +382,27 @@ class Parallel:
             needs = self._needs_tasks() or self._settings["initializer"] or kind == "loky"
             is_wanted = self._prefers_threads and (self.n_jobs != 1 or not self._is_inline())
             return is_wanted and _backends.may_use_threads(needs) and "threading"
-        lack = self._needs_tasks() and "name, on_error, fail_after or options such as retries"
+        conflict = self._needs_tasks() and "name, on_error, fail_after or options such as retries"
         # joblib would reject these combinations, but earlier releases of allhands accepted them.
         if kind == "multiprocessing" and (
-            self.return_as != "list" or _session.entered or not _session.is_plain()
+            self.return_as != "list" or _session.entered or not _session.is_local_without_env()
         ):
-            lack = "a cluster, in a task, or with init(env=...) or generators"
-        if lack:
-            _warnings.tell(
+            conflict = "a cluster, in a task, or with init(env=...) or generators"
+        if conflict:
+            _warnings.warn_once(
                 f"the backend {kind!r}, from backend= or parallel_config, does not work with "
-                f"{lack}. So these calls run in processes of allhands, which import modules anew "
+                f"{conflict}. So these calls run in processes of allhands, which import modules anew "
                 "and change copies of the program's objects"
             )
-        return not lack and backend
+        return not conflict and backend
 
-    def _by_joblib(self, backend: Any, calls: Iterable[Call], return_as: str) -> Any:
+    def _run_with_joblib(self, backend: Any, calls: Iterable[Call], return_as: str) -> Any:
         from allhands._joblib import Delegate
 
         if backend == "threading" and self._settings["initializer"]:
-            _warnings.tell("initializer is ignored, since threads start no process: call it first")
+            _warnings.warn_once(
+                "initializer is ignored, since threads start no process: call it first"
+            )
         options = self.verbose, self.timeout, self.pre_dispatch, self.batch_size, self._temp_folder
         settings = dict(self._settings)
         if settings["initializer"] is None:
@@ -401,7 +411,7 @@ class Parallel:
         return Delegate(self.n_jobs, backend, return_as, *options, **settings).run(self, calls)
 
     def _count(self, calls: int) -> None:
-        if getattr(self.print_progress, "__func__", None) is _SILENT:
+        if getattr(self.print_progress, "__func__", None) is _DEFAULT_PRINT_PROGRESS:
             self.n_completed_tasks += calls
             return
         for _ in range(calls):
@@ -415,24 +425,24 @@ class Parallel:
     def _is_inline(self) -> bool:
         """Whether to run the calls in this thread: `n_jobs` is 1 and no option needs a worker."""
         is_one = _session.effective_n_jobs(self.n_jobs) == 1
-        needs_cluster = self._policy or self._is_named()
+        needs_cluster = self._policy or self._is_resumable()
         return is_one and not (needs_cluster and _session.effective_n_jobs(2) == 2)
 
-    def _is_named(self) -> bool:
+    def _is_resumable(self) -> bool:
         """Whether the run can be resumed: it has a name, and was not started by a task."""
         return self._name is not None and _session.entered is None
 
-    def _digests(self, caller: Caller) -> "Digests | None":
-        if not (self._is_named() and is_usable()):
+    def _digests(self, caller: Caller) -> "CallHasher | None":
+        if not (self._is_resumable() and is_usable()):
             return None
-        from allhands._caching._resume import Digests
+        from allhands._caching._resume import CallHasher
 
         env = caller.current_setup().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
         paths, outputs = _session.session().files.read(), _session.outputs()
         files = _native.digest_files(paths) if paths else None
         initializer = self._settings["initializer"], self._settings["initargs"]
-        return Digests((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
+        return CallHasher((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
 
     def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Run the calls and yield their results, several at a time, as lists.
@@ -440,29 +450,29 @@ class Parallel:
         The first list is empty, so that `next()` can start the work without waiting for a result.
         """
         if self._is_inline():
-            pieces = self._inline(calls)
+            pieces = self._run_inline(calls)
         elif _session.in_task() and _nesting.is_deep():
-            pieces = self._chained(calls)
+            pieces = self._run_chained(calls)
         else:
-            pieces = self._streamed(calls)
-        early: dict[int, list[Any]] = {}
+            pieces = self._run_streamed(calls)
+        buffered: dict[int, list[Any]] = {}
         given, failures = 0, list[BaseException]()
         with _progress(self.verbose, calls) as advance, closing(pieces):
             next(pieces)
             yield []
             since = time.monotonic()
-            while some := pieces.send(self._time_left(since)):
-                for index, piece in some:
+            while arrived := pieces.send(self._time_left(since)):
+                for index, piece in arrived:
                     if isinstance(piece, BaseException) and self._fail_after:
                         failures.append(piece)
                         if len(failures) >= self._fail_after:
                             raise failures[0]
-                    early[index] = piece if isinstance(piece, list) else [piece]
-                    advance(len(early[index]))
-                    self._count(len(early[index]))
-                del some, piece
-                while early and (given in early or self.return_as == "generator_unordered"):
-                    results = early.pop(given if given in early else next(iter(early)))
+                    buffered[index] = piece if isinstance(piece, list) else [piece]
+                    advance(len(buffered[index]))
+                    self._count(len(buffered[index]))
+                del arrived, piece
+                while buffered and (given in buffered or self.return_as == "generator_unordered"):
+                    results = buffered.pop(given if given in buffered else next(iter(buffered)))
                     given += len(results)
                     yield results
                     since = time.monotonic()
@@ -472,30 +482,34 @@ class Parallel:
             return None
         return since + self.timeout - time.monotonic()
 
-    def _overdue(self) -> TaskTimeoutError:
+    def _timeout_error(self) -> TaskTimeoutError:
         return TaskTimeoutError(f"no result arrived within the timeout of {self.timeout} s")
 
     def _prepare_inline(self) -> None:
-        _warnings.ignore(_backends.INLINE, **self._policy | {"timeout": self.timeout})
+        _warnings.warn_ignored(_backends.INLINE_REASON, **self._policy | {"timeout": self.timeout})
         if self._settings["initializer"]:
             self._settings["initializer"](*self._settings["initargs"])
 
     # The next three generators each run the calls and yield lists of outcomes. They receive the
     # timeout for each wait through `send()`, and yield an empty list when they are done.
 
-    def _inline(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
+    def _run_inline(
+        self, calls: Iterable[Call]
+    ) -> Generator[list[IndexedOutcome], float | None, None]:
         self._prepare_inline()
         yield []
         for index, (function, args, kwargs) in enumerate(calls):
             self.n_dispatched_tasks += 1
             try:
-                piece: Piece = index, [_coroutines.result(function(*args, **kwargs))]
+                piece: IndexedOutcome = index, [_coroutines.result(function(*args, **kwargs))]
             except Exception as error:
                 piece = index, error
             yield [piece]
         yield []
 
-    def _chained(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
+    def _run_chained(
+        self, calls: Iterable[Call]
+    ) -> Generator[list[IndexedOutcome], float | None, None]:
         """Run deeply nested calls one at a time, so that they can reuse the caller's process."""
         caller = self._caller(is_single=True)
         timeout = yield []
@@ -503,36 +517,47 @@ class Parallel:
             self.n_dispatched_tasks += 1
             name = name_of(call[0])
             packed = caller.pack(name, call, retry_when=caller.retry_when)
-            sent = caller.send(named(name, None), packed, caller.text(call))
+            sent = caller.send(native_function(name, None), packed, caller.text(call))
             if (outcome := sent.wait(timeout)) is None:
                 sent.execution.cancel()
-                raise self._overdue()
+                raise self._timeout_error()
             timeout = yield [(index, [outcome.value] if outcome.error is None else outcome.error)]
         yield []
 
-    def _streamed(self, iterable: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
-        is_listed, total = type(iterable) in (list, tuple), operator.length_hint(iterable)
-        may_chunk = not _policy.is_of_one_call(self._policy) and self._fail_after == 1
-        calls, each = chunked(iter(iterable), (self._batch_size() or 1) if may_chunk else 1)
-        calls = calls if each == 1 else map(self._count_chunk, calls)
-        size = self._batch_size() if each == 1 else 1
+    def _run_streamed(
+        self, iterable: Iterable[Call]
+    ) -> Generator[list[IndexedOutcome], float | None, None]:
+        is_sequence, total = type(iterable) in (list, tuple), operator.length_hint(iterable)
+        may_chunk = not _policy.has_per_call_options(self._policy) and self._fail_after == 1
+        calls, calls_per_task = chunked(
+            iter(iterable), (self._batch_size() or 1) if may_chunk else 1
+        )
+        calls = calls if calls_per_task == 1 else map(self._count_chunk, calls)
+        size = self._batch_size() if calls_per_task == 1 else 1
         caller = self._caller(is_single=False, size=size)
         digests = self._digests(caller)
-        name = self._name if digests or not self._is_named() else None
+        name = self._name if digests or not self._is_resumable() else None
         # A resumable run is sent ahead like a list, since only sent calls outlive the program.
-        ahead = self._ahead(is_listed or bool(digests), size)
+        ahead = self._in_flight_limit(is_sequence or bool(digests), size)
         run = _native.Run(caller.run_options(), name, self._keep, ahead)
         is_complete = False
         try:
             if total:
-                run.expect(-(-total // each))
-            rows = Rows(caller, run, size, is_listed=is_listed, is_whole=each > 1, digests=digests)
-            outcomes = _Outcomes(run, each)
+                run.expect(-(-total // calls_per_task))
+            encoder = CallEncoder(
+                caller,
+                run,
+                size,
+                is_sequence=is_sequence,
+                is_self_contained=calls_per_task > 1,
+                digests=digests,
+            )
+            outcomes = _OutcomeReader(run, calls_per_task)
 
             def feed() -> bool:
-                if not (has_more := rows.feed(calls)):
+                if not (has_more := encoder.feed(calls)):
                     run.complete(False)
-                if each == 1:
+                if calls_per_task == 1:
                     self.n_dispatched_tasks = run.counts()[0]
                 return has_more
 
@@ -541,22 +566,22 @@ class Parallel:
             while has_more and self.return_as != "list" and run.room():
                 has_more = feed()
             timeout = yield []
-            while has_more or outcomes.are_expected():
-                if some := outcomes.read():
+            while has_more or outcomes.has_pending():
+                if arrived := outcomes.read():
                     # Send more calls before yielding, so that workers stay busy in the meantime.
-                    if has_more and all(type(piece) is list for _, piece in some):
+                    if has_more and all(type(piece) is list for _, piece in arrived):
                         has_more = feed()
-                    timeout = yield some
-                    del some
+                    timeout = yield arrived
+                    del arrived
                 elif has_more and (refusal := run.refusal()):
                     unsent = enumerate(calls, run.counts()[0])
                     for index, _ in unsent:
-                        yield [(index * each, refusal)]
+                        yield [(index * calls_per_task, refusal)]
                     break
                 else:
                     has_more = has_more and feed()
                     if not (has_more and run.room()) and not outcomes.wait(timeout):
-                        raise self._overdue()
+                        raise self._timeout_error()
             is_complete = True
             yield []
         finally:
@@ -574,7 +599,7 @@ class Parallel:
             cap = jobs if self.n_jobs != -1 and _session.may_exceed(jobs) else -1
         threads = self._has_threads() and not is_single
         return Caller(
-            directory=ArrayDirectory.of_joblib(self._temp_folder),
+            directory=ArrayDirectory.from_temp_folder(self._temp_folder),
             lifetime=Lifetime.ROUND if threads else Lifetime.CALL,
             workers=0 if threads else max(min(self.n_jobs, ahead or jobs), 0),
             may_share=threads,
@@ -587,7 +612,7 @@ class Parallel:
         )
 
     def _has_threads(self) -> bool:
-        return self._prefers_threads and self.n_jobs > max(_session.usual_slots(), 1)
+        return self._prefers_threads and self.n_jobs > max(_session.base_slots(), 1)
 
     def _batch_size(self) -> int | None:
         return None if self.batch_size == "auto" else int(self.batch_size)
@@ -601,17 +626,17 @@ class Parallel:
             from joblib.parallel import eval_expr
 
             ahead = eval_expr(ahead.replace("n_jobs", str(_session.effective_n_jobs(self.n_jobs))))
-        return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
+        return UNLIMITED if ahead == "all" else max(int(min(ahead, UNLIMITED)), 1)
 
-    def _ahead(self, is_listed: bool, size: int | None) -> tuple[int, int, bool]:
+    def _in_flight_limit(self, is_sequence: bool, size: int | None) -> tuple[int, int, bool]:
         """Convert `pre_dispatch` to a limit on the calls in flight.
 
         Returns (limit per core, overall limit, whether the limit may be raised automatically).
         """
         batches = self._pre_dispatch()
         # Unlike a generator, a list can be read to its end at once without side effects.
-        if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
-            return 0, ALL, True
+        if batches == UNLIMITED or (batches is None and is_sequence and self.return_as == "list"):
+            return 0, UNLIMITED, True
         if batches is not None:
             return 0, batches * (size or 1), size is None
         if _session.in_task():
@@ -620,44 +645,44 @@ class Parallel:
         return 2 * (size or 1), 0, True
 
 
-_SILENT = Parallel.print_progress
+_DEFAULT_PRINT_PROGRESS = Parallel.print_progress
 
 
-class _Outcomes:
+class _OutcomeReader:
     """Receives the results and exceptions of a running `Parallel` from the cluster.
 
-    `each` is the number of calls per task.
+    `calls_per_task` is the number of calls per task.
     `wait_all` receives all outstanding results, and keeps them until `read` is called.
     """
 
-    def __init__(self, run: _native.Run, each: int) -> None:
-        self._run, self._each, self._lock = run, each, threading.RLock()
-        self._early: list[tuple[int, Any]] = []
+    def __init__(self, run: _native.Run, calls_per_task: int) -> None:
+        self._run, self._calls_per_task, self._lock = run, calls_per_task, threading.RLock()
+        self._buffered: list[tuple[int, Any]] = []
         _session.streams[id(self)] = self
 
-    def are_expected(self) -> bool:
+    def has_pending(self) -> bool:
         with self._lock:
-            return bool(self._early or self._run.counts()[1])
+            return bool(self._buffered or self._run.counts()[1])
 
-    def read(self) -> list[Piece]:
+    def read(self) -> list[IndexedOutcome]:
         with self._lock:
-            read, self._early = self._early + self._run.read(), []
+            read, self._buffered = self._buffered + self._run.read(), []
         _warnings.warn()
-        pieces = [(index * self._each, read_piece(piece)) for index, piece in read]
-        if self._each == 1:
+        pieces = [(index * self._calls_per_task, decode_outcome(piece)) for index, piece in read]
+        if self._calls_per_task == 1:
             return pieces
         return [(at, [*chain(*piece)] if type(piece) is list else piece) for at, piece in pieces]
 
     def wait(self, timeout: float | None) -> bool:
         with self._lock:
-            return bool(self._early) or self._run.wait(timeout)
+            return bool(self._buffered) or self._run.wait(timeout)
 
     def wait_all(self) -> None:
         # Another thread may cancel the run.
         with self._lock, suppress(ClusterError):
             while self._run.counts()[1]:
                 self._run.wait(None)
-                self._early += self._run.read()
+                self._buffered += self._run.read()
 
 
 def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:
@@ -681,6 +706,6 @@ def _progress(verbose: int, calls: Iterable[Call]) -> Iterator[Callable[[int], o
         yield bar.update
 
 
-def _check(name: str, value: object, *allowed: object) -> None:
+def _check_choice(name: str, value: object, *allowed: object) -> None:
     if value not in allowed:
         raise ValueError(f"{name} must be one of {allowed}, not {value!r}")

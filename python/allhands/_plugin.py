@@ -52,13 +52,13 @@ imports = reloads = 0
 
 
 def install() -> None:
-    sys.meta_path.insert(0, _Watcher())
+    sys.meta_path.insert(0, _ImportHook())
     _sources.note_imported()
     if "joblib" in sys.modules:
         importlib.import_module("allhands._joblib")
 
 
-class _Watcher:
+class _ImportHook:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         global imports, reloads
         others = sys.meta_path[sys.meta_path.index(self) + 1 :]

@@ -70,9 +70,9 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
     for name in options.keys() - names:
         raise TypeError(f"{owner} has no option {name!r}: valid options are {list(names)}")
     for name, value in options.items():
-        if name in _TYPES and not isinstance(value, _TYPES[name][0]):
-            raise TypeError(f"{name} must be {_TYPES[name][1]}, not {value!r}")
-    settings = {name: options[name] for name in _AS_GIVEN if name in options}
+        if name in _OPTION_TYPES and not isinstance(value, _OPTION_TYPES[name][0]):
+            raise TypeError(f"{name} must be {_OPTION_TYPES[name][1]}, not {value!r}")
+    settings = {name: options[name] for name in _PASS_THROUGH_OPTIONS if name in options}
     for name in ("timeout", "deadline", "queue_timeout"):
         if options.get(name) is not None:
             settings[name] = seconds(name, options[name])
@@ -107,16 +107,16 @@ def read(owner: str, options: Mapping[str, Any], schema: type = Policy) -> dict[
     return settings
 
 
-def among(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
+def read_known(owner: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Like `read`, but ignore the entries of `options` that are not scheduling options."""
     return read(
         owner, {name: one for name, one in options.items() if name in Policy.__annotations__}
     )
 
 
-_AS_GIVEN = ("priority", "idempotent", "speculate", "group", "env", "record")
+_PASS_THROUGH_OPTIONS = ("priority", "idempotent", "speculate", "group", "env", "record")
 
-_TYPES: dict[str, tuple[Any, str]] = {
+_OPTION_TYPES: dict[str, tuple[Any, str]] = {
     "resources": (Mapping | None, "a dict"),
     "retries": (Integral | Retries | None, "an integer or Retries"),
     "priority": (Integral, "an integer"),
@@ -128,7 +128,7 @@ _TYPES: dict[str, tuple[Any, str]] = {
 }
 
 
-def is_of_one_call(policy: Mapping[str, Any]) -> bool:
+def has_per_call_options(policy: Mapping[str, Any]) -> bool:
     """Whether `policy` sets a timeout or retries.
 
     Both apply to each call separately, so such calls must not be grouped into one task.

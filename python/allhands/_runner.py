@@ -20,20 +20,27 @@ from typing import Any, TypeAlias
 from allhands import _native
 from allhands._errors import InitializerError
 from allhands._serialize import _installer, _script
-from allhands._serialize._arrays import Arrays, Attached, plain_layout
-from allhands._serialize._globals import Lifetime, Sender
-from allhands._serialize._pickling import PLAIN, Parcel, Reduced, pack, unpack, unpicklable
+from allhands._serialize._arrays import Arrays, AttachedArrays, contiguous_layout
+from allhands._serialize._globals import CallSerializer, Lifetime
+from allhands._serialize._pickling import (
+    SCALAR_TYPES,
+    Parcel,
+    Reduced,
+    pack,
+    pickling_error,
+    unpack,
+)
 from allhands._shipping import _settings, _workspace
 from allhands._submit import _coroutines, _session
-from allhands._submit._calls import SECONDS, name_of, unpack_call
-from allhands._submit._context import Adopter
+from allhands._submit._calls import DURATION_FORMAT, name_of, unpack_call
+from allhands._submit._context import ContextApplier
 from allhands._text import error_text
 from allhands._worker import _ending, _exceptions, _lookups, _nesting, _output, _template
-from allhands._worker._prelude import Loaded
+from allhands._worker._prelude import LoadedBatch
 from allhands._wrapper import as_scheduled
 
 #: The Rust extension can encode small values of these types without pickle.
-MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
+NATIVELY_ENCODED_TYPES = SCALAR_TYPES | {str, bytes, tuple, list, dict}
 
 
 def main() -> None:
@@ -61,7 +68,7 @@ def main() -> None:
             f"cannot run tasks: {sys.executable} is a wrapper that starts Python as a child "
             "process. Make the wrapper `exec` Python"
         )
-    _ending.note_end()
+    _ending.mark_stopped()
 
 
 def _become_child() -> None:
@@ -77,24 +84,24 @@ def _reduce_for_child(executor: int, value: Any) -> Any:
 
     Such a process cannot import the script. A forked process already has it.
     """
-    if not isinstance(value, FunctionType | type) or _script.place_of(value) is None:
+    if not isinstance(value, FunctionType | type) or _script.qualified_name(value) is None:
         return NotImplemented
     if os.getpid() != executor:
         return NotImplemented
     with suppress(Exception):
-        sender = Sender(Arrays(math.inf), Lifetime.PROCESS, is_program=False)
-        return _for_child, (_script.place_of(value), sender.pack(value, math.inf))
+        serializer = CallSerializer(Arrays(math.inf), Lifetime.PROCESS, is_program=False)
+        return _for_child, (_script.qualified_name(value), serializer.pack(value, math.inf))
     return NotImplemented
 
 
-def _for_child(place: _script.Place, parcel: Parcel) -> Any:
+def _for_child(place: _script.QualifiedName, parcel: Parcel) -> Any:
     return _script.find(place) or unpack(parcel)
 
 
 #: A pickled result or exception. An exception comes with (its message, whether to retry the call).
-Ended: TypeAlias = tuple[Parcel, tuple[str, bool] | None]
-#: Like `Ended`, but for a call in a batch: it also has the result's out-of-band buffers.
-EndedRow: TypeAlias = tuple[Parcel, list[memoryview], tuple[str, bool] | None]
+PackedOutcome: TypeAlias = tuple[Parcel, tuple[str, bool] | None]
+#: Like `PackedOutcome`, but for a call in a batch: it also has the result's out-of-band buffers.
+PackedBatchOutcome: TypeAlias = tuple[Parcel, list[memoryview], tuple[str, bool] | None]
 
 #: The maximum number of batches whose unpickled function and globals are kept in memory.
 BATCHES_MAX = 8
@@ -109,118 +116,121 @@ class _Runner:
     """
 
     def __init__(self) -> None:
-        self._adopter = Adopter()
+        self._context_applier = ContextApplier()
         self._context = b""
         self._is_initialized = self._has_settings = False
         #: The program's changes to its modules and its warning filters, until they are applied.
         self._settings: _settings.Modules | None = None
-        self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
-        self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
+        self._is_exclusive = (
+            os.environ.get(_nesting.ISOLATION_VARIABLE)
+            == _nesting.EXCLUSIVE_ENV[_nesting.ISOLATION_VARIABLE]
+        )
+        self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX_VARIABLE) or -1)
         #: The id of the `Executor(max_workers=1)` that this process serves. The first task reports
         #: and clears it, so that the program can detect a replaced process.
         self._affinity = os.environ.get("ALLHANDS_AFFINITY") if self._tasks_left < 0 else None
-        self._batches: dict[bytes, Loaded] = {}
+        self._batches: dict[bytes, LoadedBatch] = {}
         #: Serializes the unpickling of calls, because several threads may run calls of one batch.
-        self._loading = threading.RLock()
+        self._load_lock = threading.RLock()
         #: The batch that this process is set up for.
-        self._ready: Loaded | None = None
+        self._current_batch: LoadedBatch | None = None
 
-    def run_single(self, parcels: list[Parcel]) -> Ended:
-        captured, self._ready = _output.begin(self._is_alone), None
+    def run_single(self, parcels: list[Parcel]) -> PackedOutcome:
+        captured, self._current_batch = _output.begin(self._is_exclusive), None
         retry_when, is_loaded = None, False
         try:
-            self._enter(parcels[1:])
+            self._apply_context(parcels[1:])
             (function, args, kwargs), retry_when, ancestry = _load(parcels[0], unpack_call)
-            self._begin(ancestry)
+            self._begin_task(ancestry)
             is_loaded, begun = True, time.perf_counter()
             value = _coroutines.result(as_scheduled(function)(*args, **kwargs))
-            return _returned(value, captured, time.perf_counter() - begun), None
+            return _pack_single_result(value, captured, time.perf_counter() - begun), None
         except BaseException as error:
-            parcel, _, raised = _raised(error, captured, retry_when, not is_loaded)
+            parcel, _, raised = _pack_exception(error, captured, retry_when, not is_loaded)
             return parcel, raised
         finally:
-            _leave()
+            _end_task()
 
     def run_row(self, batch: bytes, row: tuple[Any, Any, Parcel | None, bytes]) -> Any:
         """Run one call of a `Parallel` or `map`, and return its pickled result or exception.
 
         A simple result is returned as `(value,)` instead, for the Rust extension to encode.
         """
-        captured, self._ready = _output.begin(self._is_alone), None
+        captured, self._current_batch = _output.begin(self._is_exclusive), None
         try:
-            with self._loading:
+            with self._load_lock:
                 loaded = self._enter_batch(batch)
                 function, args, kwargs = loaded.call_of(*row)
-                self._begin(loaded.prelude.ancestry)
+                self._begin_task(loaded.prelude.ancestry)
                 function = as_scheduled(function)
         except BaseException as error:
-            _leave()
-            return _raised(error, captured, None, True)
-        if self._is_alone:
-            self._ready = loaded
+            _end_task()
+            return _pack_exception(error, captured, None, True)
+        if self._is_exclusive:
+            self._current_batch = loaded
             if row[2] is None and self._tasks_left < 0:
                 _native.stay_ready(function)
         try:
             value = function(*args, **kwargs or {})
         except BaseException as error:
             return self._finish(loaded, error, False)
-        if self._is_alone and type(value) in MAY_BE_PLAIN and captured.is_empty():
+        if self._is_exclusive and type(value) in NATIVELY_ENCODED_TYPES and captured.is_empty():
             return (value,)
         return self._finish(loaded, value, True)
 
-    def finish(self, result: Any, has_returned: bool) -> EndedRow:
+    def finish(self, result: Any, has_returned: bool) -> PackedBatchOutcome:
         """Pickle the result or exception of a task whose function was called directly by Rust."""
-        assert self._ready is not None
-        return self._finish(self._ready, result, has_returned)
+        assert self._current_batch is not None
+        return self._finish(self._current_batch, result, has_returned)
 
     def forget(self, batch: bytes) -> None:
         """Drop the function and data that the calls of a finished `Parallel` or `map` shared."""
         loaded = self._batches.pop(batch, None)
-        if loaded is not None and loaded is self._ready:
-            self._ready = None
-            _leave()
+        if loaded is not None and loaded is self._current_batch:
+            self._current_batch = None
+            _end_task()
 
-    def _finish(self, loaded: Loaded, result: Any, has_returned: bool) -> EndedRow:
+    def _finish(self, loaded: LoadedBatch, result: Any, has_returned: bool) -> PackedBatchOutcome:
         captured = _output.thread.captured or _output.Said()
         try:
             if has_returned:
-                return _row_returned(_coroutines.result(result), captured)
-            return _raised(result, captured, loaded.prelude.retry_when, False)
+                return _pack_batch_result(_coroutines.result(result), captured)
+            return _pack_exception(result, captured, loaded.prelude.retry_when, False)
         except BaseException as error:
-            return _raised(error, captured, loaded.prelude.retry_when, False)
+            return _pack_exception(error, captured, loaded.prelude.retry_when, False)
         finally:
-            if self._is_alone:
+            if self._is_exclusive:
                 _output.begin(True)
                 _flush()
             else:
-                _leave()
+                _end_task()
 
-    def _enter_batch(self, batch: bytes) -> Loaded:
+    def _enter_batch(self, batch: bytes) -> LoadedBatch:
         loaded = self._batches.get(batch)
         parcels = loaded.parcels if loaded else _native.shared_parcels()
-        self._enter(parcels[1:])
+        self._apply_context(parcels[1:])
         if loaded is None:
             if len(self._batches) >= BATCHES_MAX:
                 del self._batches[next(iter(self._batches))]
-            loaded = self._batches[batch] = Loaded(parcels, _load, self._is_alone)
+            loaded = self._batches[batch] = LoadedBatch(parcels, _load, self._is_exclusive)
         return loaded
 
-    def _enter(self, parcels: list[Parcel]) -> None:
+    def _apply_context(self, parcels: list[Parcel]) -> None:
         """Apply the program's directory, path and variables, and run the initializer if needed."""
         settings = parcels.pop() if len(parcels) > 2 else None
         if settings and not parcels[1][0]:
             del parcels[1]
         _session.thread.inherited = parcels
         if parcels[0][0] != self._context:
-            _session.entered = self._adopter.adopt(parcels[0])
+            _session.entered = self._context_applier.apply(parcels[0])
             self._context = parcels[0][0]
         if settings and not self._has_settings:
             self._settings, self._has_settings = _load(settings, _settings.import_modules), True
         if len(parcels) > 1 and not self._is_initialized:
             self._initialize(parcels[1])
 
-    def _begin(self, ancestry: _nesting.Ancestry | None) -> None:
-        self._adopt_settings()
+    def _begin_task(self, ancestry: _nesting.Ancestry | None) -> None:
+        self._apply_settings()
         depth, computing, _nesting.thread.policy = ancestry or (0, (), None)
         _nesting.thread.depth = depth + 1
         if computing != _nesting.computing.get():
@@ -231,23 +241,23 @@ class _Runner:
         if self._tasks_left == 0:
             _native.retire()
 
-    def _adopt_settings(self) -> None:
+    def _apply_settings(self) -> None:
         """Copy the program's warning filters and assignments like `config.DEBUG = True`, once.
 
         This process applies them after loading its first call, because they may hold functions and
         classes of the script, and because a program usually sets filters after its imports.
         """
         if self._settings:
-            _settings.adopt(self._settings)
+            _settings.apply(self._settings)
             self._settings = None
 
     def _initialize(self, parcel: Parcel) -> None:
         (function, args, _), *_ = _load(parcel, unpack_call)
-        self._adopt_settings()
+        self._apply_settings()
         # Set the flag first, so that nested calls from the initializer do not run it again.
         self._is_initialized, _nesting.thread.depth = True, 1
         try:
-            _installer.prepare(partial(function, *args))
+            _installer.run_initializer(partial(function, *args))
         except BaseException as error:
             self._is_initialized = False
             logger = logging.getLogger("concurrent.futures")
@@ -257,7 +267,7 @@ class _Runner:
             raise InitializerError(message) from error
 
 
-def _leave() -> None:
+def _end_task() -> None:
     _session.thread.inherited = _nesting.thread.link = None
     _output.end()
     _flush()
@@ -288,17 +298,17 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
         _session.thread.is_loading, _nesting.thread.depth = False, depth
 
 
-def _returned(value: object, captured: _output.Said, seconds: float) -> Parcel:
-    if type(value) in PLAIN and captured.is_empty():
-        return pickle.dumps((value, None)) + SECONDS.pack(seconds), [], []
+def _pack_single_result(value: object, captured: _output.Said, seconds: float) -> Parcel:
+    if type(value) in SCALAR_TYPES and captured.is_empty():
+        return pickle.dumps((value, None)) + DURATION_FORMAT.pack(seconds), [], []
     data, arrays, executions = _pack_result(value, captured, Arrays(writable=True))
-    return data + SECONDS.pack(seconds), arrays, executions
+    return data + DURATION_FORMAT.pack(seconds), arrays, executions
 
 
-def _row_returned(value: Any, captured: _output.Said) -> EndedRow:
-    if captured.is_empty() and (layout := plain_layout(value)):
+def _pack_batch_result(value: Any, captured: _output.Said) -> PackedBatchOutcome:
+    if captured.is_empty() and (layout := contiguous_layout(value)):
         return (_array_result(*layout), [], []), [pickle.PickleBuffer(value).raw()], None
-    arrays = Attached()
+    arrays = AttachedArrays()
     return _pack_result(value, captured, arrays, math.inf), arrays.buffers, None
 
 
@@ -306,7 +316,7 @@ def _pack_result(value: object, captured: _output.Said, arrays: Arrays, *limit: 
     try:
         return pack((value, captured.take()), arrays, *limit)
     except Exception as error:
-        raise unpicklable("the result of the task", error)  # noqa: B904
+        raise pickling_error("the result of the task", error)  # noqa: B904
 
 
 @lru_cache(maxsize=64)
@@ -316,9 +326,9 @@ def _array_result(kind: type, shape: tuple[int, ...], dtype: str, order: str) ->
     return pickle.dumps((array, None), 5, buffer_callback=lambda _: False)
 
 
-def _raised(
+def _pack_exception(
     error: BaseException, captured: _output.Said, retry_when: Any, breaks_pool: bool
-) -> EndedRow:
+) -> PackedBatchOutcome:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))

@@ -17,7 +17,7 @@ from allhands._execution import Execution
 from allhands._serialize._pickling import pack
 from allhands._shipping._sources import AUTORELOAD
 from allhands._submit import _coroutines, _session
-from allhands._submit._calls import Caller, Packed, Sent, name_of, named
+from allhands._submit._calls import Caller, PackedCall, SubmittedCall, name_of, native_function
 from allhands._units import seconds
 from allhands._worker import _nesting
 from allhands._wrapper import Wrapper, invoke, names_of, parameters
@@ -218,7 +218,7 @@ class Task(Wrapper, Generic[P, T]):
         return Execution(self._send(args, kwargs).execution)
 
     def _run_here(self, /, *args: Any, **kwargs: Any) -> Any:
-        return _coroutines.result(self.func(*self._with_object(args, kwargs), **kwargs))
+        return _coroutines.result(self.func(*self._with_self(args, kwargs), **kwargs))
 
     def _as_scheduled(self) -> Callable[..., Any]:
         if not self._options.keys() - {"name"}:
@@ -235,16 +235,16 @@ class Task(Wrapper, Generic[P, T]):
             )
         return self._send(args, kwargs, defaults=defaults).result()
 
-    def _with_object(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+    def _with_self(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Prepend a method's `self` to `args`, unless the caller has passed it explicitly.
 
         Programs for allhands 0.1.0 had to write `obj.method(obj, 1)`, and must keep working.
         """
         bound = (*self._bound, *args)
-        if not self._bound or not _fits(self.func, args, kwargs):
+        if not self._bound or not _accepts_arguments(self.func, args, kwargs):
             return bound
         is_passed = bool(args) and args[0] is self._bound[0]
-        return args if is_passed or not _fits(self.func, bound, kwargs) else bound
+        return args if is_passed or not _accepts_arguments(self.func, bound, kwargs) else bound
 
     def _is_being_imported(self) -> bool:
         """Whether this process is importing the task's module in order to unpickle a call."""
@@ -270,16 +270,16 @@ class Task(Wrapper, Generic[P, T]):
         kwargs: dict[str, Any],
         job: _native.Detached | None = None,
         defaults: dict[str, Any] | None = None,
-    ) -> Sent:
+    ) -> SubmittedCall:
         if newer := self._autoreloaded():
             return newer._send(args, kwargs, job, defaults)
-        args, policy = self._with_object(args, kwargs), (defaults or {}) | self._policy
+        args, policy = self._with_self(args, kwargs), (defaults or {}) | self._policy
         if start := self._options.get("start_at"):
             policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
         caller = Caller(**policy)
         text = caller.text((self.func, args, kwargs))
 
-        def packed(function: Callable[..., Any], *first: object) -> Packed:
+        def packed(function: Callable[..., Any], *first: object) -> PackedCall:
             call = function, (*first, self._travels_as or self, *args), kwargs
             return caller.pack(self._name, call, retry_when=caller.retry_when)
 
@@ -291,18 +291,20 @@ class Task(Wrapper, Generic[P, T]):
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
         # A call that takes an `Execution` cannot be cached, because that value is not known yet.
         if self._caching is None or executions:
-            return caller.send(named(self._name, None), call, text, awaited, job=job)
+            return caller.send(native_function(self._name, None), call, text, awaited, job=job)
         key = self._caching.key(self.func, args, kwargs)
         # Output paths are part of the key: a result cached without them could not restore the
         # files.
         outputs = _session.outputs()
-        if key.released is not None and not outputs:
-            call = packed(_recall_or_invoke, key.released)
+        if key.legacy_digest is not None and not outputs:
+            call = packed(_recall_or_invoke, key.legacy_digest)
         function = self._caching.function(self._namespace)
         return caller.send(function, call, text, key=key.digest + outputs, job=job)
 
 
-def _fits(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+def _accepts_arguments(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> bool:
     try:
         parameters(function).bind(*args, **kwargs)
     except TypeError:
@@ -327,8 +329,8 @@ def _caching(
         cache = Cache(None if cache is True else cache)
     ignored = []
     if cache.params is not None:
-        counted = names_of(function, "params", cache.params)
-        ignored = [name for name in parameters(function).parameters if name not in counted]
+        key_parameters = names_of(function, "params", cache.params)
+        ignored = [name for name in parameters(function).parameters if name not in key_parameters]
     max_age = None if cache.max_age is None else seconds("max_age", cache.max_age)
     return Caching("task", function, ignored, cache.version, max_age)
 

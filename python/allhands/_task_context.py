@@ -10,7 +10,7 @@ from allhands._submit import _pool, _session
 T = TypeVar("T")
 
 #: For each task that runs a chunk of several calls: the index of the call that is running.
-_places: dict[str | None, int] = {}
+_call_indices: dict[str | None, int] = {}
 
 
 class _Ids(NamedTuple):
@@ -53,8 +53,8 @@ class Context:
     def __init__(self) -> None:
         self._native = _native.Context()
         self.task, self.attempt, self.job, self.idempotency_key = _Ids(*self._native.ids() or ())
-        if place := _places.get(self.task):
-            self.idempotency_key = f"{self.idempotency_key}-{place}"
+        if index := _call_indices.get(self.task):
+            self.idempotency_key = f"{self.idempotency_key}-{index}"
         left = self._native.seconds_left()
         self.deadline = None if left is None else time.monotonic() + left
 
@@ -160,18 +160,18 @@ def context() -> Context:
     return Context()
 
 
-def one_by_one(calls: Iterable[T]) -> Iterator[T]:
+def track_current_call(calls: Iterable[T]) -> Iterator[T]:
     """Iterate over the calls grouped in one task, recording which of them is running.
 
     That lets `context().idempotency_key` differ for each call.
     """
     task = Context().task
     try:
-        for place, call in enumerate(calls):
-            _places[task] = place
+        for index, call in enumerate(calls):
+            _call_indices[task] = index
             yield call
     finally:
-        _places.pop(task, None)
+        _call_indices.pop(task, None)
 
 
 def cancel_group(name: str) -> None:

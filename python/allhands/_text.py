@@ -20,7 +20,7 @@ TEXT_BYTES_MAX = 1024
 ARGUMENTS_BYTES_MAX = 900
 
 ARGUMENTS_MAX = 16
-LETTERS_MAX = 80
+CHARACTERS_MAX = 80
 #: How many items of a container are shown, and how many levels of nesting.
 ITEMS_MAX = 6
 DEPTH_MAX = 3
@@ -34,8 +34,8 @@ VALUES_MAX = 64
 FRAMES_MAX = 12
 FRAMES_BYTES_MIN = 400
 
-_OWN = os.path.dirname(__file__) + os.sep
-_PLAIN = {type(None), bool, float, complex}
+_PACKAGE_DIRECTORY = os.path.dirname(__file__) + os.sep
+_SCALAR_TYPES = {type(None), bool, float, complex}
 _BRACKETS: dict[type, str] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
 
 _signature = functools.lru_cache(inspect.signature)
@@ -43,23 +43,23 @@ _signature = functools.lru_cache(inspect.signature)
 
 def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) -> str:
     """Format arguments as `(1, 'x', scale=2.0)`, shortening the longest ones if needed."""
-    shown = [_argument(value) for value in args[:ARGUMENTS_MAX]]
+    shown = [_format_argument(value) for value in args[:ARGUMENTS_MAX]]
     if len(args) > ARGUMENTS_MAX:
         shown.append("…")
-    whole = None
+    preferred = None
     if kwargs:
         for key, value in islice(kwargs.items(), ARGUMENTS_MAX):
             # Calls in a scikit-learn search differ only in this argument, so show more of it.
             if key == "parameters" and type(value) is dict:
-                whole = len(shown)
-                shown.append(f"{key}={_argument(value, PARAMETERS_MAX)}")
+                preferred = len(shown)
+                shown.append(f"{key}={_format_argument(value, PARAMETERS_MAX)}")
             else:
-                shown.append(f"{key}={_argument(value)}")
+                shown.append(f"{key}={_format_argument(value)}")
         if len(kwargs) > ARGUMENTS_MAX:
             shown.append("…")
     text = ", ".join(shown)
     if len(text) > ARGUMENTS_BYTES_MAX or not text.isascii():
-        text = ", ".join(_fitted(shown, whole))
+        text = ", ".join(_shorten_arguments(shown, preferred))
     return f"({text})"
 
 
@@ -74,85 +74,89 @@ def error_text(error: BaseException) -> str:
     head = f"raised {type(error).__qualname__}" + (f": {message}" if message else "")
     frames = _frames(error)
     if not frames:
-        return _cut(head, TEXT_BYTES_MAX)
+        return _truncate_bytes(head, TEXT_BYTES_MAX)
     title = "\nTraceback (most recent call last):"
-    needed = _size(title) + sum(map(_size, frames))
-    head = _cut(head, TEXT_BYTES_MAX - min(needed, FRAMES_BYTES_MIN)) + title
-    while len(frames) > 1 and _size(head) + sum(map(_size, frames)) > TEXT_BYTES_MAX:
+    needed = _utf8_length(title) + sum(map(_utf8_length, frames))
+    head = _truncate_bytes(head, TEXT_BYTES_MAX - min(needed, FRAMES_BYTES_MIN)) + title
+    while len(frames) > 1 and _utf8_length(head) + sum(map(_utf8_length, frames)) > TEXT_BYTES_MAX:
         del frames[0]
-    return head + _cut("".join(frames), TEXT_BYTES_MAX - _size(head))
+    return head + _truncate_bytes("".join(frames), TEXT_BYTES_MAX - _utf8_length(head))
 
 
 def _frames(error: BaseException) -> list[str]:
     places = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    places = [(code, line) for code, line in places if not code.co_filename.startswith(_OWN)]
+    places = [
+        (code, line) for code, line in places if not code.co_filename.startswith(_PACKAGE_DIRECTORY)
+    ]
     frames = []
     for code, line in places[-FRAMES_MAX:]:
         file, name = code.co_filename, code.co_name
-        frames.append(f'\n  File "{_ends(file, LETTERS_MAX)}", line {line}, in {name}')
+        frames.append(f'\n  File "{_elide_middle(file, CHARACTERS_MAX)}", line {line}, in {name}')
         if source := linecache.getline(file, line or 0).strip():
-            frames[-1] += f"\n    {_ends(source, 2 * LETTERS_MAX)}"
+            frames[-1] += f"\n    {_elide_middle(source, 2 * CHARACTERS_MAX)}"
     return frames
 
 
-def _size(text: str) -> int:
+def _utf8_length(text: str) -> int:
     return len(text.encode(errors="replace"))
 
 
-def _ends(text: str, letters: int) -> str:
+def _elide_middle(text: str, characters: int) -> str:
     """Shorten text in the middle. More of the end is kept, where file names differ."""
-    if len(text) <= letters:
+    if len(text) <= characters:
         return text
-    return f"{text[: letters // 3]}…{text[letters // 3 + 1 - letters :]}"
+    return f"{text[: characters // 3]}…{text[characters // 3 + 1 - characters :]}"
 
 
-def _cut(text: str, size: int) -> str:
+def _truncate_bytes(text: str, size: int) -> str:
     """Shorten text to `size` bytes of UTF-8, keeping both ends."""
     encoded = text.encode(errors="replace")
     if len(encoded) > size:
-        half = (size - _size("…")) // 2
+        half = (size - _utf8_length("…")) // 2
         encoded = encoded[:half] + "…".encode() + encoded[len(encoded) - half :]
     return encoded.decode(errors="ignore")
 
 
-def _fitted(shown: list[str], whole: int | None) -> list[str]:
+def _shorten_arguments(shown: list[str], preferred: int | None) -> list[str]:
     """Shorten the argument texts in `shown` to `ARGUMENTS_BYTES_MAX` bytes in total.
 
-    `whole` is the index of an argument to keep as complete as possible, or None.
+    `preferred` is the index of an argument to keep as complete as possible, or None.
     """
     room = ARGUMENTS_BYTES_MAX - 2 * len(shown)
-    order = sorted(range(len(shown)), key=lambda at: (at != whole, len(shown[at])))
+    order = sorted(range(len(shown)), key=lambda at: (at != preferred, len(shown[at])))
     for served, at in enumerate(order):
         others = len(order) - served - 1
-        shown[at] = _cut(shown[at], room - 12 * others if at == whole else room // (others + 1))
-        room -= _size(shown[at])
+        shown[at] = _truncate_bytes(
+            shown[at], room - 12 * others if at == preferred else room // (others + 1)
+        )
+        room -= _utf8_length(shown[at])
     return shown
 
 
-def _argument(value: object, items: int = ITEMS_MAX) -> str:
+def _format_argument(value: object, items: int = ITEMS_MAX) -> str:
     if type(value) is int and value.bit_length() < 200:
         return repr(value)
     try:
-        return _Speller().value(value, DEPTH_MAX, items)
+        return _ValueFormatter().value(value, DEPTH_MAX, items)
     except Exception:
         # The class may only share its name with a known one, or another thread may be mutating the
         # value.
         return f"<{type(value).__name__}>"
 
 
-class _Speller:
+class _ValueFormatter:
     """Formats one argument for display, visiting only a limited number of nested values."""
 
     def __init__(self) -> None:
-        self._left = VALUES_MAX
+        self._values_left = VALUES_MAX
 
     def value(self, value: Any, depth: int, items: int = ITEMS_MAX) -> str:
-        self._left -= 1
+        self._values_left -= 1
         kind = type(value)
-        if kind in _PLAIN or (kind is int and value.bit_length() < 200):
+        if kind in _SCALAR_TYPES or (kind is int and value.bit_length() < 200):
             return repr(value)
         if kind is str:
-            return repr(_ends(value, LETTERS_MAX))
+            return repr(_elide_middle(value, CHARACTERS_MAX))
         if kind is bytes or kind is bytearray:
             return repr(value) if len(value) <= 24 else f"<{len(value):,} bytes>"
         if kind is dict:
@@ -173,9 +177,9 @@ class _Speller:
     def _instance(self, value: Any, kind: type, depth: int) -> str:
         name, library = kind.__name__, kind.__module__.partition(".")[0]
         if library == "pathlib":
-            return f"Path({_ends(str(value), LETTERS_MAX)!r})"
+            return f"Path({_elide_middle(str(value), CHARACTERS_MAX)!r})"
         if library in ("datetime", "decimal", "uuid") and getattr(value, "tzinfo", None) is None:
-            return _ends(str(value), LETTERS_MAX)
+            return _elide_middle(str(value), CHARACTERS_MAX)
         if library == "numpy" and isinstance(value, sys.modules["numpy"].generic):
             if value.dtype.kind in "biufc":
                 return str(value)
@@ -188,7 +192,7 @@ class _Speller:
             if name == "DataFrame":
                 kinds = sorted(set(map(str, value.dtypes[:VALUES_MAX])))
                 return f"<{name} {shape} {'/'.join(kinds)}>"
-            return f"<{name} {shape} {_ends(str(value.dtype), 24)}>"
+            return f"<{name} {shape} {_elide_middle(str(value.dtype), 24)}>"
         bases = {(base.__module__, base.__name__) for base in kind.__mro__}
         if ("enum", "Enum") in bases:
             return f"{name}.{value._name_}"
@@ -204,13 +208,18 @@ class _Speller:
                 return f"<{name}>"
         else:
             return f"<{name}>"
-        return f"{name}({self._items(named, len(named), depth + 1, PARAMETERS_MAX, self._named)})"
+        return f"{name}({self._items(named, len(named), depth + 1, PARAMETERS_MAX, self._keyword)})"
 
     def _items(
-        self, items: Any, length: int, depth: int, most: int, spell: Callable[[Any, int], str]
+        self,
+        items: Any,
+        length: int,
+        depth: int,
+        limit: int,
+        format_item: Callable[[Any, int], str],
     ) -> str:
-        first = islice(items, most if depth > 0 else 0)
-        shown = [spell(item, depth - 1) for item in first if self._left > 0]
+        first = islice(items, limit if depth > 0 else 0)
+        shown = [format_item(item, depth - 1) for item in first if self._values_left > 0]
         if len(shown) < length:
             shown.append(f"… {length:,} in all" if shown else "…")
         return ", ".join(shown)
@@ -218,7 +227,7 @@ class _Speller:
     def _pair(self, pair: tuple[object, object], depth: int) -> str:
         return f"{self.value(pair[0], depth)}: {self.value(pair[1], depth)}"
 
-    def _named(self, pair: tuple[str, object], depth: int) -> str:
+    def _keyword(self, pair: tuple[str, object], depth: int) -> str:
         return f"{pair[0]}={self.value(pair[1], depth)}"
 
 
@@ -226,14 +235,14 @@ def _changed_parameters(estimator: object) -> list[tuple[str, object]]:
     """The parameters of an estimator that differ from their defaults."""
     own, declared = vars(estimator), _signature(type(estimator).__init__).parameters
     given = [(name, own[name]) for name in declared if name in own]
-    return [(name, one) for name, one in given if not _is_same(one, declared[name].default)]
+    return [(name, one) for name, one in given if not _equals_default(one, declared[name].default)]
 
 
-def _is_same(value: object, default: object) -> bool:
+def _equals_default(value: object, default: object) -> bool:
     """Whether a value equals a parameter's default. NaN, a common default, equals itself."""
     if type(value) is not type(default):
         return False
     if type(value) is tuple and type(default) is tuple:
-        return len(value) == len(default) and all(map(_is_same, value, default))
-    is_plain = type(value) in _PLAIN or type(value) in (int, str)
+        return len(value) == len(default) and all(map(_equals_default, value, default))
+    is_plain = type(value) in _SCALAR_TYPES or type(value) in (int, str)
     return value is default or (is_plain and repr(value) == repr(default))

@@ -8,12 +8,12 @@ import random
 
 RUNS_IN_A_PROGRAM = 8
 #: Starting processes takes far longer than running a program, so each seed generates several.
-PROGRAMS_OF_A_SEED = 5
+PROGRAMS_PER_SEED = 5
 #: For the same reason, a long run puts this many seeds into one script.
 SEEDS_IN_A_SCRIPT = 8
 
 #: A fake `allhands` module that forwards to joblib, which produces the expected output.
-STAND_IN = "from contextlib import nullcontext as joblib\nfrom joblib import Parallel, delayed\n"
+FAKE_MODULE = "from contextlib import nullcontext as joblib\nfrom joblib import Parallel, delayed\n"
 
 PRELUDE = """
 import collections, dataclasses, functools, pathlib, random, sys, types, warnings
@@ -139,7 +139,7 @@ def generate(*seeds):
     text = ""
     for choose in map(random.Random, seeds):
         has_numpy = choose.random() < 0.1
-        text += "".join(program(choose, has_numpy) for _ in range(PROGRAMS_OF_A_SEED))
+        text += "".join(program(choose, has_numpy) for _ in range(PROGRAMS_PER_SEED))
     # joblib would import NumPy in each process.
     return {"main.py": text} | ({} if "numpy" in text else {"numpy.py": "raise ImportError"})
 

@@ -14,19 +14,19 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from support import DevCluster, HiddenCluster, can_hide, remove
+from support import DevCluster, HiddenCluster, has_user_namespaces, remove_tree
 
 import allhands
 
 #: The variable that names the directory of `_fetched_python`.
-FETCHED = "PYTEST_FETCHED_PYTHON"
+FETCHED_PYTHON_VARIABLE = "PYTEST_FETCHED_PYTHON"
 
 
 def pytest_configure(config):
     # The processes of xdist inherit it.
     if not hasattr(config, "workerinput"):
-        directory = os.environ[FETCHED] = tempfile.mkdtemp(prefix="pytest-python-")
-        config.add_cleanup(lambda: remove(directory))
+        directory = os.environ[FETCHED_PYTHON_VARIABLE] = tempfile.mkdtemp(prefix="pytest-python-")
+        config.add_cleanup(lambda: remove_tree(directory))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -51,7 +51,7 @@ def project(projects):
 
 def _fetched_python(projects):
     """A worker's copy of this Python. It is large, so it travels once for all pytest processes."""
-    directory = Path(os.environ[FETCHED])
+    directory = Path(os.environ[FETCHED_PYTHON_VARIABLE])
     with open(directory / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (directory / "cluster").exists():
@@ -65,10 +65,13 @@ def _fetched_python(projects):
 @pytest.fixture(scope="session")
 def dev(tmp_path_factory, projects):
     """Workers as on other machines."""
-    directory, trees = tmp_path_factory.mktemp("dev"), can_hide() and _fetched_python(projects)
+    directory, trees = (
+        tmp_path_factory.mktemp("dev"),
+        has_user_namespaces() and _fetched_python(projects),
+    )
     with HiddenCluster(directory, projects, trees=trees) as cluster:
         yield cluster
-    remove(cluster.directory / "data")
+    remove_tree(cluster.directory / "data")
 
 
 @pytest.fixture(scope="session")
@@ -76,16 +79,16 @@ def relocating(tmp_path_factory, projects):
     """Likewise, but they cannot give the program's files their own paths. It is for `Laptop`."""
     with HiddenCluster(tmp_path_factory.mktemp("relocating"), projects, "--relocate") as cluster:
         yield cluster
-    remove(cluster.directory / "data")
+    remove_tree(cluster.directory / "data")
 
 
 @pytest.fixture
 def with_gpu(tmp_path, projects):
     """A worker as on another machine, which offers a GPU without having one."""
-    trees = can_hide() and _fetched_python(projects)
+    trees = has_user_namespaces() and _fetched_python(projects)
     with HiddenCluster(tmp_path, projects, "--resource=gpu=1", workers=1, trees=trees) as cluster:
         yield cluster
-    remove(cluster.directory / "data")
+    remove_tree(cluster.directory / "data")
 
 
 @pytest.fixture(scope="session")
@@ -98,7 +101,7 @@ def sharing(tmp_path_factory):
 @pytest.fixture(scope="session")
 def _hiding():
     """For tests that make no sense if workers see everything."""
-    if not can_hide():
+    if not has_user_namespaces():
         pytest.skip("this system allows no user namespaces")
 
 

@@ -31,7 +31,7 @@ SCENES_IN_A_PROGRAM = 14
 SECONDS_MAX = 120
 
 #: A sequential fake of the `allhands` module, which produces the expected output.
-STAND_IN = '''
+FAKE_MODULE = '''
 import concurrent.futures, copy, functools, inspect, sys
 
 def init(**options):
@@ -810,7 +810,7 @@ def generate(seed):
     return FILES | {"main.py": p.text}
 
 
-PEERS = {"inline": (generate, STAND_IN), "joblib": (changing.generate, changing.STAND_IN)}
+PEERS = {"inline": (generate, FAKE_MODULE), "joblib": (changing.generate, changing.FAKE_MODULE)}
 
 
 def run(directory, files):
@@ -847,8 +847,8 @@ def difference(seeds, parent=None, peer="inline"):
     directory = Path(tempfile.mkdtemp(prefix=f"differential-{seed}-", dir=parent))
     make, stand_in = PEERS[peer]
     files = make(*seeds)
-    is_sound, expected = run(directory / "without", files | {"allhands.py": stand_in})
-    if not is_sound:
+    has_succeeded, expected = run(directory / "without", files | {"allhands.py": stand_in})
+    if not has_succeeded:
         return "\n".join([f"seed {seed} fails without allhands, in {directory}", *expected])
     _, got = run(directory / "with", files)
     if got == expected:

@@ -40,7 +40,7 @@ def keys():
         "module": _pickling,
     }
     return {
-        name: _hashing.Key(abs, {"x": value}, by_code=True, is_described=False).digest[:16]
+        name: _hashing.Key(abs, {"x": value}, by_code=True, is_source_hashed=False).digest[:16]
         for name, value in values.items()
     }
 

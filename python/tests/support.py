@@ -19,14 +19,14 @@ COMMAND = Path(sys.executable).with_name("allhands")
 UNSHARE = ["unshare", "--map-root-user", "--mount"]
 
 #: A shell script that hides the directories before `--`, and runs the rest as an ordinary user.
-HIDE = """
+HIDE_DIRECTORIES = """
     while [ "$1" != -- ]; do [ ! -d "$1" ] || mount -t tmpfs none "$1" || exit; shift; done
     exec unshare --map-user=1000 --map-group=1000 "$@"
 """
 
 
 @functools.cache
-def can_hide():
+def has_user_namespaces():
     """Whether this system allows the user namespaces in which workers miss some directories."""
     return subprocess.run([*UNSHARE, "true"], check=False).returncode == 0
 
@@ -66,7 +66,7 @@ class DevCluster:
 
 
 class HiddenCluster(DevCluster):
-    """Its workers see neither `projects`, the tests nor this Python, if `can_hide()`.
+    """Its workers see neither `projects`, the tests nor this Python, if `has_user_namespaces()`.
 
     Each starts with hard links to `trees`: the copies that an earlier worker has fetched.
     """
@@ -76,8 +76,10 @@ class HiddenCluster(DevCluster):
         python = os.path.dirname(os.__file__) if sys.base_prefix == "/usr" else sys.base_prefix
         hidden = projects, sys.prefix, python, Path(__file__).parents[1], Path.cwd()
         hidden = [one for one in hidden if not directory.is_relative_to(one)]
-        hide = [*UNSHARE, "sh", "-c", HIDE, "sh", *hidden, "--"]
-        self._command = [*hide, shutil.copy(COMMAND, directory)] if can_hide() else [COMMAND]
+        hide = [*UNSHARE, "sh", "-c", HIDE_DIRECTORIES, "sh", *hidden, "--"]
+        self._command = (
+            [*hide, shutil.copy(COMMAND, directory)] if has_user_namespaces() else [COMMAND]
+        )
         self._workers = []
         try:
             for number in range(1, workers + 1):
@@ -113,7 +115,7 @@ class HiddenCluster(DevCluster):
         super().__exit__()
 
 
-def remove(directory):
+def remove_tree(directory):
     """Removes a read-only tree without changing its files' modes, which hard links share."""
     subprocess.run(
         ["find", directory, "-type", "d", "-exec", "chmod", "u+rwx", "{}", "+"], check=False

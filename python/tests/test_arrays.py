@@ -15,7 +15,7 @@ from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._serialize._arrays import PLAIN_BYTES_MIN, ArrayDirectory, Arrays, _mapped_path
+from allhands._serialize._arrays import UNHASHED_BYTES_MIN, ArrayDirectory, Arrays, _mapped_path
 from allhands._serialize._pickling import pack, unpack
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -55,7 +55,7 @@ def test_stored_copy_of_an_array_is_removed_when_the_array_is_freed(cluster):
     def where(a):
         return a[-1], _mapped_path(a.ctypes.data), os.getpid()
 
-    large = np.ones(PLAIN_BYTES_MIN // 8)
+    large = np.ones(UNHASHED_BYTES_MIN // 8)
     last, path, pid = call(where, large)
     assert (last, call(where, large)[1] == path or cluster == "remote") == (1, True)
     large[-1] = 2
@@ -70,8 +70,8 @@ def test_stored_copy_of_an_array_is_removed_when_the_array_is_freed(cluster):
 
 def test_nested_call_can_read_its_array_after_the_submitting_task_ends():
     total = allhands.task(np.sum, delay=0.2)
-    left = allhands.task(lambda a: total.submit(a))(np.ones(PLAIN_BYTES_MIN // 8))
-    assert left.result() == PLAIN_BYTES_MIN // 8
+    left = allhands.task(lambda a: total.submit(a))(np.ones(UNHASHED_BYTES_MIN // 8))
+    assert left.result() == UNHASHED_BYTES_MIN // 8
 
 
 @pytest.mark.parametrize("library", [allhands, joblib])

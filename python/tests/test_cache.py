@@ -244,7 +244,7 @@ def test_cached_results_survive_an_upgrade_of_allhands(program):
     assert program(text, "0.1.0").stdout == program(text, "9.0.0").stdout
 
 
-@pytest.mark.parametrize("which", ["released", "digest"])
+@pytest.mark.parametrize("which", ["legacy_digest", "digest"])
 def test_result_cached_under_the_key_format_of_the_previous_release_is_migrated(tmp_path, which):
     def run(function):
         return uuid4()

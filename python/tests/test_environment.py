@@ -32,7 +32,7 @@ def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
     laptop.write("repository/edited/.env", "TOKEN=1")
     printed = laptop.run("""
         import importlib.resources, os, pathlib, subprocess, sys, allhands
-        allhands._shipping._environment.WATCHING_SHARE = float("inf")
+        allhands._shipping._environment.POLLING_TIME_FRACTION = float("inf")
         @allhands.task
         def word(package):
             return (importlib.resources.files(package) / "word.txt").read_text()
@@ -146,7 +146,7 @@ def test_change_in_an_unused_editable_package_does_not_resend_the_environment(la
     laptop.write("repository/busy/__init__.py", "")
     text = """
         import os, threading, time, allhands
-        allhands._shipping._environment.WATCHING_SHARE = float("inf")
+        allhands._shipping._environment.POLLING_TIME_FRACTION = float("inf")
         def write():
             with open(os.environ["STATE"], "ab", 0) as file:
                 while file.write(bytes(100)):

@@ -16,8 +16,8 @@ pytestmark = pytest.mark.usefixtures("cluster")
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "python/examples"
 #: The manual's pages whose examples need a remote cluster, each with the fixture that provides it.
-NEED_A_CLUSTER = {"detached": "sharing", "gpus": "with_gpu"}
-OF_THE_DAG = [
+CLUSTER_FIXTURE_BY_PAGE = {"detached": "sharing", "gpus": "with_gpu"}
+DAG_OUTPUT = [
     "the squares add up to 328350, 0 were made here",
     "['FILE A', 'FILE B', 'FILE C', 'FILE D', 'e is missing']",
     "10 records are done",
@@ -82,7 +82,7 @@ def test_two_functions_example_prints_the_expected_output():
 
 def test_tasks_can_be_submitted_from_daemonic_processes(project):
     ended = run_tasks_of_the_dag(project, ALLHANDS_FILES="inbox")
-    assert ended.stdout.splitlines() == OF_THE_DAG
+    assert ended.stdout.splitlines() == DAG_OUTPUT
     assert "Warning" not in ended.stderr
 
 
@@ -106,7 +106,7 @@ def test_example_dag_runs_in_airflow(tmp_path, project):
     printed = subprocess.check_output(
         [programs / "python", tmp_path / "dags/airflow_dag.py"], cwd=project, env=env, text=True
     )
-    assert [line for line in OF_THE_DAG if line in printed] == OF_THE_DAG, printed
+    assert [line for line in DAG_OUTPUT if line in printed] == DAG_OUTPUT, printed
 
 
 def programs_of_the_manual():
@@ -119,10 +119,12 @@ def programs_of_the_manual():
 @pytest.mark.parametrize(("page", "block"), list(programs_of_the_manual()))
 def test_manual_examples_print_their_stated_output(request, cluster, program, page, block):
     env = {}
-    if page in NEED_A_CLUSTER:
+    if page in CLUSTER_FIXTURE_BY_PAGE:
         if cluster == "embedded":
             pytest.skip("the page says that it needs a cluster")
-        env["ALLHANDS_CLUSTER"] = str(request.getfixturevalue(NEED_A_CLUSTER[page]).directory)
+        env["ALLHANDS_CLUSTER"] = str(
+            request.getfixturevalue(CLUSTER_FIXTURE_BY_PAGE[page]).directory
+        )
     if page == "resume":
         request.getfixturevalue("_shared_disk")
     ended = program(block, **env)

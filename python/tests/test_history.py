@@ -29,7 +29,7 @@ def start(sharing, project, request):
         env = os.environ | {"ALLHANDS_CLUSTER": str(sharing.directory)}
         line = [sys.executable, project / "job.py"]
         program = subprocess.Popen(
-            line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c
+            line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_enable_ctrl_c
         )
         request.addfinalizer(program.kill)
         return program
@@ -37,7 +37,7 @@ def start(sharing, project, request):
     return run
 
 
-def _hear_ctrl_c():
+def _enable_ctrl_c():
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -45,11 +45,11 @@ def _hear_ctrl_c():
 def job(command, request):
     """Waits until the test's job is in a list of `allhands jobs` and meets a condition."""
 
-    def find(among, is_wanted=lambda _: True):
+    def find(read_known, is_wanted=lambda _: True):
         found = []
 
         def is_there():
-            jobs = json.loads(command("jobs", "--json"))[among]
+            jobs = json.loads(command("jobs", "--json"))[read_known]
             found[:] = [one for one in jobs if one["name"] == request.node.name and is_wanted(one)]
             return found
 

@@ -19,7 +19,7 @@ from allhands._caching._hashing import Key
 
 
 def key(value):
-    return Key(abs, {"x": value}, by_code=True, is_described=False)
+    return Key(abs, {"x": value}, by_code=True, is_source_hashed=False)
 
 
 def defined(text, **given):
@@ -66,7 +66,7 @@ def made_class(content):
     return Model()
 
 
-TRIES = "def it(x):\n try:\n  x = x.strip()\n{}  return int(x)\n{}"
+TRY_TEMPLATE = "def it(x):\n try:\n  x = x.strip()\n{}  return int(x)\n{}"
 CATCH = " except ValueError:\n  return 0\n"
 
 #: Factories of values that all behave differently, and so must all have different keys.
@@ -87,8 +87,8 @@ LEAVES = [
             "it = lambda *a: a",
             "it = lambda **a: a",
             "it = lambda *, a: a",
-            TRIES.format("", CATCH),
-            TRIES.format(CATCH + " else:\n", ""),
+            TRY_TEMPLATE.format("", CATCH),
+            TRY_TEMPLATE.format(CATCH + " else:\n", ""),
             "import math as m\nit = lambda x: m.sqrt(x)",
             "import cmath as m\nit = lambda x: m.sqrt(x)",
             "class A:\n def f(self): return 1\nit = A()",
@@ -102,7 +102,7 @@ LEAVES = [
 ]
 
 #: Functions that each wrap a value in a different kind of container.
-HOLDERS = [
+CONTAINERS = [
     lambda x: [x],
     lambda x: (x, 2),
     lambda x: (2, x),
@@ -128,14 +128,14 @@ HOLDERS = [
 
 def build(recipe):
     leaf, *holders = recipe
-    return functools.reduce(lambda value, at: HOLDERS[at](value), holders, LEAVES[leaf]())
+    return functools.reduce(lambda value, at: CONTAINERS[at](value), holders, LEAVES[leaf]())
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_only_equal_values_share_a_cache_key(seed):
     draw, recipes = random.Random(seed), {}
     for _ in range(12):
-        holders = [draw.randrange(len(HOLDERS)) for _ in range(draw.randrange(4))]
+        holders = [draw.randrange(len(CONTAINERS)) for _ in range(draw.randrange(4))]
         for leaf in range(len(LEAVES)):
             recipe = leaf, *holders
             try:
@@ -201,13 +201,13 @@ def test_cache_key_of_a_lambda_changes_with_the_state_of_a_global_that_it_uses()
     sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
     first = key(sampler)
     sampler()
-    first.note_changes()
+    first.record_side_effects()
     assert key(sampler).digest != first.digest
 
 
 def test_cache_key_includes_the_globals_of_a_captured_lambda():
     def digest(power):
         held = defined("it = lambda x: x**power", power=power)
-        return Key(lambda: held(3), {}, by_code=True, is_described=False).digest
+        return Key(lambda: held(3), {}, by_code=True, is_source_hashed=False).digest
 
     assert digest(2) == digest(2) != digest(3)

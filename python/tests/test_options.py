@@ -19,11 +19,11 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 
 @pytest.fixture(autouse=True)
-def _nothing_told(monkeypatch):
-    monkeypatch.setattr(_warnings, "_told", set())
+def _reset_warnings(monkeypatch):
+    monkeypatch.setattr(_warnings, "_warned_subjects", set())
 
 
-def is_here(parallel):
+def runs_in_this_process(parallel):
     return parallel([delayed(os.getpid)()]) == [os.getpid()]
 
 
@@ -31,12 +31,12 @@ def is_here(parallel):
 @pytest.mark.parametrize("kind", [Parallel, joblib.Parallel])
 def test_preferred_threads_are_the_programs_or_one_warning_says_so(cluster, kind, policy):
     rows = []
-    with warnings.catch_warnings(record=True, action="always") as told, allhands.joblib(**policy):
+    with warnings.catch_warnings(record=True, action="always") as caught, allhands.joblib(**policy):
         for _ in range(2):
             kind(2, prefer="threads")([delayed(rows.append)(1)])
-    told = [one.filename for one in told if 'require="sharedmem"' in str(one.message)]
+    caught = [one.filename for one in caught if 'require="sharedmem"' in str(one.message)]
     is_shared = cluster == "embedded" and not policy
-    assert (rows, told) == (([1, 1], []) if is_shared else ([], [__file__]))
+    assert (rows, caught) == (([1, 1], []) if is_shared else ([], [__file__]))
 
 
 def test_threads_await_coroutines_and_raise_our_timeout():
@@ -53,9 +53,9 @@ def test_threads_await_coroutines_and_raise_our_timeout():
 def test_parallel_config_gives_the_options_that_are_left_out():
     for config in {"n_jobs": 1}, {"backend": "threading"}, {"require": "sharedmem"}:
         with joblib.parallel_config(**config):
-            assert is_here(Parallel())
+            assert runs_in_this_process(Parallel())
     with joblib.parallel_config("threading", n_jobs=1):
-        assert not is_here(Parallel(2, "loky"))
+        assert not runs_in_this_process(Parallel(2, "loky"))
     calls = [delayed(lambda array: array.flags.writeable)(np.zeros(100))]
     with joblib.parallel_config(max_nbytes=10):
         assert (Parallel()(calls), Parallel(max_nbytes="1M")(calls)) == ([False], [True])
@@ -74,8 +74,8 @@ def test_backend_that_we_lack_is_left_to_joblib(monkeypatch):
         pass
 
     monkeypatch.setitem(joblib.parallel.BACKENDS, "own", Own)
-    assert is_here(Parallel(2, "own"))
-    assert is_here(Parallel(2, Own()))
+    assert runs_in_this_process(Parallel(2, "own"))
+    assert runs_in_this_process(Parallel(2, Own()))
     with pytest.warns(RuntimeWarning, match="'multiprocessing'.* does not work with"):
         assert [*Parallel(2, "multiprocessing", "generator")([delayed(abs)(-1)])] == [1]
 
@@ -124,9 +124,12 @@ def test_reduce_names_an_option_that_it_ignores(options):
 
 @pytest.mark.parametrize("options", [{"colour": "red"}, {"retries": 1, "n_jobs": 1}])
 def test_backend_names_an_option_that_it_ignores_once(options):
-    with warnings.catch_warnings(record=True, action="always") as told, allhands.joblib(**options):
+    with (
+        warnings.catch_warnings(record=True, action="always") as caught,
+        allhands.joblib(**options),
+    ):
         joblib.Parallel()([delayed(int)()])
-    assert [next(iter(options)) in str(one.message) for one in told] == [True]
+    assert [next(iter(options)) in str(one.message) for one in caught] == [True]
 
 
 @pytest.mark.parametrize(
@@ -141,18 +144,18 @@ def test_backend_names_an_option_that_it_ignores_once(options):
 )
 def test_memory_names_an_option_that_it_ignores_once(options, tmp_path, monkeypatch):
     monkeypatch.setitem(joblib.memory._STORE_BACKENDS, "own", object)
-    with warnings.catch_warnings(record=True, action="always") as told:
+    with warnings.catch_warnings(record=True, action="always") as caught:
         allhands.Memory(tmp_path, verbose=0, mmap_mode="c").cache(abs)
         allhands.Memory(tmp_path, **options).cache(abs)
-    assert [next(iter(options)) in str(one.message) for one in told] == [True]
+    assert [next(iter(options)) in str(one.message) for one in caught] == [True]
 
 
 def test_program_is_told_once_that_n_jobs_exceeds_the_slots(capsys):
-    with warnings.catch_warnings(record=True, action="always") as told:
+    with warnings.catch_warnings(record=True, action="always") as caught:
         for jobs in 3, 4:
             Parallel(jobs)([delayed(int)()])
-    said = capsys.readouterr().err + "".join(str(one.message) for one in told)
-    assert said.count("is more than the 2 slots") == 1
+    output = capsys.readouterr().err + "".join(str(one.message) for one in caught)
+    assert output.count("is more than the 2 slots") == 1
 
 
 def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(
@@ -185,6 +188,6 @@ def test_named_run_says_how_many_results_it_reuses(program):
         Parallel(name="counted")(map(delayed(abs), range(int(sys.argv[1]))))
     """
     assert "reusing" not in program(text, "3").stderr
-    said = program(text, "5").stderr
-    assert "run `counted`: reusing 3 of 5 results" in said
-    assert "allhands cache clear --namespace 'run:counted'" in said
+    output = program(text, "5").stderr
+    assert "run `counted`: reusing 3 of 5 results" in output
+    assert "allhands cache clear --namespace 'run:counted'" in output

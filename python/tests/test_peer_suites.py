@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.heavy, pytest.mark.timeout(900)]
 JOBLIB = Path(joblib.__file__).parent / "test"
 DEBIAN = Path("/usr/lib")
 
-DIRECTORY = "reads the cache's directory"
+READS_DIRECTORY = "reads the cache's directory"
 COLLISION = "expects a warning that two functions share their results: here they do not"
 
 
@@ -29,28 +29,28 @@ PARALLEL_EXCEPTIONS = {"test_error_capture[allhands]": private("_workers")}
 #: The expected failures, with their reasons. Most read the cache's directory through
 #: `store_backend`.
 MEMORY_EXCEPTIONS = {
-    "TestAutoGitignore::test_memory_creates_gitignore": DIRECTORY,
-    "test__get_items": DIRECTORY,
+    "TestAutoGitignore::test_memory_creates_gitignore": READS_DIRECTORY,
+    "test__get_items": READS_DIRECTORY,
     "test__get_items_to_delete": private("_get_items_to_delete"),
-    "test_call_and_shelve_lazily_load_stored_result": DIRECTORY,
-    "test_func_dir": DIRECTORY,
+    "test_call_and_shelve_lazily_load_stored_result": READS_DIRECTORY,
+    "test_func_dir": READS_DIRECTORY,
     "test_memorized_result_forwards_mmap_mode": private("_call_id"),
-    "test_memorized_result_pickle": DIRECTORY,
-    "test_memory_clear": DIRECTORY,
+    "test_memorized_result_pickle": READS_DIRECTORY,
+    "test_memory_clear": READS_DIRECTORY,
     "test_memory_in_memory_function_code_change": COLLISION,
     "test_memory_name_collision": COLLISION,
-    "test_memory_numpy_check_mmap_mode": DIRECTORY,
-    "test_memory_objects_repr": DIRECTORY,
-    "test_memory_pickle_dump_load[memory_kwargs0]": DIRECTORY,
-    "test_memory_pickle_dump_load[memory_kwargs1]": DIRECTORY,
-    "test_memory_recomputes_after_an_error_while_loading_results": DIRECTORY,
-    "test_memory_reduce_size_age_limit": DIRECTORY,
-    "test_memory_reduce_size_bytes_limit": DIRECTORY,
-    "test_memory_reduce_size_items_limit": DIRECTORY,
+    "test_memory_numpy_check_mmap_mode": READS_DIRECTORY,
+    "test_memory_objects_repr": READS_DIRECTORY,
+    "test_memory_pickle_dump_load[memory_kwargs0]": READS_DIRECTORY,
+    "test_memory_pickle_dump_load[memory_kwargs1]": READS_DIRECTORY,
+    "test_memory_recomputes_after_an_error_while_loading_results": READS_DIRECTORY,
+    "test_memory_reduce_size_age_limit": READS_DIRECTORY,
+    "test_memory_reduce_size_bytes_limit": READS_DIRECTORY,
+    "test_memory_reduce_size_items_limit": READS_DIRECTORY,
     "test_memory_warning_collision_detection": COLLISION,
     "test_memory_warning_lambda_collisions": COLLISION,
-    "test_parallel_call_cached_function_defined_in_jupyter[False]": DIRECTORY,
-    "test_parallel_call_cached_function_defined_in_jupyter[True]": DIRECTORY,
+    "test_parallel_call_cached_function_defined_in_jupyter[False]": READS_DIRECTORY,
+    "test_parallel_call_cached_function_defined_in_jupyter[True]": READS_DIRECTORY,
     "test_persistence": private("_get_args_id"),
 }
 

@@ -43,10 +43,10 @@ def tasks(function, items, **policy):
     return [execution.result() for execution in [task.submit(item) for item in items]]
 
 
-each_way = pytest.mark.parametrize("run", [parallel, mapped, submitted, backend, tasks])
+each_interface = pytest.mark.parametrize("run", [parallel, mapped, submitted, backend, tasks])
 
 
-@each_way
+@each_interface
 def test_only_the_call_that_failed_is_retried(run, tmp_path):
     def flaky(n):
         with (tmp_path / str(n)).open("a") as file:
@@ -60,7 +60,7 @@ def test_only_the_call_that_failed_is_retried(run, tmp_path):
     assert [path.name for path in tmp_path.iterdir() if path.read_text() != "x"] == ["37"]
 
 
-@each_way
+@each_interface
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
 def test_time_limit_ends_a_call(run, limit):
     with pytest.raises(allhands.TaskTimeoutError):
@@ -77,7 +77,7 @@ def test_timeout_error_shows_the_stack_trace_of_the_task():
     assert any(" in stuck" in str(error) for error in errors)
 
 
-@each_way
+@each_interface
 def test_resources_and_env_options_apply_to_tasks(run, tmp_path, cluster):
     def probe(_):
         return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]
@@ -88,14 +88,14 @@ def test_resources_and_env_options_apply_to_tasks(run, tmp_path, cluster):
     assert run(probe, range(3), idempotent=False, **policy) == [(True, "red", "2")] * 3
 
 
-@each_way
+@each_interface
 def test_speculate_is_accepted_unless_calls_must_not_run_twice(run):
     assert run(operator.neg, range(3), speculate=True) == [0, -1, -2]
     with pytest.raises(ValueError, match="speculate=True starts a slow call a second time"):
         run(operator.neg, range(3), speculate=True, idempotent=False)
 
 
-@each_way
+@each_interface
 def test_cancel_group_cancels_the_calls_in_that_group(run):
     def stop(_):
         allhands.cancel_group("night")

@@ -12,7 +12,7 @@ from support import COMMAND, until
 
 from allhands import Parallel, delayed
 
-KILLED = """
+GATED_SCRIPT = """
 import os, sys, time
 from allhands import Parallel, delayed, init
 
@@ -43,14 +43,14 @@ def imported(): return LOCK and random() < 1 and deep()
 @pytest.mark.usefixtures("_shared_disk")
 def test_killed_run_is_resumed(cluster, program, project, tmp_path):
     name, ran = uuid.uuid4().hex, tmp_path / "ran"
-    (project / "program.py").write_text(KILLED)
+    (project / "program.py").write_text(GATED_SCRIPT)
     with subprocess.Popen([sys.executable, "program.py", name, tmp_path], cwd=project) as first:
         until(lambda: ran.exists() and sum(int(n) >= 10 for n in ran.read_text().split()) == 2)
         first.send_signal(signal.SIGKILL)
     (tmp_path / "gate").touch()
     if cluster == "remote":
         until(lambda: len(ran.read_text().split()) == 20)
-    assert program(KILLED, name, tmp_path).stdout == f"{[n * n for n in range(20)]}\n"
+    assert program(GATED_SCRIPT, name, tmp_path).stdout == f"{[n * n for n in range(20)]}\n"
     assert len(ran.read_text().split()) == (20 if cluster == "remote" else 22)
 
 
@@ -203,7 +203,7 @@ def test_resumable_run_does_not_deduplicate_equal_calls(cluster):
     assert len({*draws[0], *draws[1]}) == 10
 
 
-def _once(directory, n):
+def _fail_until_mended(directory, n):
     if n == 2 and not (directory / "mended").exists():
         raise KeyError(n)
     (directory / str(n)).mkdir()
@@ -214,9 +214,9 @@ def _once(directory, n):
 def test_failed_run_is_resumed_by_the_same_program(cluster, tmp_path):
     parallel = Parallel(1, name=uuid.uuid4().hex, keep=600)
     with pytest.raises(KeyError):
-        parallel(delayed(_once)(tmp_path, n) for n in range(3))
+        parallel(delayed(_fail_until_mended)(tmp_path, n) for n in range(3))
     (tmp_path / "mended").touch()
-    assert parallel(delayed(_once)(tmp_path, n) for n in range(4)) == [0, 1, 2, 3]
+    assert parallel(delayed(_fail_until_mended)(tmp_path, n) for n in range(4)) == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(

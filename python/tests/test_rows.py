@@ -14,7 +14,7 @@ from support import until
 import allhands
 from allhands import delayed
 from allhands._serialize._arrays import Arrays
-from allhands._submit._rows import TURN_SECONDS
+from allhands._submit._rows import FEED_SECONDS_MAX
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -32,10 +32,10 @@ def mapped(function, items):
         return list(executor.map(function, items))
 
 
-each_way = pytest.mark.parametrize("run", [parallel, listed, mapped])
+each_interface = pytest.mark.parametrize("run", [parallel, listed, mapped])
 
 
-@each_way
+@each_interface
 def test_values_round_trip_unchanged(run):
     shared, cycle = [1], []
     cycle.append(cycle)
@@ -50,7 +50,7 @@ def test_values_round_trip_unchanged(run):
     assert back[-1][0] is back[-1]
 
 
-@each_way
+@each_interface
 @pytest.mark.parametrize("length", [10, 10_000, 1_000_000])
 def test_arrays_come_back_writable(run, length):
     def make(n):
@@ -79,7 +79,7 @@ def test_unchanged_closure_of_a_map_is_unpickled_once_in_each_process(tmp_path):
     assert mapped(lambda n: table and n, range(2000)) == list(range(2000))
 
 
-@each_way
+@each_interface
 def test_each_call_gets_its_own_copy_of_captured_variables_and_of_self(run):
     class Model:
         def __init__(self):
@@ -148,7 +148,7 @@ def test_argument_that_the_function_also_captures_keeps_its_identity_in_the_task
     assert places == list(range(100))
 
 
-@each_way
+@each_interface
 def test_local_class_instances_and_lambdas_work_as_arguments(run):
     @dataclasses.dataclass
     class Point:
@@ -233,7 +233,7 @@ def test_wait_all_also_waits_for_calls_whose_results_come_through_an_iterator(tm
 
     def calls():
         for n in range(4):
-            time.sleep(TURN_SECONDS)
+            time.sleep(FEED_SECONDS_MAX)
             yield delayed(touch)(n)
 
     results = allhands.Parallel(return_as="generator")(calls())

@@ -22,7 +22,7 @@ def laptop(project, dev):
 
 
 @pytest.fixture(params=["dev", "relocating"])
-def either(project, request):
+def each_laptop(project, request):
     """A `Laptop` for each kind of worker: one keeps the files' paths, and one relocates them."""
     return Laptop(project, request.getfixturevalue(request.param).directory)
 
@@ -33,13 +33,13 @@ def warnings(laptop):
     return [line.partition("Warning: ")[2] for line in lines if "Warning: " in line]
 
 
-def advice(laptop):
+def suggested_paths(laptop):
     """The paths that the warnings suggest adding to `ALLHANDS_FILES`."""
     return sorted(warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(laptop))
 
 
-def test_outputs_are_there_before_the_results(either):
-    printed = either.run("""
+def test_outputs_are_there_before_the_results(each_laptop):
+    printed = each_laptop.run("""
         import os, allhands
         from pathlib import Path
         allhands.init(outputs=["out", "single.txt"])
@@ -58,11 +58,11 @@ def test_outputs_are_there_before_the_results(either):
         check(allhands.task(lambda: allhands.task(save)("out/nested"))())
         print(sum(len(names) for _, _, names in os.walk("out")))
     """)
-    assert (printed, either.stderr) == ("22\n", "")
+    assert (printed, each_laptop.stderr) == ("22\n", "")
 
 
-def test_large_output_arrives_whole(either):
-    printed = either.run("""
+def test_large_output_arrives_whole(each_laptop):
+    printed = each_laptop.run("""
         import hashlib, os, pathlib, allhands
         allhands.init(outputs=["large"])
         def save():
@@ -70,7 +70,9 @@ def test_large_output_arrives_whole(either):
             return hashlib.sha256(data).hexdigest()
         print(allhands.task(save)())
     """)
-    assert printed.strip() == hashlib.sha256((either.project / "large").read_bytes()).hexdigest()
+    assert (
+        printed.strip() == hashlib.sha256((each_laptop.project / "large").read_bytes()).hexdigest()
+    )
 
 
 @pytest.mark.parametrize(
@@ -99,9 +101,9 @@ def test_kept_result_brings_its_outputs_again(laptop, call):
     assert file.read_text() == first
 
 
-def test_different_contents_for_one_output_are_an_error_and_the_programs_file_stays(either):
-    either.write("out/total", "before")
-    printed = either.run("""
+def test_different_contents_for_one_output_are_an_error_and_the_programs_file_stays(each_laptop):
+    each_laptop.write("out/total", "before")
+    printed = each_laptop.run("""
         import pathlib, allhands
         allhands.init(outputs=["out"])
         save = allhands.delayed(pathlib.Path("out/total").write_text)
@@ -111,27 +113,27 @@ def test_different_contents_for_one_output_are_an_error_and_the_programs_file_st
             print(error)
     """)
     assert "out/total" in printed
-    assert (either.project / "out/total").read_text() == "before"
+    assert (each_laptop.project / "out/total").read_text() == "before"
 
 
-def test_file_left_outside_the_outputs_gives_one_warning(either):
-    either.run("""
+def test_file_left_outside_the_outputs_gives_one_warning(each_laptop):
+    each_laptop.run("""
         import pathlib, allhands
         def save(n):
             pathlib.Path("frames").mkdir(exist_ok=True)
             pathlib.Path(f"frames/{n}").touch()
         allhands.Parallel()(map(allhands.delayed(save), range(20)))
     """)
-    [warning] = warnings(either)
+    [warning] = warnings(each_laptop)
     assert 'outputs=["frames"]' in warning
-    assert not (either.project / "frames").exists()
+    assert not (each_laptop.project / "frames").exists()
 
 
-def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_handled(either):
+def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_handled(each_laptop):
     names = ["opened", "asked", "listed", "globbed", "searched", "walked", "copied"]
     for name in names:
-        either.write(f"{name}/file.txt", "")
-    either.run("""
+        each_laptop.write(f"{name}/file.txt", "")
+    each_laptop.run("""
         import contextlib, glob, os, pathlib, shutil, allhands
         def probe():
             for name in "opened/file.txt", "nowhere":
@@ -145,18 +147,18 @@ def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_han
             list(pathlib.Path("searched").rglob("*.txt"))
         allhands.Parallel()([allhands.delayed(probe)()] * 4)
     """)
-    assert advice(either) == sorted(names)
+    assert suggested_paths(each_laptop) == sorted(names)
 
 
 @needs_compiler
-def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(either):
+def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(each_laptop):
     source = '#include <stdio.h>\nint has() { return !!fopen("in_c.ini", "r"); }'
-    library(either.packages / "native/has.so", source)
-    either.write(either.packages / "native/__init__.py", "")
+    build_library(each_laptop.packages / "native/has.so", source)
+    each_laptop.write(each_laptop.packages / "native/__init__.py", "")
     names = ["forked", "in_c.ini", "step.sh", "trials.db"]
     for name in [*names, "named", "unused"]:
-        either.write(name, "")
-    either.run("""
+        each_laptop.write(name, "")
+    each_laptop.run("""
         import ctypes, importlib.resources, os, subprocess, allhands
         allhands.init(files=["named"], outputs=["trials.db"])
         @allhands.task
@@ -171,22 +173,22 @@ def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(either):
             open("named").close()
         probe()
     """)
-    assert advice(either) == names
+    assert suggested_paths(each_laptop) == names
 
 
 @needs_compiler
-def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_warning(either):
+def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_warning(each_laptop):
     source = """
         #include <ftw.h>
         #include <glob.h>
         int probe() { glob_t all; return glob("globbed/*.csv", 0, 0, &all) + ftw("tree", 0, 1); }
     """
-    library(either.packages / "native/probe.so", source)
-    either.write(either.packages / "native/__init__.py", "")
+    build_library(each_laptop.packages / "native/probe.so", source)
+    each_laptop.write(each_laptop.packages / "native/__init__.py", "")
     names = ["globbed", "linked", "opened", "tree", "walked"]
     for name in [*names, "walked/named", "unused"]:
-        either.write(f"{name}/a.csv", "")
-    either.run("""
+        each_laptop.write(f"{name}/a.csv", "")
+    each_laptop.run("""
         import contextlib, ctypes, importlib.resources, os, allhands
         allhands.init(files=["walked/named"])
         @allhands.task
@@ -199,7 +201,7 @@ def test_file_that_is_missed_by_a_descriptor_a_link_or_a_search_in_c_gives_a_war
             list(os.fwalk("walked"))
         probe()
     """)
-    assert advice(either) == names
+    assert suggested_paths(each_laptop) == names
 
 
 @pytest.mark.parametrize("make", ["touch", "mkdir"])
@@ -229,7 +231,7 @@ def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(la
     assert laptop.stderr == ""
     laptop.write("settings.ini", "")
     laptop.run(text)
-    assert advice(laptop) == ["NAME"]
+    assert suggested_paths(laptop) == ["NAME"]
     laptop.run("""
         import multiprocessing, os, allhands
         def spawn():
@@ -237,7 +239,7 @@ def test_program_that_names_no_files_is_told_once_if_its_tasks_start_commands(la
                 return pool.map(os.path.exists, ["settings.ini"])
         allhands.task(spawn)()
     """)
-    assert advice(laptop) == ["NAME"]
+    assert suggested_paths(laptop) == ["NAME"]
 
 
 def test_state_that_tasks_of_an_earlier_round_have_saved_gives_a_warning(laptop):
@@ -249,13 +251,13 @@ def test_state_that_tasks_of_an_earlier_round_have_saved_gives_a_warning(laptop)
             file.write_text((file.read_text() if file.exists() else "") + "step")
         step(), step()
     """)
-    assert advice(laptop) == ["state"]
+    assert suggested_paths(laptop) == ["state"]
 
 
-def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
-    either.write("log.txt", "old")
-    either.write("frames/0", "done")
-    either.run("""
+def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(each_laptop):
+    each_laptop.write("log.txt", "old")
+    each_laptop.write("frames/0", "done")
+    each_laptop.run("""
         import os, allhands
         allhands.init(outputs=["log.txt", "frames"])
         @allhands.task
@@ -265,7 +267,7 @@ def test_output_that_a_task_appends_to_or_looks_for_gives_a_warning(either):
                     file.write("new")
         work()
     """)
-    told = " ".join(warnings(either))
+    told = " ".join(warnings(each_laptop))
     assert 'files=["log.txt"]' in told
     assert 'files=["frames"]' in told
 
@@ -278,13 +280,13 @@ def test_output_that_a_task_creates_only_if_it_is_new_gives_a_warning(laptop):
     """
     for advised in [], ["claim"]:
         laptop.run(text)
-        assert advice(laptop) == advised
+        assert suggested_paths(laptop) == advised
 
 
-def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(either):
+def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(each_laptop):
     for name in "data/sub/a.csv", "data/other.csv", "out/copy", "out/sorted", "out/resolved":
-        either.write(name, "old")
-    either.run("""
+        each_laptop.write(name, "old")
+    each_laptop.run("""
         import glob, pathlib, shutil, subprocess, allhands
         allhands.init(files=["data/sub"], outputs=["out"])
         @allhands.task
@@ -296,7 +298,7 @@ def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(eithe
             return glob.glob("data/*/"), glob.glob("data/**/*.csv"), [*pathlib.Path().rglob("a.*")]
         assert all(work())
     """)
-    assert either.stderr == ""
+    assert each_laptop.stderr == ""
 
 
 def test_no_warning_for_an_import_if_allhands_is_outside_the_directory_of_packages(laptop):
@@ -386,8 +388,8 @@ def test_copy_of_all_variables_gives_a_warning_unless_the_shell_names_those_to_s
     assert laptop.stderr == ""
 
 
-def test_variables_name_files_outputs_and_variables_for_an_unchanged_script(either):
-    either.write("data/word", "read")
+def test_variables_name_files_outputs_and_variables_for_an_unchanged_script(each_laptop):
+    each_laptop.write("data/word", "read")
     text = """
         import os, allhands
         from pathlib import Path
@@ -396,24 +398,24 @@ def test_variables_name_files_outputs_and_variables_for_an_unchanged_script(eith
         allhands.task(copy)()
     """
     named = {"ALLHANDS_FILES": "data", "ALLHANDS_OUTPUTS": "copied", "ALLHANDS_ENV": "ENDING"}
-    either.run(text, ENDING="!", **named)
-    assert ((either.project / "copied").read_text(), either.stderr) == ("read!", "")
+    each_laptop.run(text, ENDING="!", **named)
+    assert ((each_laptop.project / "copied").read_text(), each_laptop.stderr) == ("read!", "")
 
 
-def test_task_finds_a_named_file_beside_its_module(either):
-    either.write("tools/word.txt", "beside")
-    either.write(
+def test_task_finds_a_named_file_beside_its_module(each_laptop):
+    each_laptop.write("tools/word.txt", "beside")
+    each_laptop.write(
         "tools/reader.py",
         "from pathlib import Path\n"
         "def read(): return (Path(__file__).parent / 'word.txt').read_text()",
     )
-    printed = either.run("""
+    printed = each_laptop.run("""
         import allhands
         from tools import reader
         allhands.init(files=["tools/word.txt"])
         print(allhands.task(reader.read)())
     """)
-    assert (printed, either.stderr) == ("beside\n", "")
+    assert (printed, each_laptop.stderr) == ("beside\n", "")
 
 
 def test_tasks_have_the_programs_paths(laptop):
@@ -443,12 +445,12 @@ def test_errors_name_the_cause_if_the_worker_relocates(project, relocating):
     assert "--relocate" in opened
 
 
-def test_commands_of_the_environment_run_with_its_python(either):
-    either.write(either.packages / "greeting.py", "print('hello')")
-    command = either.python.with_name("greet")
-    either.write(command, f"#!{either.python}\nimport greeting\n")
+def test_commands_of_the_environment_run_with_its_python(each_laptop):
+    each_laptop.write(each_laptop.packages / "greeting.py", "print('hello')")
+    command = each_laptop.python.with_name("greet")
+    each_laptop.write(command, f"#!{each_laptop.python}\nimport greeting\n")
     command.chmod(0o755)
-    printed = either.run("""
+    printed = each_laptop.run("""
         import subprocess, sys, allhands
         def run(how):
             commands = {"script": ["greet"], "name": ["python", "-m", "greeting"]}
@@ -456,7 +458,7 @@ def test_commands_of_the_environment_run_with_its_python(either):
             return subprocess.check_output(command, text=True).strip()
         print(*allhands.Parallel()(map(allhands.delayed(run), ["script", "name", "path"])))
     """)
-    assert (printed, either.stderr) == ("hello hello hello\n", "")
+    assert (printed, each_laptop.stderr) == ("hello hello hello\n", "")
 
 
 def test_every_printed_line_arrives_whole(laptop):
@@ -473,16 +475,16 @@ def test_every_printed_line_arrives_whole(laptop):
     assert is_whole, (printed.count("\n"), len(printed))
 
 
-def library(path, source, *flags):
+def build_library(path, source, *flags):
     """Builds a shared library."""
     path.parent.mkdir(parents=True, exist_ok=True)
     command = ["cc", "-shared", "-fPIC", "-o", path, "-xc", "-", "-xnone", *flags]
     subprocess.run(command, input=source, text=True, check=True)
 
 
-def numbers(directory, number):
+def build_libnumber(directory, number):
     """Builds `libnumber.so` in `directory`. Returns the flags that link to it."""
-    library(directory / "libnumber.so", f"int number() {{ return {number}; }}")
+    build_library(directory / "libnumber.so", f"int number() {{ return {number}; }}")
     return f"-L{directory}", "-lnumber"
 
 
@@ -500,9 +502,11 @@ CALL_OUTER = """
 @pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
 def test_library_path_of_the_program_overrides_a_runpath(project, request, workers):
     laptop = Laptop(project, request.getfixturevalue(workers).directory)
-    numbers(project / "module", 2)
+    build_libnumber(project / "module", 2)
     runpath = f"-Wl,--enable-new-dtags,-rpath,{project}/old"
-    library(laptop.packages / "native/outer.so", OUTER, *numbers(project / "old", 1), runpath)
+    build_library(
+        laptop.packages / "native/outer.so", OUTER, *build_libnumber(project / "old", 1), runpath
+    )
     laptop.write(laptop.packages / "native/__init__.py", "")
     assert laptop.run(CALL_OUTER, LD_LIBRARY_PATH=f"{project}/module") == "2 2\n"
 
@@ -511,14 +515,16 @@ def test_library_path_of_the_program_overrides_a_runpath(project, request, worke
 @pytest.mark.parametrize("way", ["rpath", "inherited rpath", "absolute name"])
 def test_library_that_is_found_by_an_absolute_path_travels(laptop, project, way):
     directory = project / "libraries"
-    linked, rpath = numbers(directory, 5), f"-Wl,--disable-new-dtags,-rpath,{directory}"
-    library(directory / "libmiddle.so", "int number(); int middle() { return number(); }", *linked)
+    linked, rpath = build_libnumber(directory, 5), f"-Wl,--disable-new-dtags,-rpath,{directory}"
+    build_library(
+        directory / "libmiddle.so", "int number(); int middle() { return number(); }", *linked
+    )
     source, *flags = {
         "rpath": (OUTER, *linked, rpath),
         "inherited rpath": (OUTER.replace("number", "middle"), linked[0], "-lmiddle", rpath),
         "absolute name": (OUTER, directory / "libnumber.so"),
     }[way]
-    library(laptop.packages / "native/outer.so", source, *flags)
+    build_library(laptop.packages / "native/outer.so", source, *flags)
     laptop.write(laptop.packages / "native/__init__.py", "")
     assert laptop.run(CALL_OUTER) == "5 5\n"
 
@@ -544,12 +550,14 @@ def test_python_that_starts_only_with_a_library_path_runs_tasks(project, request
         }
     """
     command = ["cc", "-o", laptop.python, "-xc", "-"]
-    subprocess.run([*command, *numbers(project / "module", 1)], input=source, text=True, check=True)
+    subprocess.run(
+        [*command, *build_libnumber(project / "module", 1)], input=source, text=True, check=True
+    )
     text = "import allhands; print(allhands.task(abs)(-1))"
     assert laptop.run(text, LD_LIBRARY_PATH=f"{project}/module") == "1\n"
 
 
-def test_editable_install_that_rebuilds_at_import_is_refused_by_its_name(either):
+def test_editable_install_that_rebuilds_at_import_is_refused_by_its_name(each_laptop):
     hook = """
 import sys
 class MesonpyMetaFinder:
@@ -561,9 +569,9 @@ class MesonpyMetaFinder:
         open("build/meson-python-build-log.txt", "w")
 sys.meta_path.insert(0, MesonpyMetaFinder())
 """
-    either.write(either.packages / "_fast_editable_loader.py", hook)
-    either.write(either.packages / "fast-editable.pth", "import _fast_editable_loader")
-    printed = either.run("""
+    each_laptop.write(each_laptop.packages / "_fast_editable_loader.py", hook)
+    each_laptop.write(each_laptop.packages / "fast-editable.pth", "import _fast_editable_loader")
+    printed = each_laptop.run("""
         import allhands
         print(allhands.Executor().submit(__import__, "fast").exception())
     """)

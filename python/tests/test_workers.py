@@ -13,7 +13,7 @@ from support import COMMAND, DevCluster, until
 #: `python/check` puts the allhands wheel and its dependencies in this directory.
 WHEELS = Path(__file__).parents[2] / "target/python/wheels"
 
-TRY = """
+PRINT_TASK_ERROR = """
         try:
             allhands.task(abs)(1)
         except allhands.TaskError as error:
@@ -94,7 +94,7 @@ def test_call_fails_if_a_required_package_cannot_be_installed(installed, uv):
         # dependencies = ["greeting>1"]
         # ///
         import allhands
-        allhands.init(env={uv}){TRY}""")
+        allhands.init(env={uv}){PRINT_TASK_ERROR}""")
     assert "uv could not install" in printed
     assert "greeting" in printed
 
@@ -103,7 +103,7 @@ def test_call_fails_if_a_required_package_cannot_be_installed(installed, uv):
 def test_call_fails_if_the_worker_has_another_python_or_allhands_version(installed, name, what):
     printed = installed(f"""
         import allhands
-        allhands._shipping._launcher.{name} = "3.1"{TRY}""")
+        allhands._shipping._launcher.{name} = "3.1"{PRINT_TASK_ERROR}""")
     assert f"the program has {what} 3.1, and {sys.executable} on this worker has {what}" in printed
     assert "init()" not in printed
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from allhands import _native
 from allhands._shipping import _launcher
-from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._code import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_edited
 from allhands._submit import _session
-from allhands._submit._calls import name_of, named
+from allhands._submit._calls import name_of, native_function
 from allhands._wrapper import parameters, source_of
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 #: The version of the cache format, which is hashed into every key. Changing it would invalidate all
 #: cached results.
-FORMAT = "0.1.0"
+CACHE_FORMAT_VERSION = "0.1.0"
 
 results_of = functools.cache(_native.Results)
 
@@ -57,23 +57,31 @@ class Caching:
             version = "" if is_edited(module) else source_of(function)
         declared = str(version)
         # Source text does not identify a lambda, because one line may contain several lambdas.
-        self._described = _code(function) if declared and "<lambda>" not in self.name else None
+        self._described = (
+            _code_digests(function) if declared and "<lambda>" not in self.name else None
+        )
         # The Python version is hashed too, because a pickled result may contain bytecode.
-        digest = hashlib.sha256(ascii((_launcher.PYTHON, FORMAT, form, declared)).encode()).digest()
+        digest = hashlib.sha256(
+            ascii((_launcher.PYTHON, CACHE_FORMAT_VERSION, form, declared)).encode()
+        ).digest()
         max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
         self._version = int.from_bytes(digest[:16]), max_age_ms
 
     def function(self, namespace: str) -> _native.Function:
-        return named(self.name, (namespace, *self._version) if is_usable() else None)
+        return native_function(self.name, (namespace, *self._version) if is_usable() else None)
 
     def key(self, function: Callable[..., Any], args: Any, kwargs: Any) -> "Key":
         from allhands._caching._hashing import Key
 
-        is_described = self._described is not None and self._described == _code(function)
-        counted = self.counted(function, args, kwargs)
-        return Key(function, counted, by_code=self._by_code, is_described=is_described)
+        is_source_hashed = self._described is not None and self._described == _code_digests(
+            function
+        )
+        key_arguments = self.key_arguments(function, args, kwargs)
+        return Key(
+            function, key_arguments, by_code=self._by_code, is_source_hashed=is_source_hashed
+        )
 
-    def counted(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+    def key_arguments(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
         """Return the arguments that are part of the cache key, by parameter name."""
         try:
             bound = parameters(function).bind(*args, **kwargs)
@@ -84,10 +92,10 @@ class Caching:
         return {name: one for name, one in bound.arguments.items() if name not in self._ignored}
 
 
-def _code(function: Callable[..., Any]) -> tuple[str, str] | None:
+def _code_digests(function: Callable[..., Any]) -> tuple[str, str] | None:
     if not inspect.isfunction(function):
         return None
-    return code_text(function.__code__), code_frame(function.__code__)
+    return bytecode_digest(function.__code__), code_metadata_digest(function.__code__)
 
 
 def is_usable() -> bool:
@@ -96,7 +104,7 @@ def is_usable() -> bool:
         return _session.in_task()
     session = _session.session()
     session.has_cached = True
-    if _session.cache_is_parents and session.is_embedded:
+    if _session.parent_opened_cache and session.is_embedded:
         warnings.warn(
             "results are not cached: this process was forked after its parent opened the cache. "
             "Use the start method 'spawn', or a cluster",

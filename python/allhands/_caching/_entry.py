@@ -17,7 +17,7 @@ from allhands._errors import ClusterError, TaskCancelledError, TaskError
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._pickling import Parcel, pack, unpack
 from allhands._submit import _session
-from allhands._submit._calls import SECONDS
+from allhands._submit._calls import DURATION_FORMAT
 from allhands._worker import _nesting
 
 #: How long a task keeps its slot while it waits for the cache. Freeing the slot at once would be
@@ -30,8 +30,8 @@ UPLOAD_SECONDS = 2.0
 
 #: The cache entries that a thread of this process is looking up or computing. Each has a future
 #: that completes when that thread is done.
-_turns: dict[str, Future[None]] = {}
-os.register_at_fork(after_in_child=_turns.clear)
+_claims: dict[str, Future[None]] = {}
+os.register_at_fork(after_in_child=_claims.clear)
 
 
 class Entry:
@@ -43,11 +43,11 @@ class Entry:
         #: True if waiting for another caller would deadlock, as in a recursive call with the same
         #: key.
         self.must_not_wait = self._id in _nesting.computing.get()
-        self._turn: Future[None] | None = None
-        self._reserving: _native.Execution | None = None
+        self._claim: Future[None] | None = None
+        self._reservation: _native.Execution | None = None
         self._uploads = {} if _session.in_task() else _session.session().uploads()
 
-    def take_turn(self) -> Future[None] | None:
+    def claim(self) -> Future[None] | None:
         """Make this thread the only one in the process that looks up or computes this entry.
 
         If another thread already does, return a future that completes when that thread is done.
@@ -56,20 +56,20 @@ class Entry:
             return None
         own: Future[None] = Future()
         own.set_running_or_notify_cancel()
-        turn = _turns.setdefault(self._id, own)
-        self._turn = own if turn is own else None
-        return None if turn is own else turn
+        claim = _claims.setdefault(self._id, own)
+        self._claim = own if claim is own else None
+        return None if claim is own else claim
 
     def request(self, step: Literal["find", "reserve"]) -> _native.Execution:
         if self.must_not_wait or step == "find" or (self._results, self._key) in self._uploads:
             return self._results.ask(_options(), "find", self._key)
-        self._reserving = self._results.ask(_options(), step, self._key)
-        return self._reserving
+        self._reservation = self._results.ask(_options(), step, self._key)
+        return self._reservation
 
     def response(self, request: _native.Execution) -> Parcel | None:
         """Wait for a cache lookup. Returns the pickled result, or None on a miss."""
         try:
-            is_there, parcel = _wait(request, None) or (False, None)
+            is_hit, parcel = _wait(request, None) or (False, None)
         except TaskCancelledError:
             raise
         except TaskError:
@@ -77,9 +77,9 @@ class Entry:
             return None
         if upload := self._uploads.get((self._results, self._key)):
             return upload[1]
-        if is_there:
-            self._reserving = None
-        return parcel if is_there else None
+        if is_hit:
+            self._reservation = None
+        return parcel if is_hit else None
 
     def find(self) -> Parcel | None:
         return self.response(self.request("find"))
@@ -106,9 +106,9 @@ class Entry:
             data, arrays, executions = pack((value, None), Arrays(writable=True))
             if executions:
                 return False
-            parcel = data + SECONDS.pack(seconds), arrays, executions
+            parcel = data + DURATION_FORMAT.pack(seconds), arrays, executions
             stored = self._results.store(_options(), self._key, parcel, seconds)
-            self._reserving = None
+            self._reservation = None
             self._uploads.pop((self._results, self._key), None)
             if not _wait(stored, UPLOAD_SECONDS if arrays and not _session.in_task() else None):
                 self._uploads[self._results, self._key] = stored, parcel
@@ -126,14 +126,14 @@ class Entry:
     def close(self) -> None:
         """Release the cache key, so that the next waiting caller can proceed."""
         try:
-            if self._reserving is not None:
+            if self._reservation is not None:
                 with suppress(ClusterError):
-                    self._reserving.cancel()
+                    self._reservation.cancel()
                     _wait(self._results.ask(_options(), "release", self._key), LINGER_SECONDS)
         finally:
-            if self._turn is not None:
-                _turns.pop(self._id, None)
-                self._turn.set_result(None)
+            if self._claim is not None:
+                _claims.pop(self._id, None)
+                self._claim.set_result(None)
 
 
 def _options() -> _native.Options:
@@ -143,7 +143,7 @@ def _options() -> _native.Options:
     environment variables as the program's other tasks, so it can reuse their executor processes.
     """
     now = None if _session.in_task() else _session.session().call_environment()
-    return _native.Options((now.at_start | now.env if now else {}) | _nesting.ALONE)
+    return _native.Options((now.startup_env | now.env if now else {}) | _nesting.EXCLUSIVE_ENV)
 
 
 def _wait(step: _native.Execution, timeout: float | None) -> tuple[bool, Parcel] | None:

@@ -24,44 +24,46 @@ import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
 from allhands._serialize import _script
-from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._code import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper
 
 #: The side effects that cached calls had on a function or class. Maps each part of its state, such
 #: as "closure", to the values (after the call, before the call).
-_drifts: weakref.WeakKeyDictionary[Any, dict[str, tuple[Any, Any]]] = weakref.WeakKeyDictionary()
+_side_effects: weakref.WeakKeyDictionary[Any, dict[str, tuple[Any, Any]]] = (
+    weakref.WeakKeyDictionary()
+)
 
 #: Maps the `id()` of each unpicklable value to the value and a unique random name to hash instead.
-_opaque: dict[int, tuple[object, str]] = {}
+_unpicklable_names: dict[int, tuple[object, str]] = {}
 
 
 class Key:
     """The cache key of a call: a hash of its function and arguments.
 
     `by_code`: hash the function's bytecode. False if the user gave `Cache(version=...)`.
-    `is_described`: the function's source text is hashed elsewhere, so this key need not cover the
+    `is_source_hashed`: the function's source text is hashed elsewhere, so this key need not cover the
     bytecode's flags and exception table.
     """
 
     def __init__(
-        self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_described: bool
+        self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_source_hashed: bool
     ) -> None:
-        self.function, self.is_described = function, is_described
+        self.function, self.is_source_hashed = function, is_source_hashed
         self._watched: list[tuple[Any, str, Callable[[], Any], Any]] = []
-        self.is_sound = True
-        scope = _Scope(self)
+        self.is_legacy_key_valid = True
+        scope = _HashScope(self)
         # The function is hashed too, because values captured by a closure, a partial or a bound
         # method affect the result as arguments do.
         if by_code or not isinstance(function, FunctionType):
-            released = scope.digest((arguments, function))
+            legacy_digest = scope.digest((arguments, function))
         else:
-            released = scope.digest((arguments, scope.closure(function)))
-        self.digest = scope.with_notes(released)
+            legacy_digest = scope.digest((arguments, scope.closure(function)))
+        self.digest = scope.with_notes(legacy_digest)
         #: A fallback key under which release 0.1.0 may have cached a valid result for this call.
-        self.released = released if scope.notes and self.is_sound else None
+        self.legacy_digest = legacy_digest if scope.notes and self.is_legacy_key_valid else None
 
-    def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
+    def stable_state(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
         """Return the state of `owner` for hashing, ignoring changes that cached calls made to it.
 
         For example, a cached function may increment a counter in its closure. Hashing the current
@@ -72,19 +74,19 @@ class Key:
         `read`: a function that returns the current value of that state.
         """
         now = read()
-        after, before = _drifts.get(owner, {}).get(part, (None, None))
+        after, before = _side_effects.get(owner, {}).get(part, (None, None))
         value = before if after == now else now
         self._watched.append((owner, part, read, value))
         return value
 
-    def note_changes(self) -> None:
+    def record_side_effects(self) -> None:
         """Record a call's side effects on its own function, such as on a counter in its closure.
 
         Later cache keys ignore these changes, so that repeating the call still hits the cache.
         """
         for owner, part, read, before in self._watched[:]:
             with suppress(Exception):
-                _drifts.setdefault(owner, {})[part] = read(), before
+                _side_effects.setdefault(owner, {})[part] = read(), before
 
     def is_own(self, function: object) -> bool:
         """Whether this cache key is for a call of `function`, or of a partial or method of it."""
@@ -94,7 +96,7 @@ class Key:
         return own is function
 
 
-class _Scope:
+class _HashScope:
     """Hashes values for a cache key, in two steps so that most keys of allhands 0.1.0 stay valid.
 
     First, `digest` hashes a value as 0.1.0 did, and collects in `notes` any data that 0.1.0
@@ -118,23 +120,23 @@ class _Scope:
             return digest
         return hashlib.sha256(repr((digest, self.notes)).encode()).hexdigest()
 
-    def inner(self, owner: object, is_own: bool = False) -> "_Scope":
+    def inner(self, owner: object, is_own: bool = False) -> "_HashScope":
         return type(self)(self.key, (*self.within, owner), is_own)
 
-    def is_by_name(self, value: Any) -> bool:
+    def is_hashed_by_name(self, value: Any) -> bool:
         """Whether a class or a memoized function is hashed by its name alone."""
         return _script.is_importable(value)
 
     def module(self, module: ModuleType) -> list[object]:
         return ["module", module.__name__]
 
-    def whole(self, value: object, owner: object = None) -> str:
+    def full_digest(self, value: object, owner: object = None) -> str:
         """Hash `value`, including data that the `digest` method ignores, such as an array's mask.
 
         `owner` is the object that contains `value`. It is used to detect reference cycles.
         """
         inner = self.inner(owner)
-        return inner.with_notes(inner.held(value, is_global=False))
+        return inner.with_notes(inner.captured_digest(value, is_global=False))
 
     def closure(self, function: FunctionType) -> list[str]:
         is_own = self.is_own or self.key.is_own(function)
@@ -144,20 +146,20 @@ class _Scope:
             values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
             values += _script.cells(function).values()
             inner, is_global = self.inner(function, is_own), "<" not in function.__qualname__
-            return [inner.held(value, is_global) for value in values], inner.notes
+            return [inner.captured_digest(value, is_global) for value in values], inner.notes
 
-        held, notes = self.key.steady(function, "closure", read) if is_own else read()
+        captured, notes = self.key.stable_state(function, "closure", read) if is_own else read()
         self.notes += notes
-        return held
+        return captured
 
-    def held(self, value: object, is_global: bool) -> str:
+    def captured_digest(self, value: object, is_global: bool) -> str:
         """Hash a value that a function uses, such as a variable in its closure or a global.
 
         A value that cannot be pickled is represented by a random id, so other processes never get
         the same cache key. Unpicklable globals and `threading` objects are skipped instead.
         """
         if value is None:
-            return _NONE
+            return _NONE_DIGEST
         noted = len(self.notes)
         with suppress(Exception):
             return self.digest(value)
@@ -167,39 +169,41 @@ class _Scope:
         if not is_global and type(value).__module__ not in ("_thread", "threading"):
             # The value cannot be pickled, so it gets a name unique to this process. Its contents
             # are hashed too, because they may change between calls.
-            name = _opaque.setdefault(id(value), (value, os.urandom(16).hex()))[1]
+            name = _unpicklable_names.setdefault(id(value), (value, os.urandom(16).hex()))[1]
             parts = getattr(value, "__dict__", value)
             parts = [*parts.items()] if isinstance(parts, dict) else parts
             inner = self.inner(value)
             if isinstance(parts, list | tuple) and not any(one is value for one in self.within):
                 name = "" if parts is value or isinstance(value, dict) else name
-                name += inner.with_notes("".join(inner.held(one, False) for one in parts))
-            self.unsound(name)
+                name += inner.with_notes(
+                    "".join(inner.captured_digest(one, False) for one in parts)
+                )
+            self.add_unhashed(name)
         return ""
 
-    def unsound(self, note: object) -> None:
+    def add_unhashed(self, note: object) -> None:
         """Add `note`, a value that allhands 0.1.0 failed to hash, to this call's cache key.
 
         Also prevent this call from reusing a result that 0.1.0 cached, because that result may have
         been computed for a different value of `note`.
         """
         self.notes.append(note)
-        self.key.is_sound = False
+        self.key.is_legacy_key_valid = False
 
     def function(self, function: FunctionType) -> list[object]:
-        code, held = function.__code__, []
+        code, captured = function.__code__, []
         if not any(one is function for one in self.within):
-            held = self.closure(function)
+            captured = self.closure(function)
             # Installed libraries are assumed not to be edited, and to keep a function's state in
             # its closure. Only the user's own functions need more hashing.
             if not is_installed(code.co_filename):
-                if not (self.key.is_described and function is self.key.function):
-                    self.notes.append(code_frame(code))
+                if not (self.key.is_source_hashed and function is self.key.function):
+                    self.notes.append(code_metadata_digest(code))
                 if not (self._is_cached(function) or _script.is_importable(function)):
                     self._globals(function)
-                if not _script.is_importable(function) and _script.place_of(function) is None:
+                if not _script.is_importable(function) and _script.qualified_name(function) is None:
                     self._attributes(function)
-        return [function.__module__, function.__qualname__, code_text(code), held]
+        return [function.__module__, function.__qualname__, bytecode_digest(code), captured]
 
     def _is_cached(self, function: FunctionType) -> bool:
         """Whether this cache key is for a call of `function`, directly or through a decorator.
@@ -213,24 +217,24 @@ class _Scope:
         names = function.__qualname__, getattr(self.key.function, "__qualname__", None)
         return self.is_own and (not is_local or names[0] == names[1])
 
-    def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
+    def _stable_state(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
         """Return the state of the function or class `owner` for hashing, as given by `read()`.
 
         A cached call may modify that state, for example by incrementing a counter. To avoid cache
         misses, the earlier state is returned if `owner` is the called function or is at the top
         level of the script.
         """
-        is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
-        return self.key.steady(owner, part, read) if is_named else read()
+        is_named = self.is_own or self.key.is_own(owner) or _script.qualified_name(owner)
+        return self.key.stable_state(owner, part, read) if is_named else read()
 
     def _attributes(self, function: FunctionType) -> None:
         names = sorted(name for name in vars(function) if not name.startswith("__"))
 
         def read() -> list[tuple[str, str]]:
-            return [(name, self.whole(vars(function)[name], function)) for name in names]
+            return [(name, self.full_digest(vars(function)[name], function)) for name in names]
 
         if names:
-            self.unsound(self._steady(function, "attributes", read))
+            self.add_unhashed(self._stable_state(function, "attributes", read))
 
     def _globals(self, function: FunctionType) -> None:
         found = function.__globals__
@@ -238,20 +242,20 @@ class _Scope:
 
         def values() -> dict[str, object]:
             own = {name: found[name] for name in names}
-            return own | _settings(own, _script.attribute_names(function.__code__))
+            return own | _module_attributes(own, _script.attribute_names(function.__code__))
 
         def read() -> list[tuple[str, str]]:
-            return [(name, self.whole(value, function)) for name, value in values().items()]
+            return [(name, self.full_digest(value, function)) for name, value in values().items()]
 
         if names:
-            self.notes.append(self._steady(function, "globals", read))
-            self.key.is_sound &= all(map(_is_code, values().values()))
+            self.notes.append(self._stable_state(function, "globals", read))
+            self.key.is_legacy_key_valid &= all(map(_is_code, values().values()))
 
     def cls(self, cls: type) -> list[object]:
         if not any(one is cls for one in self.within):
             read = functools.partial(self._members, cls)
-            self.notes.append(self._steady(cls, "members", read))
-            self.key.is_sound &= _script.place_of(cls) is not None
+            self.notes.append(self._stable_state(cls, "members", read))
+            self.key.is_legacy_key_valid &= _script.qualified_name(cls) is not None
         return [cls.__module__, cls.__qualname__]
 
     def _members(self, cls: type) -> list[tuple[str, str]]:
@@ -273,10 +277,10 @@ class _Scope:
                 continue
             if not isinstance(value, MemberDescriptorType) and type(value) is not cls:
                 members[name] = value
-        return [(name, self.whole(members[name], cls)) for name in sorted(members)]
+        return [(name, self.full_digest(members[name], cls)) for name in sorted(members)]
 
 
-def _settings(values: dict[str, object], names: tuple[str, ...]) -> dict[str, object]:
+def _module_attributes(values: dict[str, object], names: tuple[str, ...]) -> dict[str, object]:
     """Return the module attributes that a function may read, such as `config.RATE`.
 
     `values` are the function's globals, and `names` the names in its code. Installed modules are
@@ -298,8 +302,8 @@ def _is_code(value: object) -> bool:
     return isinstance(value, ModuleType | FunctionType | BuiltinFunctionType | type)
 
 
-_NONE: str = Hasher("sha256").hash(None)
-_SIMPLE = (str, bytes, int, float, bool, type(None))
+_NONE_DIGEST: str = Hasher("sha256").hash(None)
+_SCALAR_TYPES = (str, bytes, int, float, bool, type(None))
 
 
 @functools.cache
@@ -307,11 +311,11 @@ def _hasher(has_numpy: bool) -> Any:
     base: Any = NumpyHasher if has_numpy else Hasher
 
     class NotingHasher(base):  # type: ignore[misc]
-        def __init__(self, scope: _Scope) -> None:
+        def __init__(self, scope: _HashScope) -> None:
             super().__init__("sha256")
             self.coerce_mmap, self._scope = True, scope
             #: The argument and state tuples that `__reduce__` returned, which are not user data.
-            self._made: tuple[object, ...] = ()
+            self._reduce_tuples: tuple[object, ...] = ()
 
         def reducer_override(self, part: Any) -> Any:
             scope = self._scope
@@ -319,7 +323,7 @@ def _hasher(has_numpy: bool) -> Any:
                 return list, ([part.func],)
             if isinstance(part, FunctionType):
                 return list, (scope.function(part),)
-            if isinstance(part, type) and not scope.is_by_name(part):
+            if isinstance(part, type) and not scope.is_hashed_by_name(part):
                 if part.__module__ == "builtins" and "__dict__" not in vars(part):
                     return list, (["builtins", part.__qualname__],)
                 return list, (scope.cls(part),)
@@ -330,52 +334,54 @@ def _hasher(has_numpy: bool) -> Any:
             if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
                 # A frozenset's iteration order differs between processes. joblib sorts a plain set.
                 return list, (["frozenset", set(part)],)
-            if type(part) is _script.MEMOIZED and not scope.is_by_name(part):
+            if type(part) is _script.LRU_CACHE_TYPE and not scope.is_hashed_by_name(part):
                 return list, (["memoized", part.__wrapped__],)
             return NotImplemented
 
         def save(self, value: Any) -> None:
-            if type(value) not in _SIMPLE:
+            if type(value) not in _SCALAR_TYPES:
                 value = self._note(value)
             super().save(value)
 
         def save_reduce(
             self, func: Any, args: Any, state: Any = None, *rest: Any, **more: Any
         ) -> None:
-            outer, self._made = self._made, (args, state)
+            outer, self._reduce_tuples = self._reduce_tuples, (args, state)
             super().save_reduce(func, args, state, *rest, **more)
-            self._made = outer
+            self._reduce_tuples = outer
 
-        def _unsound(self, value: object) -> None:
-            self._scope.unsound((self.stream.tell(), self._scope.whole(value)))
+        def _add_unhashed(self, value: object) -> None:
+            self._scope.add_unhashed((self.stream.tell(), self._scope.full_digest(value)))
 
         def _note(self, value: Any) -> Any:
-            if isinstance(value, self._scope.ordered) and _sorted(value) != list(value):
-                self._unsound(list(value))
-            elif type(value) is set and _sorted(value) is None:
+            if isinstance(value, self._scope.ordered) and _try_sorted(value) != list(value):
+                self._add_unhashed(list(value))
+            elif type(value) is set and _try_sorted(value) is None:
                 return self._unordered(value, value) or value
             elif isinstance(value, MethodType):
                 # joblib hashes a method by name, so it would confuse `super().run` with `self.run`.
                 named = getattr(value.__self__, getattr(value, "__name__", ""), None)
                 if getattr(named, "__func__", None) is not value.__func__:
-                    self._unsound(value.__func__)
+                    self._add_unhashed(value.__func__)
             elif has_numpy:
                 return self._note_numpy(value)
             return value
 
         def _note_numpy(self, value: Any) -> Any:
             np = self.np
-            if type(value) in (list, tuple) and not any(one is value for one in self._made):
+            if type(value) in (list, tuple) and not any(
+                one is value for one in self._reduce_tuples
+            ):
                 # joblib's hash of a sequence ignores the positions of the dtypes in it.
                 places = [at for at, one in enumerate(value) if isinstance(one, np.dtype)]
-                if places and len(places) < len(value) and not _is_header(value):
-                    self._unsound(places)
+                if places and len(places) < len(value) and not _is_array_header(value):
+                    self._add_unhashed(places)
             elif isinstance(value, np.ndarray) and type(value) not in (np.ndarray, np.memmap):
                 state: Any = object.__getstate__(value)
                 if hasattr(value, "_hardmask"):
                     state = np.ma.getmaskarray(value), value.fill_value, value.hardmask
                 if state and type(value) is not np.matrix:
-                    self._unsound((type(value), state))
+                    self._add_unhashed((type(value), state))
                     return np.asarray(value)
             return value
 
@@ -386,9 +392,9 @@ def _hasher(has_numpy: bool) -> Any:
             example. If joblib cannot pickle them, this returns the items' digests, for the caller
             to pass to joblib in place of the items. Otherwise it returns None.
             """
-            if all(type(one) in _SIMPLE for one in keys):
+            if all(type(one) in _SCALAR_TYPES for one in keys):
                 return None
-            digests = sorted(map(self._scope.whole, items))
+            digests = sorted(map(self._scope.full_digest, items))
             self._scope.notes.append(digests)
             with suppress(pickle.PicklingError):
                 joblib.hash(list(keys))
@@ -397,23 +403,23 @@ def _hasher(has_numpy: bool) -> Any:
 
         def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
             listed = list(items)
-            if _sorted(key for key, _ in listed) is None:
+            if _try_sorted(key for key, _ in listed) is None:
                 if digests := self._unordered([key for key, _ in listed], listed):
                     listed = list(enumerate(digests))
                 # joblib iterates twice over unsortable items. If they came from an iterator, the
                 # second pass was empty, so the key of release 0.1.0 did not cover them.
-                self._scope.key.is_sound &= iter(items) is not items
+                self._scope.key.is_legacy_key_valid &= iter(items) is not items
             super()._batch_setitems(listed, *rest)
 
     return NotingHasher
 
 
-def _is_header(value: Any) -> bool:
+def _is_array_header(value: Any) -> bool:
     """Whether `value` is the `("HASHED", ...)` tuple in which joblib describes an array."""
     return type(value[0]) is str and value[0] == "HASHED"
 
 
-def _sorted(items: Iterable[Any]) -> list[Any] | None:
+def _try_sorted(items: Iterable[Any]) -> list[Any] | None:
     with suppress(TypeError, ArithmeticError):
         return sorted(items)
     return None

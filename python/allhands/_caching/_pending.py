@@ -23,26 +23,26 @@ class Pending(Coroutine[Any, Any, Any]):
     """
 
     def __init__(
-        self, awaiting: Callable[..., Any], blocking: Callable[..., Any], *arguments: Any
+        self, run_async: Callable[..., Any], run_blocking: Callable[..., Any], *arguments: Any
     ) -> None:
-        self._awaiting, self._blocking, self._arguments = awaiting, blocking, arguments
-        self._is_begun = False
+        self._run_async, self._run_blocking, self._arguments = run_async, run_blocking, arguments
+        self._has_started = False
         self._values: list[Any] = []
         self._pickled = _pickled(arguments)
 
     @cached_property
     def _coroutine(self) -> Any:
-        self._is_begun, self._pickled = True, None
-        return self._awaiting(*self._arguments)
+        self._has_started, self._pickled = True, None
+        return self._run_async(*self._arguments)
 
     @property
     def value(self) -> Any:
         if not self._values:
-            self._is_begun = True
+            self._has_started = True
             # The program may have changed the arguments since the call.
             if self._pickled and self._pickled != _pickled(self._arguments):
                 self._arguments = pickle.loads(self._pickled)
-            self._values.append(self._blocking(*self._arguments))
+            self._values.append(self._run_blocking(*self._arguments))
             self._arguments, self._pickled = (), None
         return self._values[0]
 
@@ -59,7 +59,7 @@ class Pending(Coroutine[Any, Any, Any]):
         self._coroutine.close()
 
     def __del__(self) -> None:
-        if not self._is_begun and not sys.is_finalizing():
+        if not self._has_started and not sys.is_finalizing():
             _ = self.value
 
     def __reduce__(self) -> Any:

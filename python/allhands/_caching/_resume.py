@@ -16,10 +16,10 @@ from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from allhands._caching._hashing import Key, _Scope, _settings
+from allhands._caching._hashing import Key, _HashScope, _module_attributes
 from allhands._serialize import _script
 from allhands._shipping import _launcher
-from allhands._shipping._code import code_frame, code_text
+from allhands._shipping._code import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_installed, loaded_text
 
 #: Names which suggest that code imports modules dynamically, or reads environment variables.
@@ -27,7 +27,7 @@ _IMPORTERS = frozenset({"import_module", "__import__"})
 _VARIABLE_READERS = frozenset({"environ", "getenv"})
 
 
-class _Described(NamedTuple):
+class _HashedDefinition(NamedTuple):
     #: The hashed object. This reference keeps its `id()` from being reused.
     value: object
     digest: str
@@ -37,10 +37,10 @@ class _Described(NamedTuple):
 
 
 #: The hashes of functions and classes at one point in time, keyed by `id()`.
-Moment = dict[int, _Described]
+DefinitionHashes = dict[int, _HashedDefinition]
 
 
-class Digests:
+class CallHasher:
     """Hashes the calls of a `Parallel(name=...)`, so a restarted program can skip finished ones.
 
     `shared` holds the settings that affect all calls, and is included in every hash.
@@ -49,37 +49,50 @@ class Digests:
     def __init__(self, shared: object) -> None:
         #: The hashes of importable functions and classes. They are computed only once, because
         #: executors import their own copies and never see the program's later changes.
-        self._imported: Moment = {}
+        self._imported: DefinitionHashes = {}
         self._sources: dict[str, tuple[str, set[str]]] = {}
-        self._shared = self.of((_launcher.PYTHON, shared), {})
+        self._shared = self.hash_value((_launcher.PYTHON, shared), {})
 
-    def of_call(self, function: str, args: object, kwargs: object, moment: Moment) -> bytes:
+    def hash_call(
+        self, function: str, args: object, kwargs: object, hashes: DefinitionHashes
+    ) -> bytes:
         """Return the digest of a call, given the digest of its function."""
-        whole = self._shared + function + self.of((args, kwargs), moment)
-        return hashlib.sha256(whole.encode()).digest()
+        combined = self._shared + function + self.hash_value((args, kwargs), hashes)
+        return hashlib.sha256(combined.encode()).digest()
 
-    def of(self, value: object, moment: Moment) -> str:
+    def hash_value(self, value: object, hashes: DefinitionHashes) -> str:
         """Hash a value together with all functions and classes that it uses, directly or not.
 
-        `moment` is a dict that caches the hashes of those functions and classes.
+        `hashes` is a dict that caches the hashes of those functions and classes.
         """
-        walk = _Walk(self)
-        found = [_Described(value, _Whole(walk).whole(value), walk.uses, walk.words)]
+        collector = _ReferenceCollector(self)
+        found = [
+            _HashedDefinition(
+                value,
+                _DefinitionHasher(collector).full_digest(value),
+                collector.uses,
+                collector.words,
+            )
+        ]
         places: dict[int, int] = {}
-        for described in found:
-            for used in described.uses:
+        for hashed in found:
+            for used in hashed.uses:
                 if places.setdefault(id(used), len(found)) == len(found):
-                    found.append(self._described(used, moment))
+                    found.append(self._hash_definition(used, hashes))
         graph = [(one.digest, [places[id(used)] for used in one.uses]) for one in found]
-        return hashlib.sha256(repr((graph, _variables(found))).encode()).hexdigest()
+        return hashlib.sha256(
+            repr((graph, _used_environment_variables(found))).encode()
+        ).hexdigest()
 
-    def _described(self, definition: Any, moment: Moment) -> _Described:
-        known = self._imported if _script.is_importable(definition) else moment
+    def _hash_definition(self, definition: Any, hashes: DefinitionHashes) -> _HashedDefinition:
+        known = self._imported if _script.is_importable(definition) else hashes
         if id(definition) not in known:
-            walk = _Walk(self)
-            parts = _Whole(walk).describe(definition)
+            collector = _ReferenceCollector(self)
+            parts = _DefinitionHasher(collector).describe(definition)
             digest = hashlib.sha256(repr(parts).encode()).hexdigest()
-            known[id(definition)] = _Described(definition, digest, walk.uses, walk.words)
+            known[id(definition)] = _HashedDefinition(
+                definition, digest, collector.uses, collector.words
+            )
         return known[id(definition)]
 
     def sources(self, modules: set[str]) -> list[str]:
@@ -92,10 +105,10 @@ class Digests:
         return [self._sources[name][0] for name in names]
 
 
-class _Walk(Key):
+class _ReferenceCollector(Key):
     """Collects the functions and classes that one value refers to."""
 
-    def __init__(self, digests: Digests) -> None:
+    def __init__(self, digests: CallHasher) -> None:
         self.digests, self.uses, self.words = digests, list[Any](), set[str]()
 
     def refer(self, definition: object) -> list[object]:
@@ -104,10 +117,10 @@ class _Walk(Key):
         return ["definition", place]
 
 
-class _Whole(_Scope):
+class _DefinitionHasher(_HashScope):
     """Hashes a value, and lists the functions and classes in it for separate hashing."""
 
-    key: _Walk
+    key: _ReferenceCollector
     ordered = dict
 
     def function(self, function: FunctionType) -> list[object]:
@@ -116,8 +129,8 @@ class _Whole(_Scope):
     def cls(self, cls: type) -> list[object]:
         return self.key.refer(cls)
 
-    def is_by_name(self, value: Any) -> bool:
-        return _script.is_importable(value) and not _is_own(sys.modules[value.__module__])
+    def is_hashed_by_name(self, value: Any) -> bool:
+        return _script.is_importable(value) and not _is_user_module(sys.modules[value.__module__])
 
     def module(self, module: ModuleType) -> list[object]:
         return [module.__name__, self.key.digests.sources({module.__name__})]
@@ -138,7 +151,10 @@ class _Whole(_Scope):
             values |= _globals(definition, modules)
             modules |= {name or module for name in _imports(code)}
             parts.append(_command_line(code))
-            constants = [*values.values(), *(inner.co_consts for inner in _script.codes(code))]
+            constants = [
+                *values.values(),
+                *(inner.co_consts for inner in _script.code_objects(code)),
+            ]
             self.key.words.update(_script.attribute_names(code), *map(_strings, constants))
         elif _script.is_importable(definition):
             values = {}
@@ -148,10 +164,15 @@ class _Whole(_Scope):
             if is_imported and _is_random(value):
                 value = value.__name__
             inner = self.inner(definition)
-            if not (digest := inner.held(value, is_imported or name.isidentifier())):
+            if not (digest := inner.captured_digest(value, is_imported or name.isidentifier())):
                 modules.add(module)
             parts.append((name, inner.with_notes(digest)))
-        return [*parts, code_text(code), code_frame(code), self.key.digests.sources(modules)]
+        return [
+            *parts,
+            bytecode_digest(code),
+            code_metadata_digest(code),
+            self.key.digests.sources(modules),
+        ]
 
 
 def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
@@ -161,7 +182,7 @@ def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
     if "__subclasses__" in attributes and (script := _script.script_of(function)):
         names += tuple(_script.subclass_names(script))
     values: dict[str, Any] = {name: found[name] for name in names if name in found}
-    values |= _settings(values, attributes)
+    values |= _module_attributes(values, attributes)
     for name, value in values.items():
         if isinstance(value, ModuleType):
             values[name] = value.__name__
@@ -175,7 +196,7 @@ def _command_line(code: CodeType) -> list[str]:
     return sys.argv[1:] if readers.intersection(_script.attribute_names(code)) else []
 
 
-def _variables(definitions: list[_Described]) -> list[tuple[str, str]]:
+def _used_environment_variables(definitions: list[_HashedDefinition]) -> list[tuple[str, str]]:
     """Return the environment variables whose names appear in the code of `definitions`.
 
     Hashing all variables would prevent resuming, because many differ at each login.
@@ -209,7 +230,7 @@ def _imports(code: CodeType) -> set[str]:
     if _IMPORTERS.intersection(_script.attribute_names(code)):
         own = [path for path in map(os.path.abspath, sys.path) if not is_installed(f"{path}/")]
         names = {module.name for module in pkgutil.iter_modules(own)}
-    for inner in _script.codes(code):
+    for inner in _script.code_objects(code):
         steps = [one for one in dis.get_instructions(inner) if one.opname != "EXTENDED_ARG"]
         # The level of a relative import is loaded two instructions before `IMPORT_NAME`.
         for level, step in zip(steps, steps[2:], strict=False):
@@ -218,7 +239,7 @@ def _imports(code: CodeType) -> set[str]:
     return names
 
 
-def _is_own(module: ModuleType) -> bool:
+def _is_user_module(module: ModuleType) -> bool:
     path = getattr(module, "__file__", None) or ""
     is_ours = module.__name__.partition(".")[0] == "allhands"
     return path.endswith(".py") and not is_installed(path) and not is_ours

@@ -23,21 +23,21 @@ if TYPE_CHECKING:
 INLINE_BYTES_MAX = 1 << 20
 
 #: The NumPy type codes of the numeric types that have the same format on all processors.
-_NUMBERS = "?bhilqBHILQefdFD"
+_PORTABLE_TYPE_CODES = "?bhilqBHILQefdFD"
 
 #: A smaller slice of a stored array is cheaper to copy than to send as a reference.
-PART_BYTES_MIN = 16 << 10
+SLICE_BYTES_MIN = 16 << 10
 
 #: Without a cluster, arrays of at least this size are written to plain files, to avoid hashing
 #: them.
-PLAIN_BYTES_MIN = 32 << 20
+UNHASHED_BYTES_MIN = 32 << 20
 #: The same threshold for a call's arguments. It is lower than for globals, whose hashes are useful
 #: for detecting that they have not changed.
-PLAIN_ARGUMENT_BYTES_MIN = 1 << 20
+UNHASHED_ARGUMENT_BYTES_MIN = 1 << 20
 
 #: The stored copies of recently sent arrays, keyed by the original's `id()`. A copy is dropped with
 #: its original, or when the limits on disk use below are exceeded.
-recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
+recent_copies: dict[int, tuple[weakref.ref[Any], Array]] = {}
 RECENT_MAX, RECENT_BYTES_MAX = 16, 2 << 30
 
 #: The stored copies of other buffers that calls still use, keyed by length and a sample of the
@@ -54,7 +54,7 @@ class ArrayDirectory:
         self._copies: Copies | None = None
 
     @classmethod
-    def of_joblib(cls, temp_folder: str | os.PathLike[str] | None) -> ArrayDirectory:
+    def from_temp_folder(cls, temp_folder: str | os.PathLike[str] | None) -> ArrayDirectory:
         parent = temp_folder or os.environ.get("JOBLIB_TEMP_FOLDER")
         return cls(os.path.expanduser(parent) if parent else None)
 
@@ -94,7 +94,7 @@ class Arrays:
         self.inline_bytes_max = inline_bytes_max
         self.writable = writable
         self.stored_bytes = 0
-        self.plain_bytes_min = PLAIN_BYTES_MIN
+        self.unhashed_bytes_min = UNHASHED_BYTES_MIN
         #: The program's `n_jobs` or `max_workers`, or 0 if it has given none.
         self.workers = 0
         self._as_memmap = as_memmap
@@ -119,16 +119,16 @@ class Arrays:
     def put(self, content: bytes | memoryview, needs_hash: bool = False) -> Array:
         self.stored_bytes += len(content)
         directory = None if needs_hash else self._directory
-        is_plain = self.same_machine and len(content) >= self.plain_bytes_min
+        is_plain = self.same_machine and len(content) >= self.unhashed_bytes_min
         if directory and (directory.parent or is_plain) and (array := directory.put(content)):
             return array
         try:
             return Array.put(content)
         except ClusterError:
-            if not recent:
+            if not recent_copies:
                 raise
         # The store may be full, so drop the cached copies and try again.
-        recent.clear()
+        recent_copies.clear()
         return Array.put(content)
 
     def put_once(self, content: bytes | memoryview) -> Array:
@@ -174,7 +174,9 @@ class Arrays:
             root = root.base
         is_file = isinstance(root, np.memmap) and isinstance(root.base, mmap.mmap)
         kind = np.memmap if is_file or self._as_memmap else np.ndarray
-        if (is_file or isinstance(root.base, Map)) and (part := self._part(array, root, kind)):
+        if (is_file or isinstance(root.base, Map)) and (
+            part := self._reduce_slice(array, root, kind)
+        ):
             return part
         # A copy of an `np.memmap` is read-only, because writes would silently miss the file.
         writable = self.writable and not (is_file and self._parts)
@@ -188,7 +190,7 @@ class Arrays:
             source = array.tobytes(order)
         return _ndarray, (source, writable, kind, array.shape, array.dtype, 0, None, order)
 
-    def _part(self, array: NDArray[Any], root: Any, kind: type) -> Any:
+    def _reduce_slice(self, array: NDArray[Any], root: Any, kind: type) -> Any:
         """Pickle `array`, a view of the memory map `root`, as a reference to the mapped file.
 
         Returns a `__reduce__` tuple, or None if the view's data must be copied instead.
@@ -207,25 +209,28 @@ class Arrays:
             if root.mode in ("r+", "w+") and self.same_machine and self._open(root):
                 return _writable_file, (root.filename, start, length, *layout)
             whole = self._open(root) if root.mode == "r" and self._directory else None
-        if whole is None or array.nbytes < PART_BYTES_MIN:
+        if whole is None or array.nbytes < SLICE_BYTES_MIN:
             return None
         return _ndarray, (whole.slice(start, start + length), self.writable, kind, *layout)
 
     def _open(self, root: Any) -> Array | None:
         if root.base not in self._opened:
-            is_there = _mapped_path(_address(root)) == os.path.realpath(root.filename or "")
-            is_steady = is_there and (self.same_machine or _settle(root.filename))
-            self._opened[root.base] = Array.open(root.filename) if is_steady else None
+            is_same_file = _mapped_path(_address(root)) == os.path.realpath(root.filename or "")
+            is_stable = is_same_file and (self.same_machine or _flush_for_mtime(root.filename))
+            self._opened[root.base] = Array.open(root.filename) if is_stable else None
         return self._opened[root.base]
 
     def _store(self, owner: object, content: Callable[[], bytes | memoryview]) -> Array:
         key, stored = id(owner), self._stored
         if key not in stored:
             # A weak reference, so that the stored copy is dropped when the caller drops the array.
-            gone = weakref.ref(owner, lambda _: stored.pop(key, None))
+            reference = weakref.ref(owner, lambda _: stored.pop(key, None))
             # Keep no copies in a user's `temp_folder`: joblib leaves it empty after the calls.
             is_kept = self._directory and not self._directory.parent
-            stored[key] = gone, self._reuse(owner, content()) if is_kept else self.put(content())
+            stored[key] = (
+                reference,
+                self._reuse(owner, content()) if is_kept else self.put(content()),
+            )
         return stored[key][1]
 
     def _reuse(self, owner: object, content: bytes | memoryview) -> Array:
@@ -234,16 +239,17 @@ class Arrays:
         If `owner` was stored recently and has not changed since, return the existing copy.
         """
         key = id(owner)
-        _, array = recent.pop(key, (None, None))
+        _, array = recent_copies.pop(key, (None, None))
         if array is None or not array.equals(content):
             del array
             array = self.put(content)
-        recent[key] = weakref.ref(owner, lambda _, pop=recent.pop: pop(key, None)), array  # type: ignore[misc]
-        room = RECENT_BYTES_MAX
-        for place, (other, (_, kept)) in enumerate(reversed(recent.copy().items())):
-            room -= kept.nbytes
-            if place >= RECENT_MAX or room < 0:
-                recent.pop(other, None)
+        reference = weakref.ref(owner, lambda _, pop=recent_copies.pop: pop(key, None))  # type: ignore[misc]
+        recent_copies[key] = reference, array
+        bytes_left = RECENT_BYTES_MAX
+        for place, (other, (_, kept)) in enumerate(reversed(recent_copies.copy().items())):
+            bytes_left -= kept.nbytes
+            if place >= RECENT_MAX or bytes_left < 0:
+                recent_copies.pop(other, None)
         return array
 
     # The callbacks in `_stored` form a reference cycle. Breaking it frees the copies without
@@ -251,18 +257,18 @@ class Arrays:
     __del__ = forget
 
 
-class Attached(Arrays):
+class AttachedArrays(Arrays):
     """Collects the arrays in a task's result, to send them in the same message as its pickle."""
 
     def __init__(self) -> None:
-        super().__init__(PART_BYTES_MIN, writable=True)
+        super().__init__(SLICE_BYTES_MIN, writable=True)
         self.buffers: list[memoryview] = []
 
     def _store(self, owner: object, content: Callable[[], bytes | memoryview]) -> Any:
         return pickle.PickleBuffer(content())
 
 
-def plain_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | None:
+def contiguous_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | None:
     """Return the type, shape, dtype and order of a contiguous array of numbers, or else None."""
     kind = type(value)
     if kind.__name__ != "ndarray" or kind.__module__ != "numpy":
@@ -270,7 +276,13 @@ def plain_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | None:
     dtype, flags, base = value.dtype, value.flags, value.base
     # Memory maps and read-only arrays need the full pickler, so they are excluded here.
     is_own = flags.writeable and (base is None or (type(base) is kind and base.base is None))
-    if is_own and flags.forc and value.size and dtype.char in _NUMBERS and dtype.isbuiltin == 1:
+    if (
+        is_own
+        and flags.forc
+        and value.size
+        and dtype.char in _PORTABLE_TYPE_CODES
+        and dtype.isbuiltin == 1
+    ):
         return kind, value.shape, dtype.str, "C" if flags.c_contiguous else "F"
     return None
 
@@ -289,7 +301,7 @@ def _mapped_path(address: int) -> str | None:
     return None
 
 
-def _settle(path: str) -> bool:
+def _flush_for_mtime(path: str) -> bool:
     """Flush a file to disk, and return whether its mtime can be trusted to reveal later writes.
 
     On Linux, a write through a memory map updates the mtime only if the page has no unflushed

@@ -21,18 +21,18 @@ from allhands._serialize import _functions, _script
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
 from allhands._serialize._pickling import (
-    BY_NAME,
-    DEFINITIONS,
-    IN_GLOBAL,
+    DEFINITION_TYPES,
+    GLOBAL_NOTE_PREFIX,
+    PICKLED_BY_NAME,
     Parcel,
     Pickler,
     Reduced,
     digest_of,
-    unless_known,
+    reduce_unless_defined,
 )
 
 #: A placeholder key that represents the call itself, where other keys name globals.
-_CALL: Key = "", ""
+_CALL_KEY: Key = "", ""
 
 
 class Lifetime(enum.Enum):
@@ -53,11 +53,11 @@ class Lifetime(enum.Enum):
 
 #: Maps each group of globals to its state when the program last sent it (the pickle's digest and
 #: the values' ids) and its version number.
-_sent: dict[tuple[Key, ...], tuple[object, int]] = {}
-_changes = itertools.count()
+_last_sent: dict[tuple[Key, ...], tuple[object, int]] = {}
+_version_numbers = itertools.count()
 
 
-class Sender:
+class CallSerializer:
     """Pickles the calls of one `Parallel`, `Executor` or `@task`, with the globals they use."""
 
     def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
@@ -93,8 +93,8 @@ class Sender:
                 packer = _Packer(self, call, groups, is_initializer)
                 packer.is_shared = is_shared
                 parcel = packer.pack(inline_bytes_max)
-            except _Entangled as entangled:
-                both = {key for one in entangled.keys for key in groups.get(one, (one,))}
+            except _MustPickleTogether as conflict:
+                both = {key for one in conflict.keys for key in groups.get(one, (one,))}
                 groups |= dict.fromkeys(both, tuple(sorted(both)))
                 continue
             if is_initializer:
@@ -108,20 +108,20 @@ class Sender:
             return parcel, packer
 
 
-class _Entangled(BaseException):
+class _MustPickleTogether(BaseException):
     """Raised when the globals in `keys` must be pickled together."""
 
     def __init__(self, *keys: Key) -> None:
         self.keys = keys
 
 
-class _Part(NamedTuple):
+class _PickledGroup(NamedTuple):
     """The pickle of one group of globals, or of the call."""
 
     parcel: Parcel
     #: The other globals that the pickle, or a function in it, refers to.
     uses: list[Key]
-    has_memo: bool
+    has_lru_cache: bool
     #: The globals whose values are in the pickle only as references by name.
     held: list[Key]
 
@@ -130,50 +130,61 @@ class _Packer:
     """Makes one attempt to pickle a call and its globals, grouped as `groups` says."""
 
     def __init__(
-        self, sender: Sender, call: object, groups: dict[Key, tuple[Key, ...]], is_initializer: bool
+        self,
+        serializer: CallSerializer,
+        call: object,
+        groups: dict[Key, tuple[Key, ...]],
+        is_initializer: bool,
     ) -> None:
-        self.sender, self._call, self._groups = sender, call, groups
+        self.serializer, self._call, self._groups = serializer, call, groups
         self._is_initializer = is_initializer
         #: The globals that an initializer's functions assign.
         self.assigned: set[Key] = set()
         #: The pickle of each group of globals, in the order in which they must be unpickled.
-        self.parts: dict[tuple[Key, ...], _Part] = {}
-        self._begun: list[tuple[Key, ...]] = []
+        self.parts: dict[tuple[Key, ...], _PickledGroup] = {}
+        self._in_progress: list[tuple[Key, ...]] = []
         self._absent: dict[Key, None] = {}
         #: Maps the `id()` of each mutable object to the object and the global that contains it.
-        self._held: dict[int, tuple[object, Key]] = {}
+        self._owners: dict[int, tuple[object, Key]] = {}
         self._call_memo: dict[int, tuple[int, object]] = {}
         self.is_shared = self.has_class = False
 
     def pack(self, inline_bytes_max: float) -> Parcel:
-        keys = self._group(_CALL)
+        keys = self._group(_CALL_KEY)
         self._add(keys, inline_bytes_max)
         call = self.parts.pop(keys)
         if not (self.parts or self._absent or self.has_class) and len(keys) == 1:
             return call.parcel
         lazy = [key for own in self.parts if all(map(_is_lazy, own)) for key in own]
         parts = [
-            (own, self._version(own, part), part.parcel, self._inputs(own, part, own[0] in lazy))
+            (
+                own,
+                self._version(own, part),
+                part.parcel,
+                self._dependencies(own, part, own[0] in lazy),
+            )
             for own, part in self.parts.items()
         ]
         # An initializer's pickle omits the id of the run, so that the next `Parallel` sends the
         # same pickle and reuses the initialized processes.
-        round, prepared = (b"", self.assigned) if self._is_initializer else (self.sender.round, ())
-        kept = lazy if round and self.sender.lifetime is Lifetime.CALL else None
+        round, prepared = (
+            (b"", self.assigned) if self._is_initializer else (self.serializer.round, ())
+        )
+        kept = lazy if round and self.serializer.lifetime is Lifetime.CALL else None
         whole = Reduced(
             install, [*self._absent], parts, round, keys[1:], call.parcel, kept, sorted(prepared)
         )
-        return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
+        return Pickler(self.serializer.arrays).pack(whole, inline_bytes_max)
 
-    def need(self, key: Key, by: Key) -> None:
+    def ensure_pickled(self, key: Key, by: Key) -> None:
         """Pickle the global `key` now, unless it is already pickled.
 
         `by` is the global or call that refers to `key`. If `key` in turn refers to `by`, this
-        raises `_Entangled`, so that the two are pickled together.
+        raises `_MustPickleTogether`, so that the two are pickled together.
         """
         keys = self._group(key)
-        if keys in self._begun:
-            raise _Entangled(key, by)
+        if keys in self._in_progress:
+            raise _MustPickleTogether(key, by)
         if keys not in self.parts:
             self._add(keys)
 
@@ -182,52 +193,56 @@ class _Packer:
 
     def _add(self, keys: tuple[Key, ...], inline_bytes_max: float | None = None) -> None:
         pickler = _CallPickler(self, keys)
-        values = [self._call if key == _CALL else _value(key) for key in keys]
-        self._begun.append(keys)
+        values = [self._call if key == _CALL_KEY else _value(key) for key in keys]
+        self._in_progress.append(keys)
         try:
             if inline_bytes_max is None:
                 parcel = pickler.pack(values)
-                if held := self._prepared_in(pickler, keys):
+                if held := self._initializer_globals_in(pickler, keys):
                     pickler = _CallPickler(self, keys)
-                    pickler.refer(held)
+                    pickler.refer_by_name(held)
                     parcel = pickler.pack(values)
             else:
                 parcel = pickler.pack(values if len(keys) > 1 else self._call, inline_bytes_max)
         except Exception as error:
             # Python 3.14's pickle adds notes of its own, so search for ours by its prefix.
             notes = getattr(error, "__notes__", ())
-            if keys[0] != _CALL and not any(note.startswith(IN_GLOBAL) for note in notes):
-                error.add_note(f"{IN_GLOBAL} {keys[0][1]!r}")
+            if keys[0] != _CALL_KEY and not any(
+                note.startswith(GLOBAL_NOTE_PREFIX) for note in notes
+            ):
+                error.add_note(f"{GLOBAL_NOTE_PREFIX} {keys[0][1]!r}")
             raise
-        self._begun.pop()
-        self.parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo, pickler.held)
-        if keys[0] != _CALL:
-            self._hold(keys[0], pickler.memo.copy(), len(pickler.held))
+        self._in_progress.pop()
+        self.parts[keys] = _PickledGroup(parcel, pickler.uses, pickler.has_lru_cache, pickler.held)
+        if keys[0] != _CALL_KEY:
+            self._record_owner(keys[0], pickler.memo.copy(), len(pickler.held))
         elif self.is_shared:
             self._call_memo = pickler.memo.copy()
         for key in pickler.uses:
             if key[1] not in (_script.namespace(key[0]) or ()):
                 self._absent[key] = None
-            elif (other := self._group(key)) not in self.parts and other not in self._begun:
+            elif (other := self._group(key)) not in self.parts and other not in self._in_progress:
                 self._add(other)
-        if keys[0] == _CALL and self._held:
-            for shared in self._held.keys() & pickler.memo.copy().keys():
-                if self._is_shared_with_call(*self._held[shared]):
-                    raise _Entangled(_CALL, self._held[shared][1])
+        if keys[0] == _CALL_KEY and self._owners:
+            for shared in self._owners.keys() & pickler.memo.copy().keys():
+                if self._is_shared_with_call(*self._owners[shared]):
+                    raise _MustPickleTogether(_CALL_KEY, self._owners[shared][1])
 
     def _is_shared_with_call(self, value: object, holder: Key) -> bool:
         # In a process pool, arguments are copies. They must not replace an initialized global.
-        is_kept = self._is_initializer or self.sender.is_pool or holder in self.sender.prepared
+        is_kept = (
+            self._is_initializer or self.serializer.is_pool or holder in self.serializer.prepared
+        )
         return type(value) is object or not is_kept
 
     def held(self) -> dict[int, object]:
-        held = {at: one[0] for at, one in self._held.items() if self._is_shared_with_call(*one)}
+        held = {at: one[0] for at, one in self._owners.items() if self._is_shared_with_call(*one)}
         own = self._call_memo.items()
         return held | {
             at: one for at, (_, one) in own if type(one) not in _IMMUTABLE and has_identity(one)
         }
 
-    def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
+    def _initializer_globals_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
         """Return the mutable globals in `pickler`'s output that the user's `initializer` uses.
 
         Tasks must see what the initializer does to these globals on the worker, but the pickle
@@ -235,7 +250,7 @@ class _Packer:
         globals in place of their values.
         """
         found: dict[int, Key] = {}
-        prepared = self.sender.prepared
+        prepared = self.serializer.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
         for key in prepared if memo else ():
             value = (_script.namespace(key[0]) or {}).get(key[1])
@@ -243,40 +258,40 @@ class _Packer:
                 found.setdefault(id(value), key)
         return list(found.values())
 
-    def _hold(self, key: Key, memo: dict[int, tuple[int, object]], first: int) -> None:
+    def _record_owner(self, key: Key, memo: dict[int, tuple[int, object]], first: int) -> None:
         for identity, (place, value) in memo.items():
             if place >= first and type(value) not in _IMMUTABLE and has_identity(value):
-                holder = self._held.setdefault(identity, (value, key))[1]
+                holder = self._owners.setdefault(identity, (value, key))[1]
                 if holder != key:
-                    raise _Entangled(key, holder)
+                    raise _MustPickleTogether(key, holder)
 
     def version_of(self, key: Key) -> Version:
         return self._version(self._group(key), self.parts[self._group(key)])
 
-    def _version(self, keys: tuple[Key, ...], part: _Part) -> Version:
+    def _version(self, keys: tuple[Key, ...], part: _PickledGroup) -> Version:
         # The initializer has rebound this global on workers, so mutations of the program's own
         # object must not produce a new version.
-        replaced = self.sender.replaced.get(keys[0])
+        replaced = self.serializer.replaced.get(keys[0])
         if replaced and len(keys) == 1 and replaced[0] is _value(keys[0]):
             return replaced[1]
         digest = digest_of(part.parcel, *(repr(self.version_of(key)).encode() for key in part.held))
-        if not self.sender.is_program:
+        if not self.serializer.is_program:
             return digest, None
         # Compare ids as well, because assigning an equal value, as in `results = []`, is a change.
         now = digest, [id(_value(key)) for key in keys]
-        before, number = _sent.get(keys, (None, 0))
+        before, number = _last_sent.get(keys, (None, 0))
         if before != now:
-            _sent[keys] = now, (number := next(_changes))
+            _last_sent[keys] = now, (number := next(_version_numbers))
         return now[0], number
 
-    def _inputs(self, keys: tuple[Key, ...], part: _Part, is_lazy: bool) -> list[Key]:
+    def _dependencies(self, keys: tuple[Key, ...], part: _PickledGroup, is_lazy: bool) -> list[Key]:
         """Return the globals whose changes invalidate the state that is cached in `keys`.
 
         For a `functools.cache`, they are those that its function uses, directly or not.
         """
-        if is_lazy and self.sender.lifetime is not Lifetime.PROCESS:
+        if is_lazy and self.serializer.lifetime is not Lifetime.PROCESS:
             return [*self._absent, *(key for own in self.parts if own != keys for key in own)]
-        todo = [part] if part.has_memo else []
+        todo = [part] if part.has_lru_cache else []
         reached: dict[Key, None] = {}
         while todo:
             for key in todo.pop().uses:
@@ -302,13 +317,13 @@ class _CallPickler(ArgumentPickler):
     _dynamic_function_reduce = _functions.reduce
 
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
-        super().__init__(packer.sender.arrays)
+        super().__init__(packer.serializer.arrays)
         self._packer, self._keys = packer, keys
         self.uses: list[Key] = []
-        self.has_memo, self._lasting = False, itertools.count()
+        self.has_lru_cache, self._preserved_numbers = False, itertools.count()
         self.held: list[Key] = []
 
-    def refer(self, held: list[Key]) -> None:
+    def refer_by_name(self, held: list[Key]) -> None:
         """Make this pickler write the names of the globals in `held` instead of their values.
 
         Unpickling looks the names up in the executor process, so tasks see any changes that the
@@ -317,7 +332,7 @@ class _CallPickler(ArgumentPickler):
         import pickletools
 
         for key in held:
-            self._packer.need(key, self._keys[0])
+            self._packer.ensure_pickled(key, self._keys[0])
             # `reducer_override` is not called for lists and dicts. So preload the object into the
             # memo of both the pickler and the unpickler.
             lookup = pickletools.optimize(pickle.dumps(Reduced(as_arrived, *key), 3))
@@ -327,34 +342,38 @@ class _CallPickler(ArgumentPickler):
         self.uses += held
 
     def reducer_override(self, value: Any) -> Any:
-        if id(value) in BY_NAME:
+        if id(value) in PICKLED_BY_NAME:
             return NotImplemented
         kind = type(value)
         if kind is object:
             # A sentinel must keep its identity when globals are reloaded, since a cache may hold
             # it.
-            return outlasting, (next(self._lasting), Reduced(object))
-        if not isinstance(value, DEFINITIONS):
+            return outlasting, (next(self._preserved_numbers), Reduced(object))
+        if not isinstance(value, DEFINITION_TYPES):
             if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
                 from allhands._serialize import _multiprocessing
 
                 # A global array in shared memory stays shared, as it would in a forked process.
-                if self._keys[0] != _CALL and (
+                if self._keys[0] != _CALL_KEY and (
                     view := _multiprocessing.reduce_view(value, self.arrays)
                 ):
                     return view
             return super().reducer_override(value)
-        place = _script.place_of(value)
+        place = _script.qualified_name(value)
         if place and (key := (place[0], place[1][0])) not in self._keys:
-            self._packer.need(key, self._keys[0])
+            self._packer.ensure_pickled(key, self._keys[0])
             self.uses.append(key)
             return _script.find, (place,)
         reduced = super().reducer_override(value)
         if reduced is NotImplemented:
             return reduced
-        if kind is _script.MEMOIZED:
-            self.has_memo = True
-            return outlasting, (next(self._lasting), Reduced(reduced[0], *reduced[1])), reduced[2]
+        if kind is _script.LRU_CACHE_TYPE:
+            self.has_lru_cache = True
+            return (
+                outlasting,
+                (next(self._preserved_numbers), Reduced(reduced[0], *reduced[1])),
+                reduced[2],
+            )
         if isinstance(value, FunctionType) and (script := _script.script_of(value)):
             make, (code, _, *more), state, *rest = reduced
             state[1]["__globals__"] = {}
@@ -369,7 +388,7 @@ class _CallPickler(ArgumentPickler):
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
         self._packer.has_class = True
-        return *unless_known(cls, make, args), (fill, state), None, None, refill
+        return *reduce_unless_defined(cls, make, args), (fill, state), None, None, refill
 
 
 def _is_lazy(key: Key) -> bool:
@@ -391,7 +410,7 @@ def has_identity(value: object) -> bool:
     kind = type(value)
     if kind is object or isinstance(value, dict | list | set | bytearray | deque | SimpleNamespace):
         return True
-    if isinstance(value, (*DEFINITIONS, enum.Enum, Reduced)):
+    if isinstance(value, (*DEFINITION_TYPES, enum.Enum, Reduced)):
         return False
     if _script.namespace(kind.__module__) is not None:
         return True

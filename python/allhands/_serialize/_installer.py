@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Any, TypeAlias
 
 from allhands._serialize import _script
-from allhands._serialize._pickling import PLAIN, Parcel, unfilled, unpack
+from allhands._serialize._pickling import SCALAR_TYPES, Parcel, skeleton_classes, unpack
 
 #: Identifies a global: (the script's module name, the variable's name).
 Key: TypeAlias = tuple[str, str]
@@ -29,27 +29,27 @@ Version: TypeAlias = tuple[bytes, int | None]
 _OUTDATED: Version = b"", None
 
 #: Values of these types never need to be unpickled again: the first copy can be reused.
-_CONSTANT = PLAIN | {str, bytes, ModuleType}
+_IMMUTABLE_TYPES = SCALAR_TYPES | {str, bytes, ModuleType}
 
 #: The version of each global, or None if the sender had no such global.
-_installed: dict[Key, Version | None] = {}
+_installed_versions: dict[Key, Version | None] = {}
 #: The value of each global as it was unpickled. A task may have rebound the global since.
-_arrived: dict[Key, Any] = {}
+_original_values: dict[Key, Any] = {}
 #: The original length of each global that is a dict, list or set, to detect added items.
 _lengths: dict[Key, int | None] = {}
 #: Maps each global that caches results to the globals whose changes invalidate that cache.
-_inputs: dict[Key, set[Key]] = {}
+_dependencies: dict[Key, set[Key]] = {}
 #: For each global, the id of the last `Parallel` run that used it.
-_rounds: dict[Key, bytes] = {}
+_last_round: dict[Key, bytes] = {}
 #: The globals and classes that the initializer has set up. They are not reset between calls.
-_prepared: set[Key | type] = set()
+_set_by_initializer: set[Key | type] = set()
 #: The initializer's values and versions of globals that a nested call has overwritten with its
 #: caller's values. The next call restores them.
 _displaced: dict[Key, tuple[object, Version | None]] = {}
 #: The `functools` caches and sentinels inside each global, numbered in pickling order. They are
 #: reused when the global is unpickled again.
-_lasting: dict[Key, dict[int, object]] = {}
-_installing = threading.RLock()
+_preserved: dict[Key, dict[int, object]] = {}
+_install_lock = threading.RLock()
 
 #: Describes the value being unpickled: (whether it is being reset, its caches and sentinels to
 #: reuse).
@@ -75,89 +75,93 @@ def install(
     `prepared`: if the call is an initializer, the globals that it assigns.
     """
     global assignments
-    with _installing:
-        _prepared.update(prepared)
+    with _install_lock:
+        _set_by_initializer.update(prepared)
         while _displaced:
             key, own = _displaced.popitem()
-            _namespace(key)[key[1]], _installed[key] = own
+            _namespace(key)[key[1]], _installed_versions[key] = own
             assignments += 1
-        absent = absent if lazy is None else [*absent, *_strays()]
+        absent = absent if lazy is None else [*absent, *_task_created_globals()]
         renewed = _enter_round(round, [*absent, *(key for keys, *_ in parts for key in keys)], lazy)
-        deleted = {key for key in absent if _installed.get(key) is not None}
+        deleted = {key for key in absent if _installed_versions.get(key) is not None}
         assignments += len(deleted)
         _remove(deleted | renewed.intersection(absent))
-        _installed.update(dict.fromkeys(absent))
-        if _inputs:
-            changed = [k for keys, version, *_ in parts for k in keys if not _has(k, version)]
-            _outdate(deleted.union(shared, _installed.keys() & changed))
+        _installed_versions.update(dict.fromkeys(absent))
+        if _dependencies:
+            changed = [
+                k for keys, version, *_ in parts for k in keys if not _has_version(k, version)
+            ]
+            _invalidate_dependents(deleted.union(shared, _installed_versions.keys() & changed))
         for keys, version, parcel, inputs in parts:
             _install_part(keys, version, parcel, renewed.issuperset(keys), lazy is not None)
             for key in keys if inputs else ():
-                _inputs.setdefault(key, set()).update(inputs or ())
+                _dependencies.setdefault(key, set()).update(inputs or ())
         loaded = _unpack(call, lazy is not None, {})
         if shared:
             _assign(shared, loaded[1:], _OUTDATED)
         return loaded[0] if shared else loaded
 
 
-def _strays() -> list[Key]:
+def _task_created_globals() -> list[Key]:
     """Return the globals that the program never sent, which tasks created through `globals()`."""
     keys = [("__main__", name) for name in _namespace(("__main__", "")) if name[:2] != "__"]
     return [
         key
         for key in keys
-        if key not in _prepared and not _installed.get(key) and _rounds.get(key) != b""
+        if key not in _set_by_initializer
+        and not _installed_versions.get(key)
+        and _last_round.get(key) != b""
     ]
 
 
 def _enter_round(round: bytes, used: list[Key], lazy: list[Key] | None) -> set[Key]:
     """Return those of the `used` globals that have to be renewed."""
-    used = [key for key in used if key not in _prepared]
-    of_others = {key for key in used if _rounds.get(key, b"") != round}
-    _rounds.update(dict.fromkeys(used, round))
-    of_call = [] if lazy is None else [key for key in used if key not in lazy]
-    if lazy and not of_others:
-        _check_filled([key for key in lazy if key not in _prepared], of_call)
-    return of_others.union(of_call)
+    used = [key for key in used if key not in _set_by_initializer]
+    from_other_rounds = {key for key in used if _last_round.get(key, b"") != round}
+    _last_round.update(dict.fromkeys(used, round))
+    per_call = [] if lazy is None else [key for key in used if key not in lazy]
+    if lazy and not from_other_rounds:
+        _warn_if_set_together([key for key in lazy if key not in _set_by_initializer], per_call)
+    return from_other_rounds.union(per_call)
 
 
 def _install_part(
-    keys: tuple[Key, ...], version: Version, parcel: Parcel, is_renewed: bool, is_alone: bool
+    keys: tuple[Key, ...], version: Version, parcel: Parcel, is_renewed: bool, is_exclusive: bool
 ) -> None:
-    first, is_current = keys[0], all(_has(key, version) for key in keys)
-    if is_current and is_renewed and type(_arrived.get(first, [])) in _CONSTANT:
-        _assign(keys, [_arrived[first]], version)
+    first, is_current = keys[0], all(_has_version(key, version) for key in keys)
+    if is_current and is_renewed and type(_original_values.get(first, [])) in _IMMUTABLE_TYPES:
+        _assign(keys, [_original_values[first]], version)
     elif is_renewed or not is_current:
-        for key in keys if is_alone else ():
-            if key in _prepared and version[1] is None:
-                _displaced[key] = _namespace(key).get(key[1]), _installed.get(key)
+        for key in keys if is_exclusive else ():
+            if key in _set_by_initializer and version[1] is None:
+                _displaced[key] = _namespace(key).get(key[1]), _installed_versions.get(key)
             # Drop the old value before unpickling, so that a large value is never in memory twice.
             _remove([key])
-        lasting = _lasting[first] = _lasting.get(first, {}) if is_current else {}
-        _assign(keys, _unpack(parcel, is_renewed, lasting), version)
+        preserved = _preserved[first] = _preserved.get(first, {}) if is_current else {}
+        _assign(keys, _unpack(parcel, is_renewed, preserved), version)
 
 
-def prepare(initialize: Callable[[], object]) -> None:
+def run_initializer(initialize: Callable[[], object]) -> None:
     """Run an initializer, and record the globals that it sets, so that they are never reset.
 
     Only plain data, such as a list of numbers, can be checked for changes. Any other object that
     the initializer could reach counts as changed: it may now hold state that a pickle would not
     show, such as a connection.
     """
-    before = {key: (value, _pickled(value)) for key, value in _arrived.items()}
+    before = {key: (value, _serialize_plain_data(value)) for key, value in _original_values.items()}
     initialize()
-    _prepared.update(_attributes)
-    for script in {"__main__", *(script for script, _ in _installed)}:
+    _set_by_initializer.update(_attributes)
+    for script in {"__main__", *(script for script, _ in _installed_versions)}:
         for name, value in _namespace((script, "")).items():
             old, pickled = before.get((script, name), (None, None))
-            if pickled is None or old is not value or pickled != _pickled(value):
-                _prepared.add((script, name))
+            if pickled is None or old is not value or pickled != _serialize_plain_data(value):
+                _set_by_initializer.add((script, name))
 
 
-def _check_filled(lazy: list[Key], others: list[Key]) -> None:
+def _warn_if_set_together(lazy: list[Key], others: list[Key]) -> None:
     """Warn if a task has filled a lazy global together with one that is about to be renewed."""
-    filled = next(filter(_is_set, lazy), None)
-    if filled and (other := next(filter(_is_set, others), None)):
+    filled = next(filter(_is_modified, lazy), None)
+    if filled and (other := next(filter(_is_modified, others), None)):
         text = (
             f"a task has filled the global {filled[1]!r}, which later calls of this Parallel keep, "
             f"and has set {other[1]!r}, which they do not. If the two belong together, make "
@@ -170,32 +174,32 @@ def _length(value: object) -> int | None:
     return len(value) if isinstance(value, dict | list | set) else None
 
 
-def _is_set(key: Key) -> bool:
+def _is_modified(key: Key) -> bool:
     value = _namespace(key).get(key[1])
-    return value is not _arrived.get(key) or _length(value) != _lengths.get(key)
+    return value is not _original_values.get(key) or _length(value) != _lengths.get(key)
 
 
-def _outdate(changed: set[Key]) -> None:
-    for key in [key for key, inputs in _inputs.items() if not changed.isdisjoint(inputs)]:
-        del _inputs[key]
-        if key not in _prepared or _lasting.get(key):
-            _installed[key] = _OUTDATED
+def _invalidate_dependents(changed: set[Key]) -> None:
+    for key in [key for key, inputs in _dependencies.items() if not changed.isdisjoint(inputs)]:
+        del _dependencies[key]
+        if key not in _set_by_initializer or _preserved.get(key):
+            _installed_versions[key] = _OUTDATED
 
 
-def _has(key: Key, version: Version) -> bool:
-    if key not in _installed and key[1] in _namespace(key):
+def _has_version(key: Key, version: Version) -> bool:
+    if key not in _installed_versions and key[1] in _namespace(key):
         # A task has created this global through `globals()`, so keep its value.
-        _installed[key] = version
-    own = _installed.get(key)
+        _installed_versions[key] = version
+    own = _installed_versions.get(key)
     if own is None or own[0] != version[0]:
         return False
     if own[1] is None:
-        own = _installed[key] = version
+        own = _installed_versions[key] = version
     return version[1] in (None, own[1])
 
 
-def _unpack(parcel: Parcel, is_renewed: bool, lasting: dict[int, object]) -> Any:
-    token = _current.set((is_renewed, lasting))
+def _unpack(parcel: Parcel, is_renewed: bool, preserved: dict[int, object]) -> Any:
+    token = _current.set((is_renewed, preserved))
     try:
         return unpack(parcel)
     finally:
@@ -206,15 +210,15 @@ def _assign(keys: tuple[Key, ...], values: list[Any], version: Version) -> None:
     global assignments
     assignments += 1
     for key, value in zip(keys, values, strict=True):
-        _namespace(key)[key[1]] = _arrived[key] = value
-        _installed[key], _lengths[key] = version, _length(value)
+        _namespace(key)[key[1]] = _original_values[key] = value
+        _installed_versions[key], _lengths[key] = version, _length(value)
 
 
 def _remove(keys: Iterable[Key]) -> None:
     for key in keys:
         _namespace(key).pop(key[1], None)
-        _arrived.pop(key, None)
-        _installed[key] = _lengths[key] = None
+        _original_values.pop(key, None)
+        _installed_versions[key] = _lengths[key] = None
 
 
 def _namespace(key: Key) -> dict[str, Any]:
@@ -224,7 +228,7 @@ def _namespace(key: Key) -> dict[str, Any]:
 def as_arrived(script: str, name: str) -> Any:
     """Return the value that a global had when it was unpickled, even if a task has rebound it."""
     key = script, name
-    return _arrived[key] if key in _arrived else _namespace(key)[name]
+    return _original_values[key] if key in _original_values else _namespace(key)[name]
 
 
 def outlasting(number: int, new: object) -> object:
@@ -236,19 +240,21 @@ def outlasting(number: int, new: object) -> object:
 #: for comparison, and other values as None.
 _attributes: weakref.WeakKeyDictionary[type, dict[str, bytes | None]] = weakref.WeakKeyDictionary()
 #: The names of the attributes that Python or a metaclass gave each class when it was created.
-_innate: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
+_builtin_attributes: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
 
 
 def refill(cls: type, how: tuple[Any, Any]) -> None:
     """Give a class the program's attributes: all if it is renewed, or else those that changed."""
     fill, (attributes, rest) = how
-    unfilled.discard(cls)
-    is_renewed = _current.get((False, None))[0] and cls not in _prepared
-    before, innate = _attributes.get(cls, {}), _innate.setdefault(cls, {*vars(cls)})
-    now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}
+    skeleton_classes.discard(cls)
+    is_renewed = _current.get((False, None))[0] and cls not in _set_by_initializer
+    before, builtin = _attributes.get(cls, {}), _builtin_attributes.setdefault(cls, {*vars(cls)})
+    now = _attributes[cls] = {
+        name: _serialize_plain_data(value) for name, value in attributes.items()
+    }
     # Remove the attributes that were not sent. cloudpickle also omits those equal to a base's.
     for name in vars(cls).keys() - now.keys() - {"__module__", "__doc__"}:
-        if name in before or (is_renewed and name not in innate and not name.endswith("__")):
+        if name in before or (is_renewed and name not in builtin and not name.endswith("__")):
             type.__delattr__(cls, name)
     for name, pickled in () if is_renewed else now.items():
         if pickled is not None and pickled == before.get(name):
@@ -256,8 +262,8 @@ def refill(cls: type, how: tuple[Any, Any]) -> None:
     fill(cls, (attributes, rest))
 
 
-def _pickled(value: object) -> bytes | None:
-    if type(value) in PLAIN or type(value) in (str, list, dict, set, tuple):
+def _serialize_plain_data(value: object) -> bytes | None:
+    if type(value) in SCALAR_TYPES or type(value) in (str, list, dict, set, tuple):
         with suppress(Exception):
             return marshal.dumps(value, 2)  # type: ignore[arg-type]
     return None

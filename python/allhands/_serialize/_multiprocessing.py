@@ -28,7 +28,7 @@ from allhands._serialize._arrays import Arrays
 from allhands._serialize._pickling import dumps
 
 _QUEUES = queues.Queue, queues.SimpleQueue
-_SERVED = (
+_PROXIED_TYPES = (
     synchronize.SemLock,
     synchronize.Condition,
     synchronize.Event,
@@ -52,7 +52,7 @@ def reduce(value: Any, arrays: Arrays) -> Any:
             "other machines cannot reach the manager"
         )
     is_memory = hasattr(value, "_wrapper") and type(type(value)).__module__ == "_ctypes"
-    if not is_memory and not isinstance(value, (*_SERVED, sharedctypes.SynchronizedBase)):
+    if not is_memory and not isinstance(value, (*_PROXIED_TYPES, sharedctypes.SynchronizedBase)):
         return NotImplemented
     if not arrays.same_machine:
         raise pickle.PicklingError(
@@ -153,12 +153,12 @@ def _respond(request: bytes) -> bytes:
         return dumps(("error", error))
 
 
-class _Links(threading.local):
+class _Connections(threading.local):
     def __init__(self) -> None:
-        self.of: dict[tuple[int, str], Any] = {}
+        self.by_address: dict[tuple[int, str], Any] = {}
 
 
-_links = _Links()
+_connections = _Connections()
 
 
 class _Proxy:
@@ -185,10 +185,12 @@ class _Proxy:
 
     def _request(self, name: str, call: object) -> Any:
         key = os.getpid(), self._address
-        if key not in _links.of:
-            _links.of[key] = connection.Client(self._address, authkey=current_process().authkey)
-        _links.of[key].send_bytes(dumps((self._identity, name, call)))
-        kind, value = _links.of[key].recv()
+        if key not in _connections.by_address:
+            _connections.by_address[key] = connection.Client(
+                self._address, authkey=current_process().authkey
+            )
+        _connections.by_address[key].send_bytes(dumps((self._identity, name, call)))
+        kind, value = _connections.by_address[key].recv()
         if kind == "error":
             raise value
         if kind == "method":

@@ -28,27 +28,27 @@ from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID as CLASS_OF_ID
 from allhands._errors import ClusterError
 from allhands._native import Array, Execution
 from allhands._serialize import _script
-from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, Attached
+from allhands._serialize._arrays import INLINE_BYTES_MAX, Arrays, AttachedArrays
 from allhands._wrapper import Wrapper
 
 Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
 
 #: Values of these types need none of the special handling in `pack`.
-PLAIN = frozenset({type(None), bool, int, float})
+SCALAR_TYPES = frozenset({type(None), bool, int, float})
 
 #: The types of functions and classes, which can be looked up by name in a module.
-DEFINITIONS = (FunctionType, type, _script.MEMOIZED, Wrapper)
+DEFINITION_TYPES = (FunctionType, type, _script.LRU_CACHE_TYPE, Wrapper)
 
 #: The size limit for a class or function definition that is sent with a result, in case the
 #: receiver does not have it.
-SPARE_BYTES_MAX = 1 << 20
+FALLBACK_BYTES_MAX = 1 << 20
 
 #: The prefix of the exception note that names an unpicklable global.
-IN_GLOBAL = "in the global"
+GLOBAL_NOTE_PREFIX = "in the global"
 
 #: Library functions and classes that are known to be pickled by name, keyed by `id()`. They are
 #: cached because cloudpickle's check takes longer than pickling a small call.
-BY_NAME: dict[int, object] = {}
+PICKLED_BY_NAME: dict[int, object] = {}
 _LIBRARIES = frozenset({"allhands", "builtins", "cloudpickle", "copyreg", "numpy"})
 
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
@@ -92,16 +92,16 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if type(kind).__name__ == "_DTypeMeta" and value.char in ("g", "G"):
             return _long_double, (os.uname().machine, pickle.dumps(value))
         if kind.__module__ in ("functools", "typing"):
-            return _reduce_helper(value)
+            return _reduce_stdlib_object(value)
         if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
             return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
         reduced = super().reducer_override(value)
         if reduced is NotImplemented:
             is_definition = kind is FunctionType or issubclass(kind, type)
             if is_definition and str(value.__module__).partition(".")[0] in _LIBRARIES:
-                BY_NAME[id(value)] = value
+                PICKLED_BY_NAME[id(value)] = value
             return reduced
-        if kind is FunctionType and value.__code__ is _DISPATCHER:
+        if kind is FunctionType and value.__code__ is _SINGLEDISPATCH_CODE:
             default, registry = value.__wrapped__, dict(value.registry)
             return functools.singledispatch, (default,), registry, None, None, _register
         if isinstance(value, type) and len(reduced) > 2:
@@ -121,11 +121,13 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             # A `NamedTuple` does not allow `__slots__` to be set.
             if "__slots__" in vars(cls) and not issubclass(cls, tuple):
                 args[3]["__slots__"] = vars(cls)["__slots__"]
-            if _hooks(cls.__mro__[1:]) or _is_of_script(type(cls)):
+            if _init_subclass_hooks(cls.__mro__[1:]) or _is_script_class(type(cls)):
                 args = (Reduced(functools.partial, _unannounced, type(cls)), *args[1:])
         elif issubclass(cls, enum.Enum):
             # Keep the attributes that the enum's `__init__` has set on its members.
-            own = {one._name_: _public(vars(one)) for one in cls.__members__.values()}
+            own = {
+                one._name_: _without_reserved_names(vars(one)) for one in cls.__members__.values()
+            }
             state = state[0], (state[1], own)
             rest = None, None, functools.partial(_fill_enum, rest[-1])
         return make, args, state, *rest
@@ -137,12 +139,12 @@ def _long_double(machine: str, dtype: bytes) -> Any:
     return pickle.loads(dtype)
 
 
-def _is_of_script(cls: type) -> bool:
+def _is_script_class(cls: type) -> bool:
     return _script.namespace(cls.__module__) is not None
 
 
-def _hooks(classes: Iterable[type]) -> dict[type, Any]:
-    own = {cls: vars(cls).get("__init_subclass__") for cls in classes if _is_of_script(cls)}
+def _init_subclass_hooks(classes: Iterable[type]) -> dict[type, Any]:
+    own = {cls: vars(cls).get("__init_subclass__") for cls in classes if _is_script_class(cls)}
     return {cls: hook for cls, hook in own.items() if hook}
 
 
@@ -151,8 +153,8 @@ def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: An
 
     Both ran when the program defined the class, and the attributes that they set are in the pickle.
     """
-    hooks = _hooks({one for base in bases for one in base.__mro__})
-    library: Any = next(one for one in metaclass.__mro__ if not _is_of_script(one))
+    hooks = _init_subclass_hooks({one for base in bases for one in base.__mro__})
+    library: Any = next(one for one in metaclass.__mro__ if not _is_script_class(one))
     try:
         for base in hooks:
             type.__delattr__(base, "__init_subclass__")
@@ -164,7 +166,7 @@ def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: An
             type.__setattr__(base, "__init_subclass__", hook)
 
 
-def _public(attributes: dict[str, Any]) -> dict[str, Any]:
+def _without_reserved_names(attributes: dict[str, Any]) -> dict[str, Any]:
     return {name: one for name, one in attributes.items() if not name[0] == name[-1] == "_"}
 
 
@@ -175,7 +177,7 @@ def _fill_enum(fill: Callable[[type, Any], object], cls: Any, state: Any) -> Non
         vars(cls[name]).update(own)
 
 
-_DISPATCHER = functools.singledispatch(int).__code__  # type: ignore[attr-defined]
+_SINGLEDISPATCH_CODE = functools.singledispatch(int).__code__  # type: ignore[attr-defined]
 
 
 def _register(dispatcher: Any, registry: dict[type, Any]) -> None:
@@ -186,7 +188,7 @@ def _register(dispatcher: Any, registry: dict[type, Any]) -> None:
 def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer) -> bool:
     if buffer.raw().nbytes <= arrays.inline_bytes_max:
         return True
-    if isinstance(arrays, Attached):
+    if isinstance(arrays, AttachedArrays):
         arrays.buffers.append(buffer.raw())
     else:
         buffers.append(arrays.put_once(buffer.raw()))
@@ -208,12 +210,12 @@ def _marshalled(code: CodeType, _identity: int) -> bytes:
         return marshal.dumps(code)
 
 
-def _reduce_helper(value: Any) -> Any:
+def _reduce_stdlib_object(value: Any) -> Any:
     """Pickle what cloudpickle cannot: `cached_property`, `lru_cache`, `NewType`, type aliases."""
     kind = type(value)
     if kind is functools.cached_property:
         return kind, (value.func,), {"attrname": value.attrname}
-    if kind is _script.MEMOIZED and not _is_importable(value):
+    if kind is _script.LRU_CACHE_TYPE and not _is_importable(value):
         state = {name: one for name, one in vars(value).items() if name != "cache_parameters"}
         return _memoized, (value.__wrapped__, value.cache_parameters()), state
     if kind is typing.NewType and not _is_importable(value):
@@ -236,7 +238,7 @@ def _type_alias(name: str, value: object) -> Any:
     return getattr(typing, "TypeAliasType")(name, value)  # noqa: B009
 
 
-class _CopyPickler(Pickler):
+class _ClassPreservingPickler(Pickler):
     """Pickles class definitions so that a process which already has the class keeps its own.
 
     Plain cloudpickle would overwrite the attributes of the existing class on unpickling.
@@ -244,40 +246,40 @@ class _CopyPickler(Pickler):
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
-        return *unless_known(cls, make, args), (fill, state), None, None, _fill
+        return *reduce_unless_defined(cls, make, args), (fill, state), None, None, _fill
 
 
-class _ResultPickler(_CopyPickler):
+class _ResultPickler(_ClassPreservingPickler):
     """Pickles a result, referring to the script's functions and classes by name.
 
     Their definitions are included as a fallback, for a process that does not have those names.
     """
 
     def reducer_override(self, value: Any) -> Any:
-        if id(value) in BY_NAME:
+        if id(value) in PICKLED_BY_NAME:
             return NotImplemented
-        if not isinstance(value, DEFINITIONS) or not (place := _script.place_of(value)):
+        if not isinstance(value, DEFINITION_TYPES) or not (place := _script.qualified_name(value)):
             return super().reducer_override(value)
         spare = None
         with suppress(Exception):
-            spare = _CopyPickler(Arrays(math.inf), Bounded()).pack(value, math.inf)
+            spare = _ClassPreservingPickler(Arrays(math.inf), BoundedBuffer()).pack(value, math.inf)
         identity = ID_OF_CLASS.get(value) if isinstance(value, type) else None
         return _definition, (place, identity, getattr(value, "_fields", None), spare)
 
 
-class Bounded(io.BytesIO):
-    """A buffer that raises `OverflowError` when it would exceed `SPARE_BYTES_MAX`."""
+class BoundedBuffer(io.BytesIO):
+    """A buffer that raises `OverflowError` when it would exceed `FALLBACK_BYTES_MAX`."""
 
     def write(self, data: Any, /) -> int:
-        if self.tell() + memoryview(data).nbytes > SPARE_BYTES_MAX:
+        if self.tell() + memoryview(data).nbytes > FALLBACK_BYTES_MAX:
             raise OverflowError
         return super().write(data)
 
 
-unfilled: weakref.WeakSet[type] = weakref.WeakSet()
+skeleton_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
-def unless_known(cls: type, make: Any, args: Any) -> tuple[Any, Any]:
+def reduce_unless_defined(cls: type, make: Any, args: Any) -> tuple[Any, Any]:
     """Have `make(*args)` run only in a process that lacks `cls`. cloudpickle always runs it."""
     return _class, (ID_OF_CLASS[cls], make, args)
 
@@ -286,19 +288,19 @@ def _class(identity: str, make: Callable[..., type], args: tuple[Any, ...]) -> A
     """Return the class with this cloudpickle id. If it is unknown, create it without attributes."""
     cls = CLASS_OF_ID.get(identity)
     if cls is None:
-        unfilled.add(cls := make(*args))
+        skeleton_classes.add(cls := make(*args))
     return cls
 
 
 def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
     """Set the attributes of a class that `_class` has just created. Others stay unchanged."""
-    if cls in unfilled:
-        unfilled.remove(cls)
+    if cls in skeleton_classes:
+        skeleton_classes.remove(cls)
         how[0](cls, how[1])
 
 
 def _definition(
-    place: _script.Place, identity: str | None, fields: object, spare: Parcel | None
+    place: _script.QualifiedName, identity: str | None, fields: object, spare: Parcel | None
 ) -> Any:
     """Unpickle a class or function of the script, reusing this process's definition if it has one.
 
@@ -307,7 +309,7 @@ def _definition(
     `spare`: the pickled definition, which is loaded if both lookups fail.
     """
     own = CLASS_OF_ID.get(identity) or _script.find(place)
-    if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
+    if isinstance(own, DEFINITION_TYPES) and getattr(own, "_fields", None) == fields:
         return own
     if spare is None:
         raise AttributeError(
@@ -335,7 +337,7 @@ def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_M
     return _ResultPickler(arrays).pack(value, inline_bytes_max)
 
 
-class _ReferringPickler(_ResultPickler):
+class _PersistentIdPickler(_ResultPickler):
     known: dict[int, Any]
 
     def persistent_id(self, value: object) -> Any:
@@ -348,7 +350,7 @@ def dumps(value: object, known: dict[int, Any] | None = None) -> bytes:
     `known` maps the `id()` of each object that the receiver already has to a persistent id, which
     is pickled in its place.
     """
-    pickler = (_ReferringPickler if known else _ResultPickler)(Arrays(math.inf))
+    pickler = (_PersistentIdPickler if known else _ResultPickler)(Arrays(math.inf))
     pickler.known = known
     data, arrays, executions = pickler.pack(value, math.inf)
     if arrays or executions:
@@ -402,12 +404,14 @@ def _named(is_execution: bool, place: int) -> Array | Execution:
     return executions[place] if is_execution else arrays[place]
 
 
-def unpicklable(what: str, error: Exception) -> Exception:
+def pickling_error(what: str, error: Exception) -> Exception:
     """Wrap an error from pickling `what` in a `PicklingError` with advice for the user."""
     if isinstance(error, ClusterError):
         return error
     notes = "".join(
-        f", {note}" for note in getattr(error, "__notes__", ()) if note.startswith(IN_GLOBAL)
+        f", {note}"
+        for note in getattr(error, "__notes__", ())
+        if note.startswith(GLOBAL_NOTE_PREFIX)
     )
     refusal = pickle.PicklingError(
         f"Could not pickle {what}: {error!r}{notes}. Open files, connections and locks cannot "

@@ -16,10 +16,10 @@ from typing import Any, TypeAlias
 import cloudpickle
 
 #: Locates a function or class: (the script's module name, the parts of its qualified name).
-Place: TypeAlias = tuple[str, tuple[str, ...]]
+QualifiedName: TypeAlias = tuple[str, tuple[str, ...]]
 
 #: The type of a function with `functools.cache`.
-MEMOIZED: type[Any] = type(functools.cache(int))
+LRU_CACHE_TYPE: type[Any] = type(functools.cache(int))
 
 #: The globals of scripts that have no module object in this process, by script name.
 _received: dict[str, dict[str, Any]] = {}
@@ -62,7 +62,7 @@ def script_of(function: FunctionType) -> str | None:
     return _canonical(name) if namespace(name) is function.__globals__ else None
 
 
-def place_of(value: Any) -> Place | None:
+def qualified_name(value: Any) -> QualifiedName | None:
     """Return (module name, qualified name) for a function or class of the user's script.
 
     Returns None if it is defined elsewhere, or cannot be looked up by that name.
@@ -74,7 +74,7 @@ def place_of(value: Any) -> Place | None:
     return place if find(place) is value else None
 
 
-def find(place: Place) -> Any:
+def find(place: QualifiedName) -> Any:
     """Return the object that a (script name, qualified name) pair names, or None."""
     script, (first, *rest) = place
     found = (namespace(script) or {}).get(first)
@@ -116,15 +116,15 @@ def assigned_names(code: CodeType) -> tuple[str, ...]:
     return tuple(one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL")
 
 
-def codes(code: CodeType) -> list[CodeType]:
+def code_objects(code: CodeType) -> list[CodeType]:
     """Return `code` and all code objects nested in it. Cache keys depend on their order."""
-    inner = (codes(one) for one in code.co_consts if isinstance(one, CodeType))
+    inner = (code_objects(one) for one in code.co_consts if isinstance(one, CodeType))
     return [code, *chain.from_iterable(inner)]
 
 
 def attribute_names(code: CodeType) -> tuple[str, ...]:
     """All names in a function's code, including the attributes that it reads."""
-    return tuple(name for one in codes(code) for name in one.co_names)
+    return tuple(name for one in code_objects(code) for name in one.co_names)
 
 
 def cells(function: FunctionType) -> dict[str, object]:
@@ -141,7 +141,7 @@ def subclass_names(script: str) -> list[str]:
     classes = {
         name: one for name, one in (namespace(script) or {}).items() if isinstance(one, type)
     }
-    return [name for name, one in classes.items() if any(map(place_of, one.__bases__))]
+    return [name for name, one in classes.items() if any(map(qualified_name, one.__bases__))]
 
 
 class _Main(ModuleType):
@@ -151,7 +151,7 @@ class _Main(ModuleType):
         raise AttributeError("__file__")
 
 
-def adopt_spawned_main() -> None:
+def register_spawned_main() -> None:
     """In a child that multiprocessing spawned, pickle the main script's functions by value.
 
     The script is called `__mp_main__` there, which workers cannot import.

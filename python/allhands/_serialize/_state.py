@@ -11,7 +11,7 @@ from typing import Any
 
 #: Objects from these packages are not inspected: pickling one could run a lazy database query, or
 #: would capture only a cache.
-UNTOUCHED = frozenset({"allhands", "django", "_pytest", "weakref", "_weakrefset"})
+OPAQUE_PACKAGES = frozenset({"allhands", "django", "_pytest", "weakref", "_weakrefset"})
 
 
 class _StatePickler(pickle.Pickler):
@@ -38,7 +38,7 @@ class _StatePickler(pickle.Pickler):
                 if kind is FunctionType and self._is_own(value):
                     parts += value.__code__.co_firstlineno, value.__defaults__, value.__kwdefaults__
                     parts += vars(value), [cell.cell_contents for cell in value.__closure__ or ()]
-            elif kind.__module__.partition(".")[0] in UNTOUCHED or kind.__name__ == "memmap":
+            elif kind.__module__.partition(".")[0] in OPAQUE_PACKAGES or kind.__name__ == "memmap":
                 pass
             elif id(value) not in self._singletons[id(kind)]:
                 by_table = copyreg.dispatch_table.get(kind)

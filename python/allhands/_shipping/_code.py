@@ -7,26 +7,26 @@ from types import CodeType
 
 
 @functools.lru_cache(maxsize=1024)
-def code_text(code: CodeType) -> str:
+def bytecode_digest(code: CodeType) -> str:
     """Hash a function's bytecode. Changing this hash would invalidate users' cached results."""
 
     def text(constant: object) -> str:
         if isinstance(constant, frozenset):
             return repr(sorted(map(repr, constant)))
-        return code_text(constant) if isinstance(constant, CodeType) else repr(constant)
+        return bytecode_digest(constant) if isinstance(constant, CodeType) else repr(constant)
 
     parts = code.co_code, code.co_names, code.co_varnames, list(map(text, code.co_consts))
     return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 
 @functools.lru_cache(maxsize=1024)
-def code_frame(code: CodeType) -> str:
-    """Hash the exception table, flags and parameter kinds of code, which `code_text` omits."""
+def code_metadata_digest(code: CodeType) -> str:
+    """Hash the exception table, flags and parameter kinds of code, which `bytecode_digest` omits."""
     parts = (
         code.co_exceptiontable,
         (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount),
         code.co_flags & ~inspect.CO_NESTED,
         (code.co_freevars, code.co_cellvars),
-        [code_frame(one) for one in code.co_consts if isinstance(one, CodeType)],
+        [code_metadata_digest(one) for one in code.co_consts if isinstance(one, CodeType)],
     )
     return hashlib.sha256(repr(parts).encode()).hexdigest()

@@ -12,19 +12,19 @@ from contextlib import suppress
 from pathlib import Path
 
 from allhands import _native
-from allhands._shipping._sources import SECRET, is_installed, may_import
+from allhands._shipping._sources import SECRET_MODULE_PATTERN, is_installed, may_import
 
 #: The environment variable that tells workers which snapshot of the Python installation to use.
-PYTHON_TREE = "ALLHANDS_PYTHON_TREE"
+PYTHON_TREE_VARIABLE = "ALLHANDS_PYTHON_TREE"
 
 #: The environment variable that carries a conda environment's prefix and its activation variables.
-ACTIVATION = "ALLHANDS_PYTHON_ACTIVATION"
+ACTIVATION_VARIABLE = "ALLHANDS_PYTHON_ACTIVATION"
 
 #: The maximum fraction of time spent polling the data files of editable packages for changes.
-WATCHING_SHARE = 0.05
+POLLING_TIME_FRACTION = 0.05
 
 #: How deep an editable package may lie in namespace packages, as in `google.cloud.storage`.
-NAMESPACES_MAX = 2
+NAMESPACE_DEPTH_MAX = 2
 
 
 class Environment:
@@ -36,7 +36,7 @@ class Environment:
     """
 
     def __init__(self) -> None:
-        self._times: dict[str, int] = {}
+        self._mtimes: dict[str, int] = {}
         self._editable: list[str] = []
         self._data: dict[str, dict[str, int]] = {}
         self._next_poll = 0.0
@@ -46,40 +46,40 @@ class Environment:
     def is_stale(self, reloads: object) -> bool:
         """Whether the environment may have changed. Cheap enough to run for every call."""
         if self._editable and (begun := time.monotonic()) >= self._next_poll:
-            data = {package: _data_times(package) for package in self._editable}
+            data = {package: _data_file_mtimes(package) for package in self._editable}
             # Ignore packages that this program does not use. Other programs may write to them, and
             # each new snapshot restarts the executor processes.
             if any(data[one] != self._data[one] and may_import(one) for one in data):
                 self._data = data
-            self._next_poll = begun + (time.monotonic() - begun) / WATCHING_SHARE
-        is_installing = any(_time(directory) != at for directory, at in self._times.items())
+            self._next_poll = begun + (time.monotonic() - begun) / POLLING_TIME_FRACTION
+        is_installing = any(_mtime(directory) != at for directory, at in self._mtimes.items())
         return is_installing or self._seen[1:] != (reloads, self._data)
 
     def variables(self, reloads: object) -> dict[str, str]:
-        self._times = {directory: _time(directory) for directory in _package_directories()}
-        packages = {directory: _names(directory) for directory in self._times}
+        self._mtimes = {directory: _mtime(directory) for directory in _package_directories()}
+        packages = {directory: _list_directory(directory) for directory in self._mtimes}
         # Include the mtime of each package's metadata, to detect a reinstall of the same version.
         installed = {
-            (directory, name, name.endswith("-info") and _time(f"{directory}/{name}"))
+            (directory, name, name.endswith("-info") and _mtime(f"{directory}/{name}"))
             for directory, names in packages.items()
             for name in names
         }
-        installed |= {(one, "", at) for one, at in self._times.items() if os.path.isfile(one)}
+        installed |= {(one, "", at) for one, at in self._mtimes.items() if os.path.isfile(one)}
         if (installed, reloads, self._data) != self._seen:
             self._editable = sorted({one for item in packages.items() for one in _editable(*item)})
-            self._data = {package: _data_times(package) for package in self._editable}
+            self._data = {package: _data_file_mtimes(package) for package in self._editable}
             self._seen = installed, reloads, self._data
             if os.path.isfile(sys.executable):
                 self._variables = {
-                    PYTHON_TREE: _name(list(packages), self._editable),
-                    f"{PYTHON_TREE}_PATH": _search_path(list(packages)),
-                } | ({ACTIVATION: _activation()} if is_conda() else {})
+                    PYTHON_TREE_VARIABLE: _register_environment(list(packages), self._editable),
+                    f"{PYTHON_TREE_VARIABLE}_PATH": _search_path(list(packages)),
+                } | ({ACTIVATION_VARIABLE: _conda_activation()} if is_conda() else {})
         return self._variables
 
 
-def _data_times(package: str) -> dict[str, int]:
+def _data_file_mtimes(package: str) -> dict[str, int]:
     return {
-        path: _time(path)
+        path: _mtime(path)
         for directory, _, names in os.walk(package)
         if not directory.endswith("/__pycache__")
         for name in names
@@ -88,14 +88,14 @@ def _data_times(package: str) -> dict[str, int]:
     }
 
 
-def _time(path: str) -> int:
+def _mtime(path: str) -> int:
     try:
         return os.stat(path).st_mtime_ns
     except OSError:
         return 0
 
 
-def _entries() -> list[str]:
+def _sys_path_entries() -> list[str]:
     return [os.path.abspath(one) for one in sys.path if isinstance(one, str)]
 
 
@@ -104,11 +104,11 @@ def _package_directories() -> list[str]:
     library = os.path.dirname(os.__file__)
     return [
         directory
-        for directory in map(_archive_or_directory, _entries())
+        for directory in map(_archive_or_directory, _sys_path_entries())
         if directory != library
         and not directory.endswith("/lib-dynload")
         and os.path.exists(directory)
-        if is_installed(f"{directory}/") or _is_target(directory) or _is_archive(directory)
+        if is_installed(f"{directory}/") or _is_pip_target(directory) or _is_archive(directory)
     ]
 
 
@@ -133,28 +133,30 @@ def _search_path(packages: list[str]) -> str:
     """
     entries = [
         one
-        for one in _entries()
+        for one in _sys_path_entries()
         if _archive_or_directory(one) in packages or is_installed(f"{one}/")
     ]
     return os.fsencode("\0".join(entries)).hex()
 
 
-def _is_target(directory: str) -> bool:
+def _is_pip_target(directory: str) -> bool:
     """Whether `directory` appears to have been filled by `pip install --target`.
 
     Always false for the script's directory and the working directory.
     """
     is_project = directory in (os.path.abspath(sys.path[0]), _native.directory())
-    return not is_project and any(name.endswith(".dist-info") for name in _names(directory))
+    return not is_project and any(
+        name.endswith(".dist-info") for name in _list_directory(directory)
+    )
 
 
-def _names(directory: str) -> set[str]:
+def _list_directory(directory: str) -> set[str]:
     with suppress(OSError):
         return set(os.listdir(directory)) - {"__pycache__"}
     return set()
 
 
-def _name(packages: list[str], editable: list[str]) -> str:
+def _register_environment(packages: list[str], editable: list[str]) -> str:
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
     installed = [sys.executable, getattr(sys, "_base_executable", "")]
     installed += [f"{sys.prefix}/pyvenv.cfg", f"{sys.base_prefix}/include/{version}"]
@@ -173,7 +175,7 @@ def _name(packages: list[str], editable: list[str]) -> str:
     return _native.name_environment(found[0], found[1], found[2], found[3], search)
 
 
-def _activation() -> str:
+def _conda_activation() -> str:
     """Encode the environment variables that `conda activate` has set, if any, as JSON."""
     prefix, names = Path(sys.base_prefix), {"CONDA_DEFAULT_ENV"}
     for script in prefix.glob("etc/conda/activate.d/*.sh"):
@@ -208,14 +210,14 @@ def _editable(directory: str, names: set[str]) -> Iterator[str]:
             for line in lines:
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
                     yield from _packages_in(os.path.join(directory, line.rstrip()))
-            for path in _named_paths(text) if is_hook else ():
+            for path in _path_literals(text) if is_hook else ():
                 # setuptools lists a single-file module without its `.py` suffix.
                 path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
                 is_module = path.endswith((".py", ".so")) or _is_package(path)
                 yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
 
 
-def _named_paths(source: str) -> Iterator[str]:
+def _path_literals(source: str) -> Iterator[str]:
     """The absolute paths among the strings in Python code."""
     for found in re.finditer(r"""(['"])/(?:\\.|(?!\1)[^\\\n])+\1""", source):
         with suppress(SyntaxError, ValueError):
@@ -224,21 +226,21 @@ def _named_paths(source: str) -> Iterator[str]:
 
 def _packages_in(directory: str, namespaces: int = 0) -> Iterator[str]:
     """Yield the paths of the Python packages and modules in `directory`, skipping all other files."""
-    for name in () if is_installed(f"{directory}/") else _names(directory):
+    for name in () if is_installed(f"{directory}/") else _list_directory(directory):
         path = os.path.join(directory, name)
         if name.endswith((".py", ".so")):
             stem = name.partition(".")[0]
-            if not namespaces and stem.isidentifier() and not SECRET.search(stem):
+            if not namespaces and stem.isidentifier() and not SECRET_MODULE_PATTERN.search(stem):
                 yield path
         elif name.isidentifier() and os.path.isdir(path):
             # Without `__init__.py`, only a directory under `src` counts. Others may just hold
             # scripts.
             has_modules = "src" in Path(path).parts[-2 - namespaces : -1] and any(
-                one.endswith((".py", ".so")) for one in _names(path)
+                one.endswith((".py", ".so")) for one in _list_directory(path)
             )
             if has_modules or _is_package(path):
                 yield path
-            elif namespaces < NAMESPACES_MAX:
+            elif namespaces < NAMESPACE_DEPTH_MAX:
                 yield from _packages_in(path, namespaces + 1)
 
 

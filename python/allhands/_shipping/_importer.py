@@ -14,7 +14,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from allhands._shipping._sources import Files, loaded_text
-from allhands._shipping._workspace import add_module, moved
+from allhands._shipping._workspace import add_module, relocated_path
 
 #: Up to this many modules are written to disk in advance, for the subprocesses of tasks. The rest
 #: are written when they are imported.
@@ -70,7 +70,7 @@ class Importer:
             return None
         file, text = self.files[name]
         add_module(name, file, text)
-        here = moved(name, file)
+        here = relocated_path(name, file)
         # Tracebacks show the original path, unless the file exists only at its relocated path.
         is_moved = not os.path.exists(file) and os.path.exists(here)
         loader = _Loader(name, here if is_moved else file, text)
@@ -91,7 +91,7 @@ class _Loader(SourceFileLoader):
         return self._text if path == self.path else super().get_data(path)
 
     def get_resource_reader(self, name: str | None = None) -> Any:
-        path = moved(self.name, self.path)
+        path = relocated_path(self.name, self.path)
         return SourceFileLoader(self.name, path).get_resource_reader(self.name)
 
     def set_data(self, *arguments: Any, **options: Any) -> None:

@@ -17,7 +17,7 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 # The startup code of an executor. It must run on any Python 3, so that it can report a version
 # mismatch: pickled functions contain bytecode, which would crash another version.
-_CODE = """\
+_STARTUP_CODE = """\
 import os, sys
 sys.path[:] = {path}
 unsent = os.environ.get("ALLHANDS_PYTHON_TREE_ERROR")
@@ -40,7 +40,7 @@ allhands._runner.main()
 # An expression for an executor's `sys.path`: the program's package directories in their order, then
 # the interpreter's defaults, then the worker's packages. The root variable is unset if the worker
 # has neither the program's environment nor a copy of it.
-_PATH = """list(dict.fromkeys(filter(None, [
+_SYS_PATH_CODE = """list(dict.fromkeys(filter(None, [
     *[root + os.fsdecode(one)
         for root in [os.environ.get("ALLHANDS_PYTHON_TREE_ROOT")] if root is not None
         for one in bytes.fromhex(os.environ["ALLHANDS_PYTHON_TREE_PATH"]).split(b"\\0")],
@@ -48,7 +48,7 @@ _PATH = """list(dict.fromkeys(filter(None, [
 
 # Code that prints the package directories of a worker's own Python, if that has the program's
 # version and allhands is installed in it.
-_OWN_PACKAGES = """\
+_PRINT_PACKAGES_CODE = """\
 import importlib.util, sys
 if "%d.%d" % sys.version_info[:2] == "{python}" and importlib.util.find_spec("allhands"):
     print(":".join(one for one in sys.path if one.endswith("-packages")))
@@ -67,7 +67,7 @@ def name() -> str:
 def arguments() -> list[str]:
     """Return the interpreter arguments that start a process for tasks when there is no cluster."""
     path = ascii([str(directory) for directory in sys.path])
-    return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
+    return ["-c", _STARTUP_CODE.format(path=path, python=PYTHON, version=VERSION)]
 
 
 def script(metadata: str, is_portable: bool) -> tuple[str, bool]:
@@ -80,8 +80,8 @@ def script(metadata: str, is_portable: bool) -> tuple[str, bool]:
         "metadata": metadata,
         "constraints": constraints,
         "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
-        "code": _CODE.format(path=_PATH, python=PYTHON, version=VERSION),
-        "own_packages": _OWN_PACKAGES.format(python=PYTHON),
+        "code": _STARTUP_CODE.format(path=_SYS_PATH_CODE, python=PYTHON, version=VERSION),
+        "own_packages": _PRINT_PACKAGES_CODE.format(python=PYTHON),
         "user_base": site.USER_BASE or "/nowhere",
         "conda": sys.base_prefix if _environment.is_conda() else "",
     }

@@ -25,17 +25,17 @@ from typing import Any, NamedTuple, TypeAlias
 
 from allhands._serialize import _script
 from allhands._serialize._globals import has_identity
-from allhands._serialize._pickling import Bounded, Parcel, dumps, unpack
-from allhands._serialize._state import UNTOUCHED, digest_of
+from allhands._serialize._pickling import BoundedBuffer, Parcel, dumps, unpack
+from allhands._serialize._state import OPAQUE_PACKAGES, digest_of
 
 #: The path to a value, such as `("config", "Limits", "size")`: a module, a global, then attributes.
 Path: TypeAlias = tuple[str, ...]
 
 #: For each module, in import order: the id and digest of each of its values just after the import.
-_marks: dict[str, dict[Path, tuple[int, bytes]]] = {}
+_baselines: dict[str, dict[Path, tuple[int, bytes]]] = {}
 
 #: The modules that the script imported, each with the pickled assignments made before its import.
-_of_script: dict[str, dict[Path, bytes]] = {}
+_script_imports: dict[str, dict[Path, bytes]] = {}
 #: The ids of the values in each module, object and small dict, as of the script's last import.
 _ids: dict[Path, dict[str, int]] = {}
 #: Dicts with up to this many items are checked for assignments whenever the script imports a
@@ -48,14 +48,14 @@ _checks_left = 10_000
 _importing: set[str] = set()
 #: The modules for which the preceding assignments are unknown, because they were reloaded or were
 #: imported after `_checks_left` ran out.
-_undated: set[str] = set()
+_unordered_modules: set[str] = set()
 
 #: False in an executor process, which does not track changes to its modules.
 is_program = True
 
 #: In an executor: the settings and digests of the modules that it has yet to import.
-_waiting: list["Setting"] = []
-_expected: dict[str, dict[Path, bytes]] = {}
+_pending_settings: list["Setting"] = []
+_expected_digests: dict[str, dict[Path, bytes]] = {}
 #: Whether the program has made any change that this executor's own imports did not reproduce.
 _is_changed = False
 
@@ -63,7 +63,7 @@ _ABSENT: Any = object()
 
 #: A placeholder digest for an object whose attributes are hashed one by one and are its whole
 #: state.
-_OF_HOLDER = b"attributes"
+_CONTAINER_DIGEST = b"attributes"
 
 
 class Setting(NamedTuple):
@@ -94,7 +94,7 @@ class _WatchedSpec(ModuleSpec):
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if name == "_initializing":
-            _mark(self)
+            _on_import_event(self)
 
 
 def watch(spec: ModuleSpec) -> None:
@@ -102,7 +102,7 @@ def watch(spec: ModuleSpec) -> None:
     if type(spec) is ModuleSpec and spec.name.partition(".")[0] != "allhands":
         spec.__class__ = _WatchedSpec
         if _globals(spec.name).get("__spec__") is spec:
-            _mark(spec)
+            _on_import_event(spec)
 
 
 def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
@@ -115,40 +115,44 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
 
     def exec_module(module: ModuleType) -> None:
         del loader.exec_module
-        _undated.add(spec.name)
+        _unordered_modules.add(spec.name)
         # Names bound by `from … import` keep their old values here, while an executor would import
         # the new ones. Treat them as assigned, so that they are sent.
-        for name, marks in [] if is_patched else list(_marks.items()):
+        for name, baseline in [] if is_patched else list(_baselines.items()):
             for key, value in list(vars(module).items()):
-                if _globals(name).get(key, marks) is value:
-                    marks.pop((name, key), None)
+                if _globals(name).get(key, baseline) is value:
+                    baseline.pop((name, key), None)
         try:
             loader.exec_module(module)
         finally:
-            _mark(spec)
+            _on_import_event(spec)
 
     loader.exec_module = exec_module
 
 
-def _mark(spec: ModuleSpec) -> None:
+def _on_import_event(spec: ModuleSpec) -> None:
     """Handle the start or end of an import: record the module's values, or apply settings."""
     name, is_outermost = spec.name, _importing <= {spec.name}
     begins, ends = getattr(spec, "_initializing", False), name in _importing
     (_importing.add if begins else _importing.discard)(name)
     if not is_program:
-        return None if _importing else _catch_up()
-    if name not in _marks and _is_import_of_script():
-        _of_script[name] = _pickled(_assigned()) if begins and is_outermost else {}
+        return None if _importing else _apply_pending()
+    if name not in _baselines and _is_import_of_script():
+        _script_imports[name] = (
+            _pickle_values(_take_assignments()) if begins and is_outermost else {}
+        )
         if _checks_left < 0:
-            _undated.add(name)
-    items = [] if begins else list(_items(name))
-    _marks[name] = {path: (id(value), digest) for path, value, digest in items}
-    holders = [(name,), *(at[:-1] for at, _, _ in items)]
-    holders += [at for at, one, digest in items if type(one) is dict or digest == _OF_HOLDER]
-    _ids.update({holder: _ids_in(holder) for holder in dict.fromkeys(holders)})
-    if ends and is_outermost and name in _of_script:
+            _unordered_modules.add(name)
+    items = [] if begins else list(_module_values(name))
+    _baselines[name] = {path: (id(value), digest) for path, value, digest in items}
+    containers = [(name,), *(at[:-1] for at, _, _ in items)]
+    containers += [
+        at for at, one, digest in items if type(one) is dict or digest == _CONTAINER_DIGEST
+    ]
+    _ids.update({container: _ids_in(container) for container in dict.fromkeys(containers)})
+    if ends and is_outermost and name in _script_imports:
         # Discard the assignments that the import itself made: it will repeat them in executors.
-        _assigned()
+        _take_assignments()
     return None
 
 
@@ -157,34 +161,36 @@ def _is_import_of_script() -> bool:
     is_direct = True
     for frame, _ in traceback.walk_stack(sys._getframe()):
         name, code = str(frame.f_globals.get("__name__")), frame.f_code
-        if name == "__main__" or name in _of_script:
+        if name == "__main__" or name in _script_imports:
             return is_direct or code.co_code[frame.f_lasti] == dis.opmap["IMPORT_NAME"]
         is_direct &= "-packages/" not in code.co_filename or name.partition(".")[0] == "allhands"
     return is_direct
 
 
-def _assigned() -> list[Path]:
+def _take_assignments() -> list[Path]:
     """Return the paths that were assigned a new value since the last call."""
     global _checks_left
     _checks_left -= len(_ids)
     paths: list[Path] = []
-    for holder, before in list(_ids.items()) if _checks_left >= 0 else ():
-        now = _ids[holder] = _ids_in(holder)
+    for container, before in list(_ids.items()) if _checks_left >= 0 else ():
+        now = _ids[container] = _ids_in(container)
         if now != before:
-            paths += [(*holder, key) for key in now if now[key] != before.get(key)]
+            paths += [(*container, key) for key in now if now[key] != before.get(key)]
     return [path for path in paths if str(path[-1])[:2] != "__"]
 
 
-def _ids_in(holder: Path) -> dict[str, int]:
+def _ids_in(container: Path) -> dict[str, int]:
     with suppress(Exception):
-        if _globals(holder[0]) and (len(own := _inside(holder)) <= ITEMS_MAX or not holder[1:]):
+        if _globals(container[0]) and (
+            len(own := _namespace_at(container)) <= ITEMS_MAX or not container[1:]
+        ):
             return dict(zip(own, map(id, own.values()), strict=True))
     return {}
 
 
-def _pickled(paths: list[Path]) -> dict[Path, bytes]:
+def _pickle_values(paths: list[Path]) -> dict[Path, bytes]:
     """Pickle the values at `paths`. A pickle is empty on failure, or beyond the size limit."""
-    pickles, file = dict.fromkeys(paths, b""), Bounded()
+    pickles, file = dict.fromkeys(paths, b""), BoundedBuffer()
     for path in paths:
         start = file.tell()
         with suppress(Exception):
@@ -199,7 +205,7 @@ def _pickled(paths: list[Path]) -> dict[Path, bytes]:
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
-        if type(value).__module__.partition(".")[0] in UNTOUCHED:
+        if type(value).__module__.partition(".")[0] in OPAQUE_PACKAGES:
             raise pickle.PicklingError
         return NotImplemented
 
@@ -209,76 +215,89 @@ def _globals(module: str) -> dict[str, Any]:
     return vars(found) if type(found) is ModuleType else {}
 
 
-def _is_own(definition: Any) -> bool:
-    return str(getattr(definition, "__module__", "")) in _marks
+def _is_user_defined(definition: Any) -> bool:
+    return str(getattr(definition, "__module__", "")) in _baselines
 
 
-def _items(module: str, is_portable: bool = False) -> Iterator[tuple[Path, Any, bytes]]:
+def _module_values(module: str, is_portable: bool = False) -> Iterator[tuple[Path, Any, bytes]]:
     """Yield (path, value, digest) for a module's globals, and then for their attributes."""
-    holders: list[tuple[Path, Any]] = [((module,), _globals(module))]
-    for outer, namespace in holders:
+    containers: list[tuple[Path, Any]] = [((module,), _globals(module))]
+    for outer, namespace in containers:
         for name, value in list(namespace.items()):
             path, kind = (*outer, name), type(value)
             # pytest's assertion rewriting adds globals whose names start with "@".
             if str(name).startswith(("__", "@")) or kind is ModuleType:
                 continue
             if issubclass(kind, type):
-                is_at_home = len(path) == 2 or tuple(value.__qualname__.split(".")) == path[1:]
-                is_open = is_all = is_at_home and vars(value).get("__module__") == module
+                is_defined_here = len(path) == 2 or tuple(value.__qualname__.split(".")) == path[1:]
+                is_expanded = is_fully_expanded = (
+                    is_defined_here and vars(value).get("__module__") == module
+                )
             else:
                 own = [
-                    (_is_own(one) or "Namespace" in one.__name__) and "__slots__" not in vars(one)
+                    (_is_user_defined(one) or "Namespace" in one.__name__)
+                    and "__slots__" not in vars(one)
                     for one in kind.__mro__[:-1]
                 ]
-                is_open = len(path) == 2 and any(own)
-                is_all = is_open and all(own)
+                is_expanded = len(path) == 2 and any(own)
+                is_fully_expanded = is_expanded and all(own)
             with suppress(Exception):
-                holders += [(path, object.__getattribute__(value, "__dict__"))] if is_open else []
-            yield path, value, _OF_HOLDER if is_all else digest_of(value, _is_own, is_portable)
+                containers += (
+                    [(path, object.__getattribute__(value, "__dict__"))] if is_expanded else []
+                )
+            yield (
+                path,
+                value,
+                _CONTAINER_DIGEST
+                if is_fully_expanded
+                else digest_of(value, _is_user_defined, is_portable),
+            )
 
 
-def of_program(is_like_fork: bool) -> Modules | None:
+def snapshot_modules(is_like_fork: bool) -> Modules | None:
     """Return the program's own modules. For a fork, also their settings and the warning filters.
 
     Tasks only need to know which warnings to raise as exceptions. Filters after the last one with
     the action "error" cannot affect that, and are left out.
     """
-    loaded = [name for name in list(_marks) if _globals(name) and name not in _importing]
+    loaded = [name for name in list(_baselines) if _globals(name) and name not in _importing]
     modules = [name for name in loaded if _script.namespace(name) is None]
     callers = {one.f_globals.get("__name__") for one, _ in traceback.walk_stack(sys._getframe())}
     imports = {
-        name: _of_script.get(name, {}) if is_like_fork else {}
+        name: _script_imports.get(name, {}) if is_like_fork else {}
         for name in modules
-        if name in _of_script or name in callers
+        if name in _script_imports or name in callers
     }
     filters = list(warnings.filters) if is_like_fork else []
     while filters and filters[-1][0] != "error":
         filters.pop()
     settings = _changes(modules) if is_like_fork else []
-    digests = _doubtful(modules, settings) if is_like_fork else {}
+    digests = _digests_to_verify(modules, settings) if is_like_fork else {}
     return Modules(modules, imports, settings, digests, filters) if modules or filters else None
 
 
-def _doubtful(modules: list[str], settings: list[Setting]) -> dict[str, dict[Path, bytes]]:
+def _digests_to_verify(modules: list[str], settings: list[Setting]) -> dict[str, dict[Path, bytes]]:
     """Return digests of the modules whose import may depend on a change that cannot be replayed."""
     sent = {path for one in settings for path in one.paths}
     changed = {at[0] for one in settings if one.is_in_place or not one.pickled for at in one.paths}
     digests, is_late = {}, bool(_importing)
-    for name in list(_marks) if settings or any(_of_script.values()) else ():
+    for name in list(_baselines) if settings or any(_script_imports.values()) else ():
         # An object that was assigned may have been changed before the next import.
-        is_late |= bool(_of_script.get(name))
-        if name in modules and (is_late or name in _undated or name not in _of_script):
-            items = _items(name, is_portable=True)
+        is_late |= bool(_script_imports.get(name))
+        if name in modules and (
+            is_late or name in _unordered_modules or name not in _script_imports
+        ):
+            items = _module_values(name, is_portable=True)
             digests[name] = {at: one for at, _, one in items if sent.isdisjoint((at, at[:2]))}
-        is_late |= name in changed or name in _undated
+        is_late |= name in changed or name in _unordered_modules
     return digests
 
 
 def _changes(modules: list[str]) -> list[Setting]:
-    marks = {path: mark for module in modules for path, mark in _marks[module].items()}
-    now = {path: rest for module in modules for path, *rest in _items(module)}
-    assigned = {path for path, (one, _) in now.items() if marks.get(path, [0])[0] != id(one)}
-    deleted = [path for path in marks if path not in now]
+    baseline = {path: state for module in modules for path, state in _baselines[module].items()}
+    now = {path: rest for module in modules for path, *rest in _module_values(module)}
+    assigned = {path for path, (one, _) in now.items() if baseline.get(path, [0])[0] != id(one)}
+    deleted = [path for path in baseline if path not in now]
     whole = assigned.union(deleted)
     # Used to recognize modules that later copied an assigned value with `from … import`.
     imported = {(path[1:], id(now[path][0])) for path in assigned if len(path) == 2}
@@ -288,7 +307,7 @@ def _changes(modules: list[str]) -> list[Setting]:
         is_in_place = path not in assigned and (path[1:], id(value)) not in imported
         if path[:-1] in whole:
             whole.add(path)
-        elif not is_in_place or not digest or digest != marks[path][1]:
+        elif not is_in_place or not digest or digest != baseline[path][1]:
             changed.setdefault((id(value), is_in_place), []).append(path)
         elif has_identity(value):
             known.setdefault(id(value), path)
@@ -317,7 +336,7 @@ def _changes(modules: list[str]) -> list[Setting]:
 def import_modules(parcel: Parcel) -> Modules:
     """Import the program's modules, replaying the assignments that preceded each import."""
     modules: Modules = unpack(parcel)
-    _marks.update({name: {} for name in modules.names})
+    _baselines.update({name: {} for name in modules.names})
     # Undo the replayed assignments afterwards: settings are relative to the freshly imported state.
     with ExitStack() as undo:
         for name, assigned in modules.imports.items():
@@ -326,7 +345,9 @@ def import_modules(parcel: Parcel) -> Modules:
                 # compared.
                 with suppress(Exception):
                     place = _find(path[:-1]), path[-1]
-                    undo.callback(_put, *place, _put(*place, pickle.loads(pickled)))
+                    undo.callback(
+                        _set_or_delete, *place, _set_or_delete(*place, pickle.loads(pickled))
+                    )
             try:
                 import_module(name)
             except (Exception, SystemExit) as error:
@@ -334,11 +355,11 @@ def import_modules(parcel: Parcel) -> Modules:
     return modules
 
 
-def adopt(modules: Modules) -> None:
+def apply(modules: Modules) -> None:
     global _is_changed
-    _waiting[:], _is_changed = modules.settings, any(modules.imports.values())
-    _expected.update(modules.digests)
-    _catch_up()
+    _pending_settings[:], _is_changed = modules.settings, any(modules.imports.values())
+    _expected_digests.update(modules.digests)
+    _apply_pending()
     for action, text, category, module, row in reversed(modules.filters):
         # Other warnings are always forwarded, and the program applies its own filters to them.
         text, module = (getattr(one, "pattern", one) or "" for one in (text, module))
@@ -347,28 +368,28 @@ def adopt(modules: Modules) -> None:
         )
 
 
-def _catch_up() -> None:
+def _apply_pending() -> None:
     """Apply the settings of the modules that are imported by now, and compare their digests."""
     # Unpickling a setting may import a module. This entry keeps that from re-entering this
     # function.
     _importing.add(__name__)
     try:
-        while ready := next((one for one in _waiting if _imported(one.paths)), None):
-            paths, at = _imported(ready.paths), _waiting.index(ready)
+        while ready := next((one for one in _pending_settings if _imported(one.paths)), None):
+            paths, at = _imported(ready.paths), _pending_settings.index(ready)
             # A mutation is applied only once: modules imported later get the same object.
             rest = [path for path in ready.paths if path not in paths and not ready.is_in_place]
-            _waiting[at : at + 1] = [ready._replace(paths=rest)] if rest else []
+            _pending_settings[at : at + 1] = [ready._replace(paths=rest)] if rest else []
             try:
-                _apply(ready._replace(paths=paths))
+                _apply_setting(ready._replace(paths=paths))
             except Exception as error:
                 text = f"cannot send the program's value of {'.'.join(paths[0])} to tasks: {error}"
                 _warn(f"{text}. Set it in an initializer")
     finally:
         _importing.discard(__name__)
-    for name in list(filter(_globals, _expected)) if _is_changed else ():
-        here = {path: digest for path, _, digest in _items(name, is_portable=True)}
+    for name in list(filter(_globals, _expected_digests)) if _is_changed else ():
+        here = {path: digest for path, _, digest in _module_values(name, is_portable=True)}
         if others := [
-            ".".join(at) for at, one in _expected.pop(name).items() if here.get(at) != one
+            ".".join(at) for at, one in _expected_digests.pop(name).items() if here.get(at) != one
         ]:
             _warn(
                 f"tasks have other values of {', '.join(others)} than the program, perhaps because "
@@ -386,31 +407,37 @@ def _warn(text: str) -> None:
 
 def _find(path: Path) -> Any:
     if path[1:]:
-        return _inside(path[:-1]).get(path[-1])
+        return _namespace_at(path[:-1]).get(path[-1])
     return sys.modules.get(path[0]) or import_module(path[0])
 
 
-def _inside(path: Path) -> Any:
-    return holder if type(holder := _find(path)) is dict else vars(holder)
+def _namespace_at(path: Path) -> Any:
+    return container if type(container := _find(path)) is dict else vars(container)
 
 
-def _put(holder: Any, name: str, value: object) -> object:
+def _set_or_delete(container: Any, name: str, value: object) -> object:
     """Assign an attribute or an item, or delete it. Returns its earlier value."""
-    own = holder if type(holder) is dict else vars(holder)
+    own = container if type(container) is dict else vars(container)
     earlier = own.get(name, _ABSENT)
     if value is not _ABSENT:
-        setattr(holder, name, value) if isinstance(holder, type) else own.update({name: value})
+        setattr(container, name, value) if isinstance(container, type) else own.update(
+            {name: value}
+        )
     elif earlier is not _ABSENT:
-        delattr(holder, name) if isinstance(holder, type) else own.pop(name)
+        delattr(container, name) if isinstance(container, type) else own.pop(name)
     return earlier
 
 
-def _apply(setting: Setting) -> None:
+def _apply_setting(setting: Setting) -> None:
     global _is_changed
     paths, pickled, digest, is_in_place = setting
     own = _find(paths[0])
     # The imports may have made the same change here, as when a plugin registers itself.
-    if (is_in_place or isinstance(pickled, str)) and digest and digest_of(own, _is_own) == digest:
+    if (
+        (is_in_place or isinstance(pickled, str))
+        and digest
+        and digest_of(own, _is_user_defined) == digest
+    ):
         return
     _is_changed = True
     if isinstance(pickled, str):
@@ -424,7 +451,7 @@ def _apply(setting: Setting) -> None:
         getattr(own, "__dict__", {}).update(getattr(value, "__dict__", {}))
         value = own
     for path in paths:
-        _put(_find(path[:-1]), path[-1], value)
+        _set_or_delete(_find(path[:-1]), path[-1], value)
 
 
 class _Unpickler(pickle.Unpickler):

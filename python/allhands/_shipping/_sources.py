@@ -21,7 +21,7 @@ import cloudpickle
 
 from allhands._serialize import _script
 from allhands._shipping import _settings
-from allhands._shipping._code import code_text
+from allhands._shipping._code import bytecode_digest
 
 #: Maps the name of a module to its file's path and its source.
 Files: TypeAlias = dict[str, tuple[str, bytes]]
@@ -29,62 +29,63 @@ Files: TypeAlias = dict[str, tuple[str, bytes]]
 #: Limits on collecting modules that the program has not imported: their total size, and the number
 #: of directory entries to scan. The program's directories may be arbitrarily large.
 UNIMPORTED_BYTES_MAX = 16 << 20
-UNIMPORTED_NAMES_MAX = 20_000
+SCANNED_ENTRIES_MAX = 20_000
 
 #: Modules with these names may hold credentials. They are sent only if the program imports them or
 #: mentions the name in its source.
-SECRET = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
+SECRET_MODULE_PATTERN = re.compile(r"(?:^|[._])(credentials|secrets?|local_settings)(?:$|\.)")
 
-#: The modules that were not sent because they match `SECRET`, as a map from name to path.
+#: The modules that were not sent because they match `SECRET_MODULE_PATTERN`, as a map from name to
+#: path.
 withheld: dict[str, str] = {}
 
 #: The attribute of a module's spec in which we keep its source. The value is None if the file was
 #: edited before we could read it.
-_TEXT = "_allhands_text"
+_SOURCE_ATTRIBUTE = "_allhands_text"
 
 #: The attribute that keeps the source from before a reload, in case the reload fails.
-_EARLIER = "_allhands_earlier_text"
+_PREVIOUS_SOURCE_ATTRIBUTE = "_allhands_earlier_text"
 
 AUTORELOAD = "IPython.extensions.autoreload"
 
-_UNKNOWN = (
+_EDITED_MODULE_STUB = (
     """raise ImportError("{path} was edited after the program imported it: reload the module")"""
 )
 
 
 def note_import(spec: ModuleSpec) -> None:
     """Keep the text of a module that is about to be loaded: its file may be edited later."""
-    if _is_own(spec):
+    if _is_user_module(spec):
         _settings.watch(spec)
         with suppress(OSError):
-            setattr(spec, _TEXT, Path(spec.origin or "").read_bytes())
+            setattr(spec, _SOURCE_ATTRIBUTE, Path(spec.origin or "").read_bytes())
 
 
 def note_reload(spec: ModuleSpec) -> None:
     earlier = _spec(spec.name)
-    if earlier and _is_own(earlier) and type(spec.loader) is SourceFileLoader:
-        setattr(spec, _EARLIER, _text(spec.name, earlier))
+    if earlier and _is_user_module(earlier) and type(spec.loader) is SourceFileLoader:
+        setattr(spec, _PREVIOUS_SOURCE_ATTRIBUTE, _module_source(spec.name, earlier))
         _settings.watch_reload(spec, is_patched=AUTORELOAD in sys.modules)
 
 
 def note_imported() -> None:
     """Keep the source of the modules that were imported before this package."""
     for name in list(sys.modules):
-        if (spec := _spec(name)) and _is_own(spec):
-            _text(name, spec)
+        if (spec := _spec(name)) and _is_user_module(spec):
+            _module_source(name, spec)
 
 
 def is_edited(module: str | None) -> bool:
     """Whether a module's file has changed since it was imported."""
     spec = _spec(module or "")
     with suppress(OSError):
-        if spec and hasattr(spec, _TEXT):
-            return bool(_text(spec.name, spec) != Path(spec.origin or "").read_bytes())
+        if spec and hasattr(spec, _SOURCE_ATTRIBUTE):
+            return bool(_module_source(spec.name, spec) != Path(spec.origin or "").read_bytes())
     return False
 
 
 def loaded_text(module: str) -> bytes | None:
-    return getattr(_spec(module), _TEXT, None)
+    return getattr(_spec(module), _SOURCE_ATTRIBUTE, None)
 
 
 def may_import(package: str) -> bool:
@@ -107,18 +108,22 @@ def _script_text() -> bytes | None:
     return None
 
 
-def _text(name: str, spec: ModuleSpec) -> bytes | None:
-    if not hasattr(spec, _TEXT):
+def _module_source(name: str, spec: ModuleSpec) -> bytes | None:
+    if not hasattr(spec, _SOURCE_ATTRIBUTE):
         note_import(spec)
         with suppress(AttributeError, OSError):
             is_recent = os.stat(spec.origin or "").st_ctime > _start_time()
-            if is_recent and type(spec.loader) is SourceFileLoader and not _is_loaded(name, spec):
-                setattr(spec, _TEXT, None)
-    if _EARLIER in vars(spec) and not _is_executing(name):
-        earlier = vars(spec).pop(_EARLIER)
-        if _has_failed(name, getattr(spec, _TEXT, b""), spec.origin or ""):
-            setattr(spec, _TEXT, earlier)
-    return getattr(spec, _TEXT, None)
+            if (
+                is_recent
+                and type(spec.loader) is SourceFileLoader
+                and not _matches_file(name, spec)
+            ):
+                setattr(spec, _SOURCE_ATTRIBUTE, None)
+    if _PREVIOUS_SOURCE_ATTRIBUTE in vars(spec) and not _is_executing(name):
+        earlier = vars(spec).pop(_PREVIOUS_SOURCE_ATTRIBUTE)
+        if _reload_failed(name, getattr(spec, _SOURCE_ATTRIBUTE, b""), spec.origin or ""):
+            setattr(spec, _SOURCE_ATTRIBUTE, earlier)
+    return getattr(spec, _SOURCE_ATTRIBUTE, None)
 
 
 def _is_executing(name: str) -> bool:
@@ -136,7 +141,7 @@ def _start_time() -> float:
     return time.time() - age
 
 
-def _is_loaded(name: str, spec: ModuleSpec) -> bool:
+def _matches_file(name: str, spec: ModuleSpec) -> bool:
     """Whether a loaded module appears to match the current contents of its file."""
     path = spec.origin or ""
     with suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
@@ -145,23 +150,25 @@ def _is_loaded(name: str, spec: ModuleSpec) -> bool:
         is_other = head[4:5] == b"\0" and head[8:] != stamp and not sys.dont_write_bytecode
         if is_other and not _autoreloaded([name]):
             return False
-    codes = _codes(getattr(spec, _TEXT), path)
-    return bool(codes) and {*map(code_text, _loaded_codes(name, path))} <= {*map(code_text, codes)}
+    code_objects = _compile_code_objects(getattr(spec, _SOURCE_ATTRIBUTE), path)
+    return bool(code_objects) and {*map(bytecode_digest, _loaded_codes(name, path))} <= {
+        *map(bytecode_digest, code_objects)
+    }
 
 
-def _has_failed(name: str, text: bytes, path: str) -> bool:
+def _reload_failed(name: str, text: bytes, path: str) -> bool:
     """Whether a reload failed, so that the loaded functions do not match the source `text`."""
-    codes = _codes(text, path)
-    names, texts = {one.co_qualname for one in codes}, {*map(code_text, codes)}
+    code_objects = _compile_code_objects(text, path)
+    names, texts = {one.co_qualname for one in code_objects}, {*map(bytecode_digest, code_objects)}
     # Ignore functions that were removed from the source: a reload does not delete them.
     loaded = [one for one in _loaded_codes(name, path) if one.co_qualname in names]
-    return not codes or any(code_text(one) not in texts for one in loaded)
+    return not code_objects or any(bytecode_digest(one) not in texts for one in loaded)
 
 
-def _codes(text: bytes, path: str) -> list[CodeType]:
+def _compile_code_objects(text: bytes, path: str) -> list[CodeType]:
     """All code objects in a module's source. Empty if it does not compile."""
     try:
-        return _script.codes(compile(text, path, "exec", dont_inherit=True))
+        return _script.code_objects(compile(text, path, "exec", dont_inherit=True))
     except (SyntaxError, ValueError):
         return []
 
@@ -170,8 +177,8 @@ def _loaded_codes(name: str, path: str) -> list[CodeType]:
     """The code objects of the functions and methods that a loaded module defines."""
     named = list(vars(sys.modules[name]).items())
     named += [one for _, cls in named if isinstance(cls, type) for one in vars(cls).items()]
-    codes = [(key, one.__code__) for key, one in named if type(one) is FunctionType]
-    return [code for key, code in codes if code.co_filename == path and code.co_name == key]
+    code_objects = [(key, one.__code__) for key, one in named if type(one) is FunctionType]
+    return [code for key, code in code_objects if code.co_filename == path and code.co_name == key]
 
 
 def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
@@ -190,42 +197,44 @@ def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
 class Sources:
     """Collects the source of the program's own modules as they are imported and reloaded.
 
-    `travel`: tasks may run on other machines. Modules that the program has not imported are then
+    `is_remote`: tasks may run on other machines. Modules that the program has not imported are then
     collected too, because a task may import them.
     """
 
-    def __init__(self, travel: bool) -> None:
+    def __init__(self, is_remote: bool) -> None:
         self.files: Files = {}
         #: Counts the changes of modules that executors may have imported.
         self.generation = 0
-        self._travel = travel
+        self._is_remote = is_remote
         self._seen: dict[str, object] = {}
-        self._own: dict[str, ModuleSpec | None] = {}
+        self._user_modules: dict[str, ModuleSpec | None] = {}
         #: The mtime that `%autoreload` reported for each module when we read its source.
-        self._times: dict[str, float] = {}
-        self._staying = {"allhands"}
+        self._mtimes: dict[str, float] = {}
+        self._excluded_packages = {"allhands"}
         self._scanned_directories: set[str] = set()
         #: The unimported modules that may hold credentials: their paths, and the word that matched
-        #: `SECRET`.
+        #: `SECRET_MODULE_PATTERN`.
         self._secrets: dict[str, tuple[str, bytes]] = {}
-        self._room, self._names = UNIMPORTED_BYTES_MAX, UNIMPORTED_NAMES_MAX
+        self._bytes_left, self._entries_left = UNIMPORTED_BYTES_MAX, SCANNED_ENTRIES_MAX
 
     def is_stale(self) -> bool:
         """Whether a module was reloaded. This is quick enough for each call."""
-        for name, spec in self._own.items():
+        for name, spec in self._user_modules.items():
             if _spec(name) is not spec:
                 return True
         return AUTORELOAD in sys.modules and bool(self._reloaded())
 
-    def last_patch(self) -> float:
+    def last_autoreload_mtime(self) -> float:
         """Return the newest mtime that IPython's `%autoreload` has seen in compiled packages.
 
         These are the program's own packages that contain extension modules. A change in the
         returned time means that one of them was reloaded.
         """
-        if AUTORELOAD not in sys.modules or len(self._staying) == 1:
+        if AUTORELOAD not in sys.modules or len(self._excluded_packages) == 1:
             return 0
-        names = [name for name in list(sys.modules) if name.partition(".")[0] in self._staying]
+        names = [
+            name for name in list(sys.modules) if name.partition(".")[0] in self._excluded_packages
+        ]
         return max(_autoreloaded(names).values(), default=0)
 
     def update(self) -> bool:
@@ -234,7 +243,7 @@ class Sources:
         names = self._reloaded()
         names += sorted(name for name, one in modules.items() if self._seen.get(name) != id(one))
         self._seen = {name: id(one) for name, one in modules.items()}
-        for directory in map(os.path.realpath, sys.path) if self._travel else ():
+        for directory in map(os.path.realpath, sys.path) if self._is_remote else ():
             if directory not in self._scanned_directories and not is_installed(f"{directory}/"):
                 self._add_unimported(directory, "")
         for name in names:
@@ -244,41 +253,43 @@ class Sources:
         return before != self.files
 
     def _reloaded(self) -> list[str]:
-        names = [name for name, spec in self._own.items() if _spec(name) is not spec]
-        patched = _autoreloaded(self._times)
-        return names + [name for name in patched if patched[name] > self._times[name]]
+        names = [name for name, spec in self._user_modules.items() if _spec(name) is not spec]
+        patched = _autoreloaded(self._mtimes)
+        return names + [name for name in patched if patched[name] > self._mtimes[name]]
 
     def _add_imported(self, name: str) -> None:
         spec = _spec(name)
-        if name in self._own:
-            self._own[name] = spec
-        if name in ("__main__", "__mp_main__") or name.partition(".")[0] in self._staying:
+        if name in self._user_modules:
+            self._user_modules[name] = spec
+        if name in ("__main__", "__mp_main__") or name.partition(".")[0] in self._excluded_packages:
             return
         if spec is None or spec.name != name:
             return
-        if not _is_own(spec):
+        if not _is_user_module(spec):
             self.files.pop(name, None)
             return
         path = spec.origin or ""
-        self._own[name] = spec
+        self._user_modules[name] = spec
         with suppress(OSError):
             changed = os.stat(path).st_mtime
-            taken_up = self._times[name] = _autoreloaded([name]).get(name, 0)
-            if taken_up == changed:
+            reloaded_mtime = self._mtimes[name] = _autoreloaded([name]).get(name, 0)
+            if reloaded_mtime == changed:
                 note_import(spec)
-        text = _text(name, spec)
-        was_edited = text is None and hasattr(spec, _TEXT)
+        text = _module_source(name, spec)
+        was_edited = text is None and hasattr(spec, _SOURCE_ATTRIBUTE)
         if was_edited or ("." not in name and not _is_importable(spec)):
             # A module loaded by its path, such as an Airflow DAG, is pickled by value like
             # `__main__`.
             cloudpickle.register_pickle_by_value(sys.modules[name])
-            text = _UNKNOWN.format(path=ascii(path)[1:-1]).encode() if was_edited else None
+            text = (
+                _EDITED_MODULE_STUB.format(path=ascii(path)[1:-1]).encode() if was_edited else None
+            )
         if text is not None:
             self.generation += self.files.get(name, (path, text)) != (path, text)
             self.files[name] = path, text
             directory = os.path.dirname(path)
             if (
-                self._travel
+                self._is_remote
                 and spec.submodule_search_locations
                 and directory not in self._scanned_directories
             ):
@@ -292,18 +303,20 @@ class Sources:
                 if path.endswith(".so"):
                     # A package with extension modules is sent with the environment or `files`, not
                     # as source.
-                    self._staying.add(name.partition(".")[0])
-                elif secret := SECRET.search(name):
+                    self._excluded_packages.add(name.partition(".")[0])
+                elif secret := SECRET_MODULE_PATTERN.search(name):
                     self._secrets[name] = path, secret[1].encode()
                 else:
                     self._add_file(name, path)
-        for name in [name for name in self.files if name.partition(".")[0] in self._staying]:
+        for name in [
+            name for name in self.files if name.partition(".")[0] in self._excluded_packages
+        ]:
             del self.files[name]
 
     def _add_file(self, name: str, path: str) -> None:
-        if name not in self.files and os.stat(path).st_size <= self._room:
+        if name not in self.files and os.stat(path).st_size <= self._bytes_left:
             self.files[name] = path, Path(path).read_bytes()
-            self._room -= len(self.files[name][1])
+            self._bytes_left -= len(self.files[name][1])
 
     def _add_mentioned_secrets(self) -> None:
         """Add files like `secrets.py` to the sources for workers, but only if tasks may need them.
@@ -318,7 +331,7 @@ class Sources:
             is_mentioned = script is None or word in script or any(word in one for one in texts)
             if not is_mentioned:
                 withheld[name] = path
-            elif name.partition(".")[0] not in self._staying:
+            elif name.partition(".")[0] not in self._excluded_packages:
                 with suppress(OSError):
                     self._add_file(name, path)
 
@@ -333,9 +346,13 @@ class Sources:
                     yield prefix + stem, entry.path
                 elif not stem.isidentifier() or stem in ("__init__", "__pycache__"):
                     continue
-                elif suffix == ".py" and (prefix or _finds(stem, entry.path)):
+                elif suffix == ".py" and (prefix or _import_resolves_to(stem, entry.path)):
                     yield prefix + stem, entry.path
-                elif not suffix and os.path.isdir(entry) and (prefix or _finds(stem, entry.path)):
+                elif (
+                    not suffix
+                    and os.path.isdir(entry)
+                    and (prefix or _import_resolves_to(stem, entry.path))
+                ):
                     first = os.path.join(entry, "__init__.py")
                     if os.path.isfile(first):
                         yield prefix + stem, first
@@ -348,14 +365,14 @@ class Sources:
         entries: list[os.DirEntry[str]] = []
         with suppress(OSError), os.scandir(directory) as listing:
             for entry in listing:
-                if not is_package and (self._names <= 0 or len(entries) >= 1000):
+                if not is_package and (self._entries_left <= 0 or len(entries) >= 1000):
                     break
-                self._names -= not is_package
+                self._entries_left -= not is_package
                 entries.append(entry)
         return sorted(entries, key=lambda entry: entry.name)
 
 
-def _finds(name: str, path: str) -> bool:
+def _import_resolves_to(name: str, path: str) -> bool:
     """Whether `import name` would find this file or directory."""
     spec = PathFinder.find_spec(name)
     places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else []
@@ -375,16 +392,16 @@ def _spec(name: str) -> ModuleSpec | None:
     return spec if isinstance(spec, ModuleSpec) else None
 
 
-def _is_own(spec: ModuleSpec) -> bool:
+def _is_user_module(spec: ModuleSpec) -> bool:
     path = spec.origin or ""
     return path.endswith(".py") and not is_installed(path)
 
 
-_LIBRARY = os.path.dirname(os.__file__) + "/"
+_STDLIB_PREFIX = os.path.dirname(os.__file__) + "/"
 
 
 def is_installed(path: str) -> bool:
-    return path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
+    return path.startswith(_STDLIB_PREFIX) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 def _is_importable(spec: ModuleSpec) -> bool:

@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from allhands import _native
-from allhands._shipping._environment import ACTIVATION, PYTHON_TREE, is_conda
+from allhands._shipping._environment import ACTIVATION_VARIABLE, PYTHON_TREE_VARIABLE, is_conda
 
 #: The path prefix of the relocated Python environment, or "" if it has its original paths.
-PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE}_ROOT", "")
+PYTHON_ROOT = os.environ.get(f"{PYTHON_TREE_VARIABLE}_ROOT", "")
 
 #: Whether this process runs in a copy of the program's Python environment, relocated or not.
-IS_COPY = bool(PYTHON_ROOT or os.environ.get(f"{PYTHON_TREE}_COPY"))
+IS_COPY = bool(PYTHON_ROOT or os.environ.get(f"{PYTHON_TREE_VARIABLE}_COPY"))
 
 #: The path prefix of the program's relocated files, or "". `enter` sets this variable and the next
 #: two.
@@ -36,13 +36,13 @@ files_root = ""
 directory = ""
 
 #: The reason why the worker cannot mount files at their original paths, for error messages.
-relocates = ""
+relocation_reason = ""
 
 #: The default `PATH` of tasks, which applies unless the program sets its own.
 _STANDARD_PATH = "/usr/local/bin:/usr/bin:/bin"
 
 #: The audit events of the functions that find nothing in a missing directory, without an error.
-_SEARCHES = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
+_SEARCH_EVENTS = frozenset({"glob.glob", "os.walk", "pathlib.Path.glob", "pathlib.Path.rglob"})
 
 
 def is_on_cluster() -> bool:
@@ -59,8 +59,8 @@ def activate() -> None:
     if is_conda():
         os.environ.setdefault("CONDA_PREFIX", sys.base_prefix)
     # The root variable is unset if the worker uses its own Python instead of the program's.
-    if ACTIVATION in os.environ and f"{PYTHON_TREE}_ROOT" in os.environ:
-        prefix, variables = json.loads(os.environ[ACTIVATION])
+    if ACTIVATION_VARIABLE in os.environ and f"{PYTHON_TREE_VARIABLE}_ROOT" in os.environ:
+        prefix, variables = json.loads(os.environ[ACTIVATION_VARIABLE])
         for name, value in variables.items():
             os.environ.setdefault(name, value.replace(prefix, PYTHON_ROOT + prefix))
     if os.environ.get("PATH") == _STANDARD_PATH:
@@ -74,11 +74,11 @@ def activate() -> None:
 
 def enter() -> None:
     """Enter this process's workspace. Each child of the fork server has a workspace of its own."""
-    global files_root, directory, relocates
+    global files_root, directory, relocation_reason
     _native.enter_view()
     files_root = os.environ.get("ALLHANDS_FILES_TREE_ROOT", "")
     directory = os.environ.get("ALLHANDS_WORKSPACE", "")
-    relocates = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
+    relocation_reason = os.environ.get("ALLHANDS_RELOCATES", "it runs an earlier release")
     if IS_COPY or files_root or directory:
         _make_copies_writable()
     if files_root:
@@ -111,7 +111,7 @@ def _is_in_environment(name: str, path: str) -> bool:
     return bool(PYTHON_ROOT) and is_in_package and os.path.exists(PYTHON_ROOT + path)
 
 
-def moved(name: str, path: str) -> str:
+def relocated_path(name: str, path: str) -> str:
     """Translate the path of module `name` on the program's machine to its copy on this worker."""
     if not os.path.exists(files_root + path) or not files_root:
         if _is_in_environment(name, path):
@@ -126,10 +126,10 @@ def is_relocated(path: str) -> bool:
     return any(root and os.path.exists(root + path) for root in (files_root, PYTHON_ROOT))
 
 
-def relocation() -> str:
+def relocation_hint() -> str:
     """Explain why an absolute path of the program does not work."""
     return (
-        f"the worker gives the program's files other paths, because {relocates}. Use a path "
+        f"the worker gives the program's files other paths, because {relocation_reason}. Use a path "
         "relative to the working directory, or to a module's __file__ in the task"
     )
 
@@ -139,7 +139,7 @@ def explain(error: BaseException) -> None:
     if isinstance(error, FileNotFoundError) and isinstance(error.filename, str | os.PathLike):
         path = os.fsdecode(error.filename)
         if os.path.isabs(path) and is_relocated(os.path.dirname(path) if files_root else path):
-            error.add_note(f"On worker {os.uname().nodename}, {relocation()}")
+            error.add_note(f"On worker {os.uname().nodename}, {relocation_hint()}")
 
 
 def _guard_searches(event: str, args: tuple[Any, ...]) -> None:
@@ -147,11 +147,11 @@ def _guard_searches(event: str, args: tuple[Any, ...]) -> None:
 
     `glob` or `os.walk` would silently find nothing. This is a hook for `sys.addaudithook`.
     """
-    if event in _SEARCHES and isinstance(args[0], str | os.PathLike):
+    if event in _SEARCH_EVENTS and isinstance(args[0], str | os.PathLike):
         path = os.fsdecode(args[0])
         start = re.split(r"/[^/]*[*?[]", path)[0] if event == "glob.glob" else path
         if start[:1] == "/" and os.path.isdir(files_root + start) and not os.path.exists(start):
-            raise FileNotFoundError(f"cannot search {start}: {relocation()}")
+            raise FileNotFoundError(f"cannot search {start}: {relocation_hint()}")
 
 
 def _make_copies_writable() -> None:
@@ -174,7 +174,7 @@ def _make_copies_writable() -> None:
 
 def warn_of_own_python() -> None:
     """Warn once if tasks use the worker's own Python, whose packages may differ."""
-    if cause := os.environ.pop(f"{PYTHON_TREE}_ERROR", None):
+    if cause := os.environ.pop(f"{PYTHON_TREE_VARIABLE}_ERROR", None):
         text = (
             f"tasks use the worker's own {sys.executable} and packages, not the program's: {cause}"
         )
@@ -187,7 +187,10 @@ def _hide_libraries() -> None:
     This removes those from `LD_LIBRARY_PATH`, which the loader has read at the start. Where the
     worker relocates, `sys.executable` becomes a script that adds them back.
     """
-    ours, both = os.environ.get(f"{PYTHON_TREE}_LIBRARIES"), os.environ.get("LD_LIBRARY_PATH", "")
+    ours, both = (
+        os.environ.get(f"{PYTHON_TREE_VARIABLE}_LIBRARIES"),
+        os.environ.get("LD_LIBRARY_PATH", ""),
+    )
     if not ours or not both.startswith(ours):
         return
     with suppress(OSError):

@@ -20,11 +20,11 @@ from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
 from allhands._serialize import _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
-from allhands._serialize._globals import Lifetime, Sender
-from allhands._serialize._pickling import PLAIN, Parcel, pack, unpack, unpicklable
+from allhands._serialize._globals import CallSerializer, Lifetime
+from allhands._serialize._pickling import SCALAR_TYPES, Parcel, pack, pickling_error, unpack
 from allhands._shipping import _settings
 from allhands._submit import _session, _slots, _warnings
-from allhands._submit._context import CODE, REPEATED_BYTES_MAX, CallEnvironment
+from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX, CallEnvironment
 from allhands._text import arguments_text
 from allhands._worker import _exceptions, _nesting
 
@@ -32,7 +32,7 @@ Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
 #: The format of a call's duration. It is appended after the pickle rather than put inside it, so
 #: that equal large results are stored as identical arrays.
-SECONDS = struct.Struct("<d")
+DURATION_FORMAT = struct.Struct("<d")
 
 #: How often a call is resubmitted after its result was lost. It matches the cluster's limit on lost
 #: workers per task.
@@ -40,11 +40,11 @@ LOSSES_MAX = 3
 
 #: The options that a `@task` with options of its own inherits from the `Parallel` or `Executor`
 #: that calls it. All other options apply only to the outer task, which waits for it.
-HANDED_DOWN = ("idempotent", "priority", "queue_timeout", "record", "resources", "timeout")
+INHERITED_OPTIONS = ("idempotent", "priority", "queue_timeout", "record", "resources", "timeout")
 
 NO_INITIALIZER: Parcel = b"", [], []
 
-named = functools.cache(_native.Function)
+native_function = functools.cache(_native.Function)
 
 
 def unwrapped(function: Any) -> Any:
@@ -60,11 +60,11 @@ def name_of(function: Any) -> str:
     return name if module in (None, "__main__", "builtins") else f"{module}.{name}"
 
 
-def unsendable(name: str, error: Exception) -> Exception:
-    return unpicklable(f"the task to send it to the workers (the task calls {name})", error)
+def call_pickling_error(name: str, error: Exception) -> Exception:
+    return pickling_error(f"the task to send it to the workers (the task calls {name})", error)
 
 
-def checked(call: Any) -> Call:
+def validate_call(call: Any) -> Call:
     try:
         function, args, kwargs = call
         return function, tuple(args), dict(kwargs)
@@ -113,38 +113,42 @@ class Caller:
             same_machine=_session.is_embedded(),
         )
         if mmap_mode in ("r+", "w+"):
-            _warnings.tell(f"mmap_mode={mmap_mode!r} acts as 'c': no task sees another's writes")
+            _warnings.warn_once(
+                f"mmap_mode={mmap_mode!r} acts as 'c': no task sees another's writes"
+            )
         self.arrays.workers = workers
         self._has_history = os.environ.get("ALLHANDS_HISTORY") != "0" or not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
         self.check_files()
-        self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
+        self._env = (_nesting.SHARED_ENV if may_share else _nesting.EXCLUSIVE_ENV) | dict(env or {})
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
         self.is_idempotent: bool = options.get("idempotent", True)
-        self._given, self._may_share, self.retry_when = options, may_share, retry_when
-        self._handed_down = {name: options[name] for name in HANDED_DOWN if name in options}
+        self._given_options, self._may_share, self.retry_when = options, may_share, retry_when
+        self._inherited_options = {
+            name: options[name] for name in INHERITED_OPTIONS if name in options
+        }
         self._initializer = self._inherited[1:] if self._inherited else []
         self._call_environment = (
             CallEnvironment(self._inherited[0], {}, {}) if self._inherited else None
         )
         self._setup: Setup | None = None
-        self._at_start: dict[str, str] | None = None
+        self._startup_env: dict[str, str] | None = None
         self._has_own_processes = has_own_processes
         # Deeply nested calls share a process with their waiting callers, so globals must not be
         # reset.
         lifetime = Lifetime.PROCESS if _nesting.is_deep() else lifetime
-        self.renews = lifetime is Lifetime.CALL
+        self.resets_globals = lifetime is Lifetime.CALL
         self._cap = None if lifetime is Lifetime.UNTIL_CHANGE else _native.Cap()
         option = "max_workers" if has_own_processes else "n_jobs"
         #: A function that removes any extra slots that were added for these calls.
-        self.release = _slots.provide(self, option, workers, options.get("resources", [1])[0])
-        self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
-        #: The program's pickled changes to its modules. `_code` is the reload count when they were
-        #: taken.
+        self.release = _slots.ensure_slots(self, option, workers, options.get("resources", [1])[0])
+        self._serializer = CallSerializer(self.arrays, lifetime, is_program=not self._inherited)
+        #: The program's pickled changes to its modules. `_reload_count` is the reload count when
+        #: they were taken.
         self._settings: list[Parcel] = []
-        self._code, self._is_like_fork, self._has_modules = "", is_like_fork, False
+        self._reload_count, self._is_like_fork, self._has_modules = "", is_like_fork, False
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
         # Set after pickling the initializer, so that the modules' state is captured at the first
@@ -165,7 +169,7 @@ class Caller:
         self._initializer, self._setup = [parcel], None
 
     def ancestry(self) -> _nesting.Ancestry | None:
-        return _nesting.ancestry(self._handed_down)
+        return _nesting.ancestry(self._inherited_options)
 
     def check_files(self) -> None:
         if self._session:
@@ -176,14 +180,14 @@ class Caller:
         now = self._session.call_environment() if self._session else self._call_environment
         assert now is not None
         if self._setup is None or now is not self._call_environment:
-            if self._at_start is None or not self._has_own_processes:
-                self._at_start = now.at_start
-            env = self._at_start | now.env | self._env
+            if self._startup_env is None or not self._has_own_processes:
+                self._startup_env = now.startup_env
+            env = self._startup_env | now.env | self._env
             options = self._options(env)
-            if self._has_modules and self._code != now.env[CODE]:
-                settings = _settings.of_program(self._is_like_fork)
+            if self._has_modules and self._reload_count != now.env[RELOAD_COUNT_VARIABLE]:
+                settings = _settings.snapshot_modules(self._is_like_fork)
                 self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
-                self._code = now.env[CODE]
+                self._reload_count = now.env[RELOAD_COUNT_VARIABLE]
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
             parcels = [now.parcel, *initializer, *self._settings]
             self._call_environment, self._setup = now, Setup(options, env, parcels)
@@ -196,38 +200,38 @@ class Caller:
         inline_bytes_max: int = INLINE_BYTES_MAX,
         retry_when: object = None,
         is_initializer: bool = False,
-    ) -> "Packed":
+    ) -> "PackedCall":
         setup, ancestry = self.current_setup(), self.ancestry()
         try:
             function, args, kwargs = call
             if (
                 not (kwargs or retry_when or ancestry)
-                and PLAIN.issuperset(map(type, args))
-                and (place := imported_as(function))
+                and SCALAR_TYPES.issuperset(map(type, args))
+                and (place := importable_name(function))
             ):
-                return Packed((marshal.dumps((*place, *args), 2), [], []), setup)
-            parcel = self._sender.pack(
+                return PackedCall((marshal.dumps((*place, *args), 2), [], []), setup)
+            parcel = self._serializer.pack(
                 (call, retry_when, ancestry), inline_bytes_max, is_initializer
             )
         except Exception as error:
-            raise unsendable(name, error)  # noqa: B904
+            raise call_pickling_error(name, error)  # noqa: B904
         # Get the setup again, because pickling the call may have imported modules.
-        return Packed(parcel, self.current_setup())
+        return PackedCall(parcel, self.current_setup())
 
     def pack_shared(
         self, name: str, value: object, inline_bytes_max: int
     ) -> tuple[Parcel, dict[int, object], "Setup"]:
-        """Pickle the function and globals that many calls share. See `Sender.pack_shared`."""
+        """Pickle the function and globals that many calls share. See `CallSerializer.pack_shared`."""
         try:
-            return *self._sender.pack_shared(value, inline_bytes_max), self.current_setup()
+            return *self._serializer.pack_shared(value, inline_bytes_max), self.current_setup()
         except Exception as error:
-            raise unsendable(name, error)  # noqa: B904
+            raise call_pickling_error(name, error)  # noqa: B904
 
     def pack_calls(self, calls: list[Call], inline_bytes_max: int | None) -> Parcel:
         try:
-            return self._sender.pack(calls, inline_bytes_max or INLINE_BYTES_MAX)
+            return self._serializer.pack(calls, inline_bytes_max or INLINE_BYTES_MAX)
         except Exception as error:
-            raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
+            raise call_pickling_error(name_of(calls[0][0]), error)  # noqa: B904
 
     def run_options(self) -> _native.Options:
         """Return the scheduling options, such as retries, for a whole `Parallel` or `map`."""
@@ -235,7 +239,7 @@ class Caller:
         return self._options({})
 
     def _options(self, env: dict[str, str]) -> _native.Options:
-        given, cores = self._given, self._session and self._session.cores
+        given, cores = self._given_options, self._session and self._session.cores
         if self._cap and cores and given.get("n_jobs", -1) == -1 and _native.slots() > cores:
             # Slots beyond the number of cores were added for another `Parallel` or `Executor`.
             given = given | {"n_jobs": cores, "cap": self._cap}
@@ -248,27 +252,27 @@ class Caller:
     def send(
         self,
         function: _native.Function,
-        call: "Packed",
+        call: "PackedCall",
         text: str,
         awaited: Sequence[_native.Execution] = (),
         key: str = "",
         job: _native.Detached | None = None,
-    ) -> "Sent":
+    ) -> "SubmittedCall":
         def submit() -> _native.Execution:
             if self._session is not None and self._session.has_ended:
-                raise ClusterError(_session.ENDED)
+                raise ClusterError(_session.SESSION_ENDED_MESSAGE)
             options, is_link = call.setup.options, False
             if self._inherited and _nesting.is_deep() and not self._may_share:
                 chain, is_link = _nesting.chain()
-                options = _native.Options(self._env | chain, **self._given)
+                options = _native.Options(self._env | chain, **self._given_options)
             parcels = [call.parcel, *call.setup.parcels]
             execution = function.submit(options, parcels, text, awaited, key, job)
             if is_link:
                 _nesting.thread.link = execution
             return execution
 
-        is_free = job is None and not awaited and not call.parcel[2]
-        return Sent(submit(), submit if self.is_idempotent else None, is_free)
+        is_independent = job is None and not awaited and not call.parcel[2]
+        return SubmittedCall(submit(), submit if self.is_idempotent else None, is_independent)
 
 
 class Setup(NamedTuple):
@@ -281,14 +285,14 @@ class Setup(NamedTuple):
 
 
 @dataclass(slots=True)
-class Packed:
+class PackedCall:
     """A pickled call, with the program's directory and environment variables at pickling time."""
 
     parcel: Parcel
     setup: Setup
 
 
-def imported_as(function: Any) -> tuple[str, str] | None:
+def importable_name(function: Any) -> tuple[str, str] | None:
     """Return a function's module and name if workers can import it by those, or else None."""
     if type(function) is not BuiltinFunctionType and (
         type(function) is not FunctionType
@@ -328,11 +332,11 @@ class Outcome:
         return self.value
 
 
-class Sent:
+class SubmittedCall:
     """A submitted call, which is submitted again if the worker that holds its result is lost.
 
-    `again`: a function that resubmits the call, or None to forbid that. A second run may return a
-    different value, so pass `again` only if nobody else can have read the first result.
+    `resubmit`: a function that resubmits the call, or None to forbid that. A second run may return a
+    different value, so pass `resubmit` only if nobody else can have read the first result.
     `may_repeat`: also resubmit if the cluster cancelled the call because the program was
     disconnected for too long.
     """
@@ -340,13 +344,15 @@ class Sent:
     def __init__(
         self,
         execution: _native.Execution,
-        again: Callable[[], _native.Execution] | None = None,
+        resubmit: Callable[[], _native.Execution] | None = None,
         may_repeat: bool = False,
     ) -> None:
-        self.execution, self._again, self._losses = execution, again, 0
+        self.execution, self._resubmit, self._losses = execution, resubmit, 0
         self._may_repeat = may_repeat
 
-    def wait(self, timeout: float | None = None, until_repeated: bool = False) -> Outcome | None:
+    def wait(
+        self, timeout: float | None = None, return_on_resubmit: bool = False
+    ) -> Outcome | None:
         try:
             while True:
                 try:
@@ -355,18 +361,20 @@ class Sent:
                         return None
                     outcome = _read(*ended)
                     if outcome.error is None:
-                        (outcome.seconds,) = SECONDS.unpack_from(ended[1][0], -SECONDS.size)
+                        (outcome.seconds,) = DURATION_FORMAT.unpack_from(
+                            ended[1][0], -DURATION_FORMAT.size
+                        )
                     return outcome
                 except ResultLostError:
                     self._losses += 1
-                    if self._again is None or self._losses > LOSSES_MAX:
+                    if self._resubmit is None or self._losses > LOSSES_MAX:
                         raise
-                    self.execution = self._again()
+                    self.execution = self._resubmit()
                 except LeaseExpiredError:
-                    if self._again is None or not self._may_repeat:
+                    if self._resubmit is None or not self._may_repeat:
                         raise
-                    self.execution = self._again()
-                    if until_repeated:
+                    self.execution = self._resubmit()
+                    if return_on_resubmit:
                         return None
         except ClusterError as error:
             return Outcome(error=error)
@@ -380,7 +388,7 @@ class Sent:
             raise
 
 
-def read_piece(piece: Any) -> list[Any] | BaseException:
+def decode_outcome(piece: Any) -> list[Any] | BaseException:
     """Decode an outcome from `_native.Run.read` into a list of results, or one exception."""
     if type(piece) is not tuple:
         return piece  # type: ignore[no-any-return]
@@ -403,7 +411,7 @@ def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) 
     try:
         _warnings.warn()
         if captured:
-            captured.repeat()
+            captured.replay()
     except Warning as error:
         if has_returned:
             return Outcome(error=error)

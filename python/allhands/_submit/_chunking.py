@@ -11,8 +11,8 @@ from typing import Any
 
 from allhands import _native
 from allhands._submit import _coroutines
-from allhands._submit._calls import Call, checked, name_of, unwrapped
-from allhands._task_context import one_by_one
+from allhands._submit._calls import Call, name_of, unwrapped, validate_call
+from allhands._task_context import track_current_call
 from allhands._text import arguments_text
 from allhands._worker._prelude import has_state
 from allhands._wrapper import as_scheduled
@@ -41,7 +41,7 @@ class Chunk:
 def run_all(calls: list[Call]) -> list[Any]:
     """Run the calls of one task. If one raises an exception, the job history names that call."""
     results = []
-    for function, args, kwargs in one_by_one(calls):
+    for function, args, kwargs in track_current_call(calls):
         try:
             results.append(_coroutines.result(as_scheduled(function)(*args, **kwargs)))
         except BaseException:
@@ -57,13 +57,13 @@ def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
     Grouped calls share mutable objects, such as a random generator, as they do in a joblib batch.
     If the first call contains no mutable object, no calls are grouped.
     """
-    first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
+    first = [*map(validate_call, islice(calls, 1 if size > 1 else 0))]
     calls = chain(first, calls) if first else calls
     if not any(map(_may_share, first)):
         return calls, 1
 
     def chunks() -> Iterator[Call]:
-        while chunk := [*map(checked, islice(calls, size))]:
+        while chunk := [*map(validate_call, islice(calls, size))]:
             function, args, kwargs = chunk[0]
             yield Chunk(function, chunk[1:]), args, kwargs
 

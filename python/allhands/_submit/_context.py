@@ -32,11 +32,11 @@ REPEATED_BYTES_MAX = 2 << 10
 _PROBE_LEVEL = -7
 
 #: The environment variable that counts module reloads. A new value gives calls new processes.
-CODE = "ALLHANDS_PYTHON_CODE"
+RELOAD_COUNT_VARIABLE = "ALLHANDS_PYTHON_CODE"
 
-_TRACKER = "multiprocessing.resource_tracker"
+_TRACKER_MODULE = "multiprocessing.resource_tracker"
 
-_AT_IMPORT = dict(posix.environ)
+_ENVIRON_AT_IMPORT = dict(posix.environ)
 
 #: Changes to environment variables. A value of None means that the variable was removed.
 Variables: TypeAlias = dict[bytes, bytes | None]
@@ -77,7 +77,7 @@ class CallEnvironment(NamedTuple):
     #: processes.
     env: dict[str, str]
     #: Variables set by the program that only a new process reads, such as `OMP_NUM_THREADS`.
-    at_start: dict[str, str]
+    startup_env: dict[str, str]
 
 
 class Files(NamedTuple):
@@ -93,7 +93,7 @@ class Files(NamedTuple):
         return [*self.given, *filter(os.path.exists, self.by_variable)]
 
 
-class Observer:
+class ContextObserver:
     """Watches the program's context (directory, path, variables) and rebuilds it on a change."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Observer:
     ) -> None:
         self._env, self._is_embedded = dict(env), is_embedded
         self._environment, self._files = environment, files
-        self._sources = Sources(travel=not is_embedded)
+        self._sources = Sources(is_remote=not is_embedded)
         self._packed: tuple[bytes, list[_native.Array]] | None = None
         self._first_variables = dict(posix.environ) if is_embedded else _inherited_variables()
         self._seen: tuple[object, ...] = ()
@@ -126,7 +126,7 @@ class Observer:
     def snapshot(self) -> CallEnvironment:
         """Return the program's directory, path and variables. Runs per call, so must be cheap."""
         directory = _native.directory()
-        tracker = tracker_pipe() if _TRACKER in sys.modules else ""
+        tracker = tracker_pipe() if _TRACKER_MODULE in sys.modules else ""
         places = {} if self._is_embedded else _folders.places(directory)
         now: tuple[object, ...] = (
             directory,
@@ -145,14 +145,14 @@ class Observer:
         ):
             self._seen = now, list(sys.path), list(sys.argv), dict(posix.environ)
             logging.root.isEnabledFor(_PROBE_LEVEL)
-            self._last = self._make(directory, places)
+            self._last = self._build(directory, places)
         return self._last
 
-    def _make(self, directory: str, places: dict[str, _folders.Place]) -> CallEnvironment:
+    def _build(self, directory: str, places: dict[str, _folders.Place]) -> CallEnvironment:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
-        env = self._env | {CODE: str(self._sources.generation)}
+        env = self._env | {RELOAD_COUNT_VARIABLE: str(self._sources.generation)}
         local, variables = None, self._changed_variables()
         later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
         if self._is_embedded:
@@ -162,12 +162,12 @@ class Observer:
         context = Context(
             *names, _native.slots(), _output.levels(), directory, later, places, local, sources
         )
-        at_start = _read_at_start(variables)
+        startup_env = _startup_variables(variables)
         if not self._is_embedded and (directories := self._module_directories(directory)):
-            at_start["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(directories)).hex()
+            startup_env["ALLHANDS_MODULE_FOLDERS"] = os.fsencode("\0".join(directories)).hex()
         if self._environment:
-            at_start |= self._environment.variables(self._reloads())
-        return CallEnvironment((pickle.dumps(context), arrays, []), env, at_start)
+            startup_env |= self._environment.variables(self._reloads())
+        return CallEnvironment((pickle.dumps(context), arrays, []), env, startup_env)
 
     def _module_directories(self, working_directory: str) -> list[str]:
         """Return the directories of the script and its modules, except the working directory."""
@@ -185,7 +185,7 @@ class Observer:
         return sorted(one for one in both - {working_directory} if not is_installed(f"{one}/"))
 
     def _reloads(self) -> tuple[int, float]:
-        return _plugin.reloads, self._sources.last_patch()
+        return _plugin.reloads, self._sources.last_autoreload_mtime()
 
     def _pack(self, files: bytes) -> tuple[bytes, list[_native.Array]]:
         if len(files) <= REPEATED_BYTES_MAX:
@@ -226,11 +226,11 @@ def _inherited_variables() -> dict[bytes, bytes]:
     with suppress(OSError, ValueError), open("/proc/self/environ", "rb") as file:
         # Parsing fails if setting the process title has overwritten this memory.
         return dict(one.split(b"=", 1) for one in file.read().split(b"\0")[:-1])
-    return _AT_IMPORT
+    return _ENVIRON_AT_IMPORT
 
 
 def tracker_pipe() -> str:
-    module = sys.modules.get(_TRACKER)
+    module = sys.modules.get(_TRACKER_MODULE)
     pipe = getattr(getattr(module, "_resource_tracker", None), "_fd", None)
     return "" if pipe is None else f"/proc/{os.getpid()}/fd/{pipe}"
 
@@ -246,7 +246,7 @@ def _use_tracker(pipe: str) -> None:
         vars(_resource_tracker).update(_fd=os.open(pipe, os.O_WRONLY), _pid=None)
 
 
-def _read_at_start(variables: Variables) -> dict[str, str]:
+def _startup_variables(variables: Variables) -> dict[str, str]:
     """Select the environment variables that take effect only when a process starts."""
     return {
         name.decode(): value.decode()
@@ -256,7 +256,7 @@ def _read_at_start(variables: Variables) -> dict[str, str]:
     }
 
 
-class Adopter:
+class ContextApplier:
     """Gives this executor process the program's directory, import path and variables."""
 
     def __init__(self) -> None:
@@ -266,7 +266,7 @@ class Adopter:
         #: overridden.
         self._replaced: Variables = {}
 
-    def adopt(self, parcel: Parcel) -> Context:
+    def apply(self, parcel: Parcel) -> Context:
         """Apply the program's directory, import path and variables to this executor process.
 
         Only values that the program has changed since the last time are applied. So a task's own

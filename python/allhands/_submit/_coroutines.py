@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 #: How long an async task blocks, with its slot freed, before its event loop may run again.
-TURN_SECONDS = 0.02
+POLL_SECONDS = 0.02
 
 
 def is_in_loop() -> bool:
@@ -45,7 +45,7 @@ def result(value: Any) -> Any:
     return run(value) if type(value) is CoroutineType else value
 
 
-async def ended(execution: _native.Execution) -> None:
+async def wait_done(execution: _native.Execution) -> None:
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -64,7 +64,7 @@ class _Watcher:
         self._is_open = True
         if _session.entered is not None:
             # Inside a task, only the task's own thread may wait for calls, so poll from the loop.
-            loop.call_soon(self._take_turn)
+            loop.call_soon(self._poll)
         else:
             threading.Thread(target=self._wait, name="allhands-await", daemon=True).start()
 
@@ -88,17 +88,17 @@ class _Watcher:
             while self._is_open:
                 self._loop.call_soon_threadsafe(self._wake, self._watch.wait(None))
 
-    def _take_turn(self) -> None:
+    def _poll(self) -> None:
         if self._is_open:
             try:
                 # Do not block if the event loop has callbacks that are ready to run.
                 self._wake(
-                    self._watch.wait(0 if getattr(self._loop, "_ready", 0) else TURN_SECONDS)
+                    self._watch.wait(0 if getattr(self._loop, "_ready", 0) else POLL_SECONDS)
                 )
             except ClusterError:
                 # Wake all coroutines. Each gets the error when it reads its result.
                 self._wake(list(self._futures))
-            self._loop.call_soon(self._take_turn)
+            self._loop.call_soon(self._poll)
 
     def _wake(self, numbers: list[int]) -> None:
         for future in map(self._futures.get, numbers):

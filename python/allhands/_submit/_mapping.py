@@ -11,18 +11,18 @@ from typing import Any
 from allhands import _native
 from allhands._errors import TaskCancelledError
 from allhands._submit import _warnings
-from allhands._submit._calls import Call, Caller, read_piece
-from allhands._submit._rows import Rows
+from allhands._submit._calls import Call, Caller, decode_outcome
+from allhands._submit._rows import CallEncoder
 
 #: The limit on calls in flight, for `_native.Run`: two per slot at first, raised automatically.
 #: Calls in flight cannot be cancelled.
-AHEAD = 2, 0, True
+IN_FLIGHT_LIMIT = 2, 0, True
 
 
-class Mapping:
+class ExecutorMap:
     """Sends the calls of one `Executor.map`, and holds their results until they are read.
 
-    `is_whole`: pickle the function with each call, instead of once for all.
+    `is_self_contained`: pickle the function with each call, instead of once for all.
     `changed`: a condition variable that is notified when results arrive.
     `lock`: held while `caller` pickles calls, because other threads use `caller` too.
     """
@@ -31,25 +31,32 @@ class Mapping:
         self,
         caller: Caller,
         chunksize: int,
-        is_whole: bool,
+        is_self_contained: bool,
         changed: threading.Condition,
         lock: AbstractContextManager[Any],
     ) -> None:
-        self.run = _native.Run(caller.run_options(), None, None, AHEAD)
-        self._rows = Rows(caller, self.run, chunksize, is_whole=is_whole, may_queue=True, lock=lock)
+        self.run = _native.Run(caller.run_options(), None, None, IN_FLIGHT_LIMIT)
+        self._encoder = CallEncoder(
+            caller,
+            self.run,
+            chunksize,
+            is_self_contained=is_self_contained,
+            may_queue=True,
+            lock=lock,
+        )
         self._chunksize, self._changed = chunksize, changed
         #: Maps a call's index to its exception, or to the results of consecutive calls from there
         #: on.
-        self._pieces: dict[int, list[Any] | BaseException] = {}
+        self._outcomes: dict[int, list[Any] | BaseException] = {}
         #: The index and error of the first call that could not be sent. Later calls have shifted
         #: indices, but their results are never read.
-        self._refused: tuple[int, BaseException] | None = None
+        self._first_unsendable: tuple[int, BaseException] | None = None
         #: The error that ended this map early. It is raised for calls that have no outcome.
-        self._end: BaseException | None = None
+        self._fatal_error: BaseException | None = None
         self._calls = 0
         #: This map's id in the pool's `Watch`, or 0 while the map is still queued.
         self.number = 0
-        self.is_feeding = self.is_complete = self._is_unwanted = False
+        self.is_feeding = self.is_complete = self._is_abandoned = False
         #: Whether the input was read to its end. Unlike `is_complete`, cancelling does not set
         #: this.
         self._is_exhausted = False
@@ -67,10 +74,10 @@ class Mapping:
         source, before, skipped = guarded(), self._appended(), 0
         while True:
             try:
-                self._rows.feed(source)
+                self._encoder.feed(source)
                 break
             except Exception as error:
-                self._refused = self._refused or (self._appended(), error)
+                self._first_unsendable = self._first_unsendable or (self._appended(), error)
                 skipped += 1
         self._calls = self._appended()
         if count is None or failures or self._calls - before + skipped < count:
@@ -87,21 +94,21 @@ class Mapping:
         """Collect finished calls and send more. Returns the exceptions of those that failed."""
         pieces, end = {}, None
         try:
-            if self._is_unwanted:
+            if self._is_abandoned:
                 self.cancel(running=False)
-            pieces = {index: read_piece(piece) for index, piece in self.run.read()}
+            pieces = {index: decode_outcome(piece) for index, piece in self.run.read()}
             _warnings.warn()
             self.run.send()
-            self._rows.release()
+            self._encoder.release()
             end = self.run.refusal() if self.run.counts()[2] else None
         except Exception as error:
             end = error
         if end is not None:
             self.run.cancel()
         with self._changed:
-            self._end = self._end or end
-            if not self._is_unwanted:
-                self._pieces |= pieces
+            self._fatal_error = self._fatal_error or end
+            if not self._is_abandoned:
+                self._outcomes |= pieces
         return [piece for piece in pieces.values() if isinstance(piece, BaseException)]
 
     def cancel(self, *, running: bool) -> None:
@@ -109,14 +116,16 @@ class Mapping:
         self.is_complete = True
         if running:
             self.run.cancel()
-            self._end = self._end or TaskCancelledError("the Executor's calls were cancelled")
+            self._fatal_error = self._fatal_error or TaskCancelledError(
+                "the Executor's calls were cancelled"
+            )
         else:
             self.run.complete(True)
 
     def results(
-        self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
+        self, deadline: float | None, submit_more: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[Any, None, None]:
-        """Yield the results in order. Calls `more()` once per chunk, to submit further calls."""
+        """Yield the results in order. Calls `submit_more()` once per chunk, to submit further calls."""
         index, values = 0, list[Any]()
         try:
             while piece := self._take(index, deadline, is_over):
@@ -128,15 +137,15 @@ class Mapping:
                 ready, values = values[:whole][::-1], values[whole:]
                 while ready:
                     if not self.is_complete and len(ready) % self._chunksize == 0:
-                        more()
+                        submit_more()
                     # Popping drops our reference, so the result is freed when the caller drops it.
                     yield ready.pop()
             values.reverse()
             while values:
                 yield values.pop()
         finally:
-            self._is_unwanted = True
-            self._pieces.clear()
+            self._is_abandoned = True
+            self._outcomes.clear()
 
     def _take(self, index: int, deadline: float | None, is_over: Callable[[], bool]) -> list[Any]:
         """Wait for call number `index`, and return a list of consecutive results starting there.
@@ -145,17 +154,17 @@ class Mapping:
         """
         with self._changed:
             while True:
-                limit, refusal = self._refused or (self._calls, None)
+                limit, refusal = self._first_unsendable or (self._calls, None)
                 if index >= limit:
                     if refusal is None and self._is_exhausted:
                         return []
-                    raise refusal or self._end or futures.CancelledError()
-                if index in self._pieces:
-                    if isinstance(piece := self._pieces.pop(index), list):
+                    raise refusal or self._fatal_error or futures.CancelledError()
+                if index in self._outcomes:
+                    if isinstance(piece := self._outcomes.pop(index), list):
                         return piece[: limit - index]
                     raise piece
                 if is_over():
-                    raise self._end or futures.CancelledError()
+                    raise self._fatal_error or futures.CancelledError()
                 if not self._changed.wait(
                     None if deadline is None else deadline - time.monotonic()
                 ):

@@ -19,8 +19,15 @@ from typing import Any
 from allhands import _native
 from allhands._errors import InitializerError
 from allhands._submit import _session
-from allhands._submit._calls import Call, Caller, Outcome, Packed, Sent, named
-from allhands._submit._mapping import Mapping
+from allhands._submit._calls import (
+    Call,
+    Caller,
+    Outcome,
+    PackedCall,
+    SubmittedCall,
+    native_function,
+)
+from allhands._submit._mapping import ExecutorMap
 
 #: How much work is queued per slot, in addition to one network round trip, to keep slots busy.
 AHEAD_SECONDS = 0.01
@@ -28,15 +35,15 @@ AHEAD_SECONDS = 0.01
 AHEAD_MIN, AHEAD_MAX = 2, 128
 
 #: Above this round-trip time, extra calls are kept in flight to hide the latency.
-FAR_SECONDS = 0.005
+HIGH_LATENCY_SECONDS = 0.005
 
 #: The background thread exits after being idle for this long.
 IDLE_SECONDS = 1.0
 
-_THREAD = "allhands-pool"
+_THREAD_NAME = "allhands-pool"
 
 #: The state of a future's call: pickled and queued, sent, failed to send, or finished (None).
-_Work = tuple[Packed, str] | Sent | Exception | None
+_CallState = tuple[PackedCall, str] | SubmittedCall | Exception | None
 
 executor_pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
 os.register_at_fork(after_in_child=executor_pools.clear)
@@ -53,19 +60,19 @@ class Future(futures.Future[Any]):
     def __init__(self, pool: "Pool", number: int, name: str) -> None:
         super().__init__()
         self._pool, self._number, self._name = pool, number, name
-        self._work: _Work = None
+        self._work: _CallState = None
 
     def result(self, timeout: float | None = None) -> Any:
         if self._state == FINISHED and self._exception is None:
             return self._result
         begun = time.monotonic()
-        outcome = self._pool.attend(self, timeout)
+        outcome = self._pool.wait_and_complete(self, timeout)
         if outcome is not None and outcome.error is None:
             return outcome.value
         return super().result(None if timeout is None else timeout - (time.monotonic() - begun))
 
 
-def cap(running_max: int | None) -> dict[str, Any]:
+def concurrency_limit(running_max: int | None) -> dict[str, Any]:
     """The `Caller` arguments that limit concurrent calls to `running_max`."""
     if running_max is None or not _session.may_exceed(running_max):
         return {}
@@ -87,13 +94,13 @@ class Pool:
         self._changed = threading.Condition(self._lock)
         self._watch = _native.Watch()
         self._numbers = itertools.count(1)
-        self._queued: deque[Future | Mapping] = deque()
+        self._queued: deque[Future | ExecutorMap] = deque()
         self._running: dict[int, Future] = {}
         #: `_maps` has the maps that have left the queue, and `_busy` those with unfinished calls.
-        self._maps: dict[int, Mapping] = {}
-        self._busy: set[Mapping] = set()
+        self._maps: dict[int, ExecutorMap] = {}
+        self._busy: set[ExecutorMap] = set()
         #: The number of queued or running items. A future counts until its callbacks have returned.
-        self._open = 0
+        self._unfinished = 0
         #: Reports the number of queued futures to the cluster, or that the total is still unknown.
         self._plan = None if self._in_task or _session.is_embedded() else _native.Plan()
         self._is_open_ended = False
@@ -106,48 +113,50 @@ class Pool:
         name: str,
         call: Call,
         done: Callable[[Any], object] | None = None,
-        stands_for: Sequence[Call] = (),
+        batch_calls: Sequence[Call] = (),
     ) -> Future:
         """Queue a call and return its future. An error in sending the call is set on the future.
 
         `done` is called when the future completes, but never from within this method. If `call`
-        runs a joblib batch, `stands_for` lists the batch's calls, for display in the dashboard.
+        runs a joblib batch, `batch_calls` lists the batch's calls, for display in the dashboard.
         """
-        work: _Work
+        work: _CallState
         try:
-            text = self.caller.text(stands_for[0] if stands_for else call)
-            if text and len(stands_for) > 1:
-                text += f" and {len(stands_for) - 1} more"
+            text = self.caller.text(batch_calls[0] if batch_calls else call)
+            if text and len(batch_calls) > 1:
+                text += f" and {len(batch_calls) - 1} more"
             work = self.caller.pack(name, call, retry_when=self.caller.retry_when), text
         except Exception as error:
             work = error
         with self._lock:
-            if not self._queued and len(self._running) < self._limit and self._is_turn():
+            if not self._queued and len(self._running) < self._limit and self._may_send_next():
                 # Send first, so that creating the future overlaps with the network latency.
-                work = self._begin(name, work)
+                work = self._send_call(name, work)
             future = Future(self, next(self._numbers), name)
             future._work = work
             if done is not None:
                 future.add_done_callback(done)
-            self._open += 1
+            self._unfinished += 1
             self._queued.append(future)
             self._send()
             self._start_thread()
         return future
 
-    def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
+    def map(
+        self, chunksize: int, is_self_contained: bool, lock: AbstractContextManager[Any]
+    ) -> ExecutorMap:
         """Queue an `Executor.map`. Its calls start after all calls that were submitted earlier."""
         self.caller.check_files()
-        mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
+        mapping = ExecutorMap(self.caller, chunksize, is_self_contained, self._changed, lock)
         _session.streams[id(self)] = self
         mapping.run.pause(True)
         with self._lock:
             self._queued.append(mapping)
-            self._open += 1
+            self._unfinished += 1
             self._send()
         return mapping
 
-    def feed(self, mapping: Mapping, calls: Iterator[Call], chunks: int | None) -> None:
+    def feed(self, mapping: ExecutorMap, calls: Iterator[Call], chunks: int | None) -> None:
         """Submit more calls of an `Executor.map`."""
         with self._lock:
             mapping.is_feeding = True
@@ -159,20 +168,20 @@ class Pool:
                 mapping.is_feeding = False
                 self._schedule_poll(mapping)
 
-    def close(self, mapping: Mapping) -> None:
+    def close(self, mapping: ExecutorMap) -> None:
         """Tell the background thread that a map was abandoned. Safe to call from a finalizer."""
         self._watch.give(mapping.number)
 
-    def is_idle(self, mapping: Mapping) -> bool:
+    def is_idle(self, mapping: ExecutorMap) -> bool:
         """Whether an `Executor.map` has no unfinished calls."""
         return mapping not in self._busy
 
-    def _admit(self, mapping: Mapping) -> None:
+    def _admit(self, mapping: ExecutorMap) -> None:
         mapping.number = next(self._numbers)
         self._maps[mapping.number] = mapping
         self._schedule_poll(mapping)
 
-    def _schedule_poll(self, mapping: Mapping) -> None:
+    def _schedule_poll(self, mapping: ExecutorMap) -> None:
         self._busy.add(mapping)
         self._watch.give(mapping.number)
         self._start_thread()
@@ -180,9 +189,9 @@ class Pool:
     def _start_thread(self) -> None:
         if not self._has_thread and not self._in_task:
             self._has_thread = True
-            threading.Thread(target=self._collect, name=_THREAD, daemon=True).start()
+            threading.Thread(target=self._collect, name=_THREAD_NAME, daemon=True).start()
 
-    def _is_turn(self) -> bool:
+    def _may_send_next(self) -> bool:
         """Whether the next queued call may be sent: earlier `Executor.map` calls go first."""
         if not self._maps:
             return True
@@ -191,13 +200,13 @@ class Pool:
             queued or (unread and self._running_max == 1) for _, unread, queued in counts
         )
 
-    def wait(self, enough: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
-        """Wait until all futures are done, or until `enough()` is true.
+    def wait(self, should_stop: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
+        """Wait until all futures are done, or until `should_stop()` is true.
 
         Returns False if `timeout` seconds pass without any call finishing.
         """
         with self._lock:
-            while (self._open or self._busy) and not enough():
+            while (self._unfinished or self._busy) and not should_stop():
                 if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
                     return False
         return True
@@ -209,7 +218,7 @@ class Pool:
         does not wait at all when called from a future's callback.
         """
         with self._lock:
-            while threading.current_thread().name != _THREAD and not all(
+            while threading.current_thread().name != _THREAD_NAME and not all(
                 mapping.is_feeding for mapping in self._busy
             ):
                 self._changed.wait()
@@ -218,9 +227,9 @@ class Pool:
         with self._lock:
             queued, self._queued = self._queued, deque()
             begun = [future._work for future in self._running.values()] if running else []
-            self._open -= len(queued)
+            self._unfinished -= len(queued)
             for one in queued:
-                if isinstance(one, Mapping):
+                if isinstance(one, ExecutorMap):
                     self._admit(one)
             for mapping in self._maps.values():
                 mapping.cancel(running=running)
@@ -228,7 +237,7 @@ class Pool:
             self.expect_more(False)
             self._changed.notify_all()
         for work in begun:
-            if isinstance(work, Sent):
+            if isinstance(work, SubmittedCall):
                 work.execution.cancel()
         for future in queued:
             if isinstance(future, Future):
@@ -237,16 +246,16 @@ class Pool:
 
     def is_starved(self) -> bool:
         """Whether too few calls are in flight to hide the latency to the cluster."""
-        return self.round_trip > FAR_SECONDS and self._open < self._limit
+        return self.round_trip > HIGH_LATENCY_SECONDS and self._unfinished < self._limit
 
-    def surplus(self) -> float:
+    def in_flight_factor(self) -> float:
         """Return the factor by which unfinished calls exceed the number needed on a fast network.
 
         On a slow network, extra calls are sent to keep workers busy: 2 means twice as many calls.
         The factor is never below 1.
         """
         usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
-        return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
+        return max(self._unfinished / usual, 1) if self.round_trip > HIGH_LATENCY_SECONDS else 1
 
     def expect_more(self, is_open_ended: bool) -> None:
         """Set whether an unknown number of calls is still to be submitted."""
@@ -258,13 +267,13 @@ class Pool:
         """Let the background thread exit now if it is idle."""
         self._watch.give(0)
 
-    def attend(self, future: Future, timeout: float | None) -> Outcome | None:
+    def wait_and_complete(self, future: Future, timeout: float | None) -> Outcome | None:
         """Wait for the call behind `future`, and complete the future on the current thread.
 
         That is faster than waiting for the pool's background thread to complete it.
         """
         sent, outcome = future._work, None
-        if not isinstance(sent, Sent) or not self._watch.remove(future._number):
+        if not isinstance(sent, SubmittedCall) or not self._watch.remove(future._number):
             return None
         try:
             outcome = sent.wait(timeout)
@@ -276,30 +285,34 @@ class Pool:
         return outcome
 
     def _send(self) -> None:
-        while self._queued and len(self._running) < self._limit and self._is_turn():
+        while self._queued and len(self._running) < self._limit and self._may_send_next():
             future = self._queued.popleft()
-            if isinstance(future, Mapping):
-                self._open -= 1
+            if isinstance(future, ExecutorMap):
+                self._unfinished -= 1
                 future.run.pause(False)
                 self._admit(future)
                 continue
             if not future.set_running_or_notify_cancel():
-                self._open -= 1
+                self._unfinished -= 1
                 continue
             self._running[future._number] = future
             try:
-                future._work = self._begin(future._name, future._work)
+                future._work = self._send_call(future._name, future._work)
             finally:
-                if isinstance(future._work, Sent):
+                if isinstance(future._work, SubmittedCall):
                     self._watch.add(future._number, future._work.execution)
                 else:
                     self._watch.give(future._number)
         if self._plan is not None:
             self._plan.set(None if self._is_open_ended else len(self._queued))
 
-    def _begin(self, name: str, work: _Work) -> _Work:
+    def _send_call(self, name: str, work: _CallState) -> _CallState:
         try:
-            return self.caller.send(named(name, None), *work) if isinstance(work, tuple) else work
+            return (
+                self.caller.send(native_function(name, None), *work)
+                if isinstance(work, tuple)
+                else work
+            )
         except Exception as error:
             return error
 
@@ -310,7 +323,7 @@ class Pool:
 
     def _adapt(self, seconds: float) -> None:
         """Adjust how many calls are sent ahead, given that one call takes `seconds`."""
-        trips = self.round_trip / seconds if self.round_trip > FAR_SECONDS else 0
+        trips = self.round_trip / seconds if self.round_trip > HIGH_LATENCY_SECONDS else 0
         wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
         ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
         if self._running_max not in (None, 1):
@@ -321,7 +334,7 @@ class Pool:
         while True:
             is_idle = not self._step(IDLE_SECONDS)
             with self._lock:
-                if is_idle and not self._open and not self._busy:
+                if is_idle and not self._unfinished and not self._busy:
                     self._has_thread = False
                     return
                 if self._queued:
@@ -339,9 +352,9 @@ class Pool:
             future = self._running[number]
             work = future._work
             try:
-                if not isinstance(work, Sent):
+                if not isinstance(work, SubmittedCall):
                     raise work if isinstance(work, Exception) else futures.CancelledError()
-                if (outcome := work.wait(None, until_repeated=True)) is None:
+                if (outcome := work.wait(None, return_on_resubmit=True)) is None:
                     self._watch.add(number, work.execution)
                     continue
             except BaseException as error:
@@ -379,8 +392,8 @@ class Pool:
         finally:
             with self._lock:
                 del self._running[future._number]
-                self._open -= 1
-                if seconds and (self._queued or self.round_trip > FAR_SECONDS):
+                self._unfinished -= 1
+                if seconds and (self._queued or self.round_trip > HIGH_LATENCY_SECONDS):
                     self._adapt(seconds)
                 self._send()
                 self._changed.notify_all()

@@ -10,10 +10,18 @@ from typing import Any
 from allhands import _native
 from allhands._errors import LeaseExpiredError, ResultLostError, TaskTimeoutError
 from allhands._execution import Execution
-from allhands._submit._calls import LOSSES_MAX, Call, Caller, Packed, checked, name_of, named
+from allhands._submit._calls import (
+    LOSSES_MAX,
+    Call,
+    Caller,
+    PackedCall,
+    name_of,
+    native_function,
+    validate_call,
+)
 
 #: The maximum number of results that one task combines.
-TOGETHER = 16
+FAN_IN = 16
 
 
 def reduce(
@@ -21,18 +29,18 @@ def reduce(
     calls: Iterable[Call],
     function: Callable[[Any, Any], Any],
     timeout: float | None,
-    overdue: Callable[[], Exception],
+    timeout_error: Callable[[], Exception],
 ) -> list[Any]:
     """Return a list with the combined result, which is empty if there are no calls.
 
-    Raises `overdue()` if no task finishes for `timeout` seconds.
+    Raises `timeout_error()` if no task finishes for `timeout` seconds.
     """
     tree = _Tree(caller, function)
     try:
-        level = [tree.leaf(call) for call in map(checked, calls)]
+        level = [tree.leaf(call) for call in map(validate_call, calls)]
         while len(level) > 1:
-            level = [tree.join(level[at : at + TOGETHER]) for at in range(0, len(level), TOGETHER)]
-        return [tree.result(root, timeout, overdue) for root in level]
+            level = [tree.join(level[at : at + FAN_IN]) for at in range(0, len(level), FAN_IN)]
+        return [tree.result(root, timeout, timeout_error) for root in level]
     except BaseException:
         tree.cancel()
         raise
@@ -43,7 +51,7 @@ class _Node:
     name: str
     text: str = ""
     #: The call of a leaf. Other nodes combine their children.
-    call: Packed | None = None
+    call: PackedCall | None = None
     children: "list[_Node]" = field(default_factory=list)
     parent: "_Node | None" = None
     #: The index of this node's latest submission in `_Tree._executions`.
@@ -80,11 +88,13 @@ class _Tree:
             child.parent = node
         return self._submit(node)
 
-    def result(self, root: _Node, timeout: float | None, overdue: Callable[[], Exception]) -> Any:
+    def result(
+        self, root: _Node, timeout: float | None, timeout_error: Callable[[], Exception]
+    ) -> Any:
         """Wait for the root's result. Raise a task's exception without waiting for the others."""
         while True:
             try:
-                self._wait(timeout, overdue)
+                self._wait(timeout, timeout_error)
                 try:
                     return self._execution(root).result()
                 except ResultLostError as error:
@@ -95,13 +105,13 @@ class _Tree:
                 # The job expired and its finished results were dropped, so start again.
                 self._submit_all(root)
 
-    def _wait(self, timeout: float | None, overdue: Callable[[], Exception]) -> None:
+    def _wait(self, timeout: float | None, timeout_error: Callable[[], Exception]) -> None:
         while self._running:
             limits = [one for one in (self._check_deadline(), timeout) if one is not None]
             ended = self._watch.wait(min(limits, default=None))
             if not ended:
                 self._check_deadline()
-                raise overdue()
+                raise timeout_error()
             for number in sorted(ended):
                 node = self._running.pop(number, None)
                 if node is not None and self._executions[number].failed():
@@ -160,7 +170,9 @@ class _Tree:
             call: Call = _combine, (self._function, [*map(self._execution, node.children)]), {}
             packed = self._caller.pack(node.name, call, retry_when=_never)
             node.text, awaited = self._caller.text(call), packed.parcel[2]
-        execution = self._caller.send(named(node.name, None), packed, node.text, awaited).execution
+        execution = self._caller.send(
+            native_function(node.name, None), packed, node.text, awaited
+        ).execution
         node.number = len(self._executions)
         self._executions.append(execution)
         self._running[node.number] = node

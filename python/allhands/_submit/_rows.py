@@ -28,20 +28,28 @@ from cloudpickle.cloudpickle import _get_cell_contents
 
 from allhands import _native
 from allhands._serialize import _script
-from allhands._serialize._arrays import PLAIN_ARGUMENT_BYTES_MIN, PLAIN_BYTES_MIN, Arrays
+from allhands._serialize._arrays import UNHASHED_ARGUMENT_BYTES_MIN, UNHASHED_BYTES_MIN, Arrays
 from allhands._serialize._globals import ArgumentPickler
-from allhands._serialize._pickling import BY_NAME, DEFINITIONS, Parcel, digest_of
-from allhands._submit._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
+from allhands._serialize._pickling import DEFINITION_TYPES, PICKLED_BY_NAME, Parcel, digest_of
+from allhands._submit._calls import (
+    Call,
+    Caller,
+    Setup,
+    call_pickling_error,
+    importable_name,
+    name_of,
+    validate_call,
+)
 from allhands._submit._context import REPEATED_BYTES_MAX
 from allhands._text import arguments_text
 from allhands._worker import _prelude
 
 if TYPE_CHECKING:
-    from allhands._caching._resume import Digests, Moment
+    from allhands._caching._resume import CallHasher, DefinitionHashes
 
 #: Up to this many functions get a batch each. The calls of any further functions share one batch.
 FUNCTIONS_MAX = 32
-OTHERS = "other functions"
+OVERFLOW_LABEL = "other functions"
 
 #: How often a batch's shared pickle may be rebuilt to add a function or class found in an argument.
 DEFINITIONS_MAX = 16
@@ -59,14 +67,14 @@ BUNDLE_CALLS_MAX, BUNDLE_SLACK_BYTES = 1024, 16 << 10
 HANDLE_BYTES = 1 << 10
 
 #: Time limits for reading the input iterator: before checking for results, and to fill one bundle.
-TURN_SECONDS, BUNDLE_SECONDS = 0.05, 0.01
+FEED_SECONDS_MAX, BUNDLE_SECONDS = 0.05, 0.01
 
 #: The time budgets for checking whether the function or its globals have changed, for slow and for
 #: quick calls. Each is (fraction of elapsed time, maximum seconds saved up).
-COMPARING, COMPARING_IF_QUICK = (0.5, 1.0), (0.02, 0.002)
+CHANGE_CHECK_BUDGET, QUICK_CHANGE_CHECK_BUDGET = (0.5, 1.0), (0.02, 0.002)
 #: `Executor.map` queues calls before their duration is known. Each time it reads its input, this
 #: many calls are checked for changes regardless of the budget.
-QUEUED_COMPARED = 4
+QUEUED_CHANGE_CHECKS = 4
 
 
 @dataclass(slots=True)
@@ -88,15 +96,15 @@ class _Part:
     digest: object
     #: For a resumable run: the function's hash, and the hashes of the functions and classes it
     #: uses.
-    identity: "tuple[str, Moment] | None"
+    identity: "tuple[str, DefinitionHashes] | None"
 
 
-class Rows:
+class CallEncoder:
     """Encodes the calls of a `Parallel` or `map`, and passes them to `run` for sending.
 
-    `together`: how many calls may be pickled together and so share objects, like joblib's
+    `bundle_size`: how many calls may be pickled together and so share objects, like joblib's
     `batch_size`. None adapts to the duration of the calls.
-    `is_whole`: pickle the function with each call, instead of once for all.
+    `is_self_contained`: pickle the function with each call, instead of once for all.
     `lock`: held while `caller` pickles calls, because other threads use `caller` too.
     `digests`: hashes each call, if the `Parallel` is resumable.
     """
@@ -105,28 +113,28 @@ class Rows:
         self,
         caller: Caller,
         run: _native.Run,
-        together: int | None,
+        bundle_size: int | None,
         *,
-        is_listed: bool = False,
-        is_whole: bool = False,
+        is_sequence: bool = False,
+        is_self_contained: bool = False,
         may_queue: bool = False,
         lock: AbstractContextManager[Any] | None = None,
-        digests: "Digests | None" = None,
+        digests: "CallHasher | None" = None,
     ) -> None:
-        self._caller, self._run, self._together = caller, run, together
+        self._caller, self._run, self._bundle_size = caller, run, bundle_size
         self._digests = digests
-        self._is_listed, self._may_queue = is_listed, may_queue
+        self._is_sequence, self._may_queue = is_sequence, may_queue
         self._lock = lock or nullcontext()
         self._parts: dict[str, _Part] = {}
         self._part: _Part | None = None
         self._definitions_left = DEFINITIONS_MAX
-        self._bundles = _Bundles()
+        self._bundle_sizer = _BundleSizer()
         #: Whether each call is pickled with its function and globals, leaving the preludes empty.
-        self._is_whole = is_whole
+        self._is_self_contained = is_self_contained
         #: The number of calls that the current `feed` has passed to `_append`.
-        self._read = 0
+        self._calls_read = 0
         #: The remaining time budget for change checks, in seconds, and when it was last updated.
-        self._credit, self._counted = 0.0, time.monotonic()
+        self._credit, self._credit_updated = 0.0, time.monotonic()
         #: The stored arrays of unfinished calls, by call index. They are kept so later calls can
         #: reuse them.
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
@@ -135,21 +143,25 @@ class Rows:
         """Send calls from the iterator, and return whether it may have more.
 
         If calls may be queued in this process, the whole iterator is consumed. Otherwise this
-        returns once the maximum number of calls is in flight, or after `TURN_SECONDS`.
+        returns once the maximum number of calls is in flight, or after `FEED_SECONDS_MAX`.
         """
-        run, until = self._run, time.monotonic() + TURN_SECONDS
+        run, until = self._run, time.monotonic() + FEED_SECONDS_MAX
         run.send()
         self.release()
-        self._read = 0
+        self._calls_read = 0
         try:
             while self._may_queue or (run.room() and time.monotonic() < until):
                 last = self._part
-                part = None if last is None or last.identity or self._is_due(last) else last.native
+                part = (
+                    None
+                    if last is None or last.identity or self._is_change_check_due(last)
+                    else last.native
+                )
                 has_more, call = run.extend(part, calls, self._may_queue)
                 if not has_more:
                     return False
                 if call is not None:
-                    self._append(checked(call[0]), calls)
+                    self._append(validate_call(call[0]), calls)
             return True
         finally:
             run.send()
@@ -168,39 +180,46 @@ class Rows:
     def _append(self, call: Call, others: Iterator[Call]) -> None:
         with self._lock:
             opened = len(self._parts)
-            part, is_own = self._part_of(call[0])
-            if len(self._parts) == opened and self._is_due(part) and self._has_changed(part):
-                self._is_whole, self._parts, self._part = True, {}, None
-            self._read += 1
-            if self._is_whole:
+            part, has_function = self._part_of(call[0])
+            if (
+                len(self._parts) == opened
+                and self._is_change_check_due(part)
+                and self._has_changed(part)
+            ):
+                self._is_self_contained, self._parts, self._part = True, {}, None
+            self._calls_read += 1
+            if self._is_self_contained:
                 size = min(self._bundle_calls_max(), BUNDLE_CALLS_MAX)
-            elif is_own and self._append_plain(part, call):
+            elif has_function and self._append_plain(part, call):
                 return
             else:
-                size = self._bundles.size
+                size = self._bundle_sizer.size
                 size = 1 if size == 1 else min(size, self._bundle_calls_max())
-                if size == 1 and self._append_alone(part, is_own, call):
+                if size == 1 and self._append_alone(part, has_function, call):
                     return
         bundle, until = [call], time.monotonic() + BUNDLE_SECONDS
         # The lock is not held here, because the input iterator may block or submit other calls.
         while len(bundle) < size and time.monotonic() < until:
             if (other := next(others, self)) is self:
                 break
-            bundle.append(checked(other))
+            bundle.append(validate_call(other))
         with self._lock:
             self._append_bundle(bundle)
 
-    def _is_due(self, part: _Part) -> bool:
+    def _is_change_check_due(self, part: _Part) -> bool:
         """Whether it is time to check if the program has modified the function or its globals."""
-        if part.digest is None or (self._is_listed and self._read):
+        if part.digest is None or (self._is_sequence and self._calls_read):
             return False
         is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
-        share, most = COMPARING_IF_QUICK if is_quick else COMPARING
-        self._credit, self._counted = min(self._credit + share * (now - self._counted), most), now
+        share, most = QUICK_CHANGE_CHECK_BUDGET if is_quick else CHANGE_CHECK_BUDGET
+        self._credit, self._credit_updated = (
+            min(self._credit + share * (now - self._credit_updated), most),
+            now,
+        )
         if self._may_queue:
-            return self._credit > 0 or self._read < QUEUED_COMPARED
+            return self._credit > 0 or self._calls_read < QUEUED_CHANGE_CHECKS
         sent, unread, _ = self._run.counts()
-        return self._credit > 0 or self._together == 1 or (sent == unread and not is_quick)
+        return self._credit > 0 or self._bundle_size == 1 or (sent == unread and not is_quick)
 
     def _has_changed(self, part: _Part) -> bool:
         begun = time.monotonic()
@@ -209,11 +228,11 @@ class Rows:
         return digest_of(parcel) != part.digest
 
     def _bundle_calls_max(self) -> int:
-        if self._together is not None:
-            return self._together
+        if self._bundle_size is not None:
+            return self._bundle_size
         # A generator may mutate an argument after yielding it. So, as in joblib, its calls are
         # pickled one at a time until they prove to be quick.
-        return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
+        return self._run.room() or 1 if self._is_sequence or self._run.has_grown() else 1
 
     def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
         """Find or create the batch for calls of `function`. Returns `(batch, has_function)`.
@@ -221,40 +240,40 @@ class Rows:
         Functions with the same name, such as two lambdas, share a batch, but the batch stores only
         one of them. If `has_function` is False, `function` must be pickled with each call.
         """
-        if self._part is not None and _is_same(function, self._part):
+        if self._part is not None and _is_same_function(function, self._part):
             return self._part, True
         label = name_of(function)
         if label not in self._parts and len(self._parts) >= FUNCTIONS_MAX:
-            label = OTHERS
-        part = self._parts.get(label) or self._open(label, function, [])
+            label = OVERFLOW_LABEL
+        part = self._parts.get(label) or self._open_part(label, function, [])
         self._part = part
-        return part, _is_same(function, part)
+        return part, _is_same_function(function, part)
 
     def _pack(
         self, label: str, function: Any, definitions: list[object]
     ) -> tuple[Parcel, dict[int, object], Setup]:
         caller = self._caller
-        is_exact = self._together == 1
-        is_renewed = caller.renews and not _is_constant(function, definitions)
+        is_exact = self._bundle_size == 1
+        is_renewed = caller.resets_globals and not _is_constant(function, definitions)
         prelude = _prelude.Prelude(
             function, definitions, caller.retry_when, caller.ancestry(), is_exact, is_renewed
         )
         return caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
 
-    def _open(self, label: str, function: Any, definitions: list[object]) -> _Part:
-        function = None if label == OTHERS or self._is_whole else function
+    def _open_part(self, label: str, function: Any, definitions: list[object]) -> _Part:
+        function = None if label == OVERFLOW_LABEL or self._is_self_contained else function
         parcel, held, setup = self._pack(label, function, definitions)
         if parcel[2] and function is not None:
             # The function captures an `Execution`. The cluster keeps its result only for calls that
             # refer to it directly, so the function must be pickled with each call.
-            return self._open(label, None, definitions)
+            return self._open_part(label, None, definitions)
         parcels = [parcel, *setup.parcels]
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
         digest = None if _is_constant(function, definitions) else digest_of(parcel)
-        identity, moment = None, dict[int, Any]()
+        identity, hashes = None, dict[int, Any]()
         if self._digests:
-            identity = self._digests.of(function, moment), moment
-            self._digests.of(definitions, moment)
+            identity = self._digests.hash_value(function, hashes), hashes
+            self._digests.hash_value(definitions, hashes)
         cells = _cells(function)
         part = _Part(native, label, setup, function, cells, definitions, held, digest, identity)
         self._part = self._parts[label] = part
@@ -269,21 +288,21 @@ class Rows:
         setup = self._caller.current_setup()
         if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
             return part
-        return self._open(part.label, part.function, part.definitions)
+        return self._open_part(part.label, part.function, part.definitions)
 
-    def _key(self, part: _Part, is_own: bool, call: Call) -> bytes | None:
+    def _key(self, part: _Part, has_function: bool, call: Call) -> bytes | None:
         """Return the hash by which a resumed `Parallel(name=...)` recognizes this call."""
         if not (self._digests and part.identity):
             return None
-        function, moment = part.identity
-        function = function if is_own else self._digests.of(call[0], moment)
-        return self._digests.of_call(function, call[1], call[2], moment)
+        function, hashes = part.identity
+        function = function if has_function else self._digests.hash_value(call[0], hashes)
+        return self._digests.hash_call(function, call[1], call[2], hashes)
 
     def _append_plain(self, part: _Part, call: Call) -> bool:
         key = partial(self._key, part, True, call) if part.identity else None
         return self._run.append_plain(part.native, call[1], call[2], key, self._may_queue)
 
-    def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
+    def _append_alone(self, part: _Part, has_function: bool, call: Call) -> bool:
         """Pickle one call's arguments on their own, and add the call to the batch `part`.
 
         Returns False, adding nothing, if the arguments must be pickled together with the function:
@@ -292,25 +311,25 @@ class Rows:
         arrays = self._caller.arrays
         before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
         try:
-            parcel = pickler.pack_row((None if is_own else call[0], call[1], call[2]))
-        except _ByValue as missing:
+            parcel = pickler.pack_row((None if has_function else call[0], call[1], call[2]))
+        except _NeedsPickleByValue as missing:
             value = missing.value
             if not self._definitions_left or not (
-                isinstance(value, type) or _script.place_of(value)
+                isinstance(value, type) or _script.qualified_name(value)
             ):
                 return False
             self._definitions_left -= 1
-            wider = self._open(part.label, part.function, [*part.definitions, value])
-            return self._append_alone(wider, is_own and wider.function is not None, call)
+            wider = self._open_part(part.label, part.function, [*part.definitions, value])
+            return self._append_alone(wider, has_function and wider.function is not None, call)
         except Exception as error:
-            raise unsendable(name_of(call[0]), error)  # noqa: B904
+            raise call_pickling_error(name_of(call[0]), error)  # noqa: B904
         if part.held and not part.held.keys().isdisjoint(pickler.memo.copy()):
             return False
         part = self._refreshed(part)
-        key = self._key(part, is_own, call)
+        key = self._key(part, has_function, call)
         self._send(part, parcel, call, b"", key, arrays.stored_bytes - before)
         if pickler.length > LARGE_PICKLE_BYTES:
-            self._bundles.note(1, pickler.length)
+            self._bundle_sizer.record(1, pickler.length)
         return True
 
     def _append_bundle(self, calls: list[Call]) -> None:
@@ -318,12 +337,18 @@ class Rows:
         before = arrays.stored_bytes
         parcel = self._caller.pack_calls(calls, REPEATED_BYTES_MAX if len(calls) > 1 else None)
         stored = (arrays.stored_bytes - before) // len(calls)
-        number = self._bundles.note(len(calls), _weight(parcel))
+        number = self._bundle_sizer.record(len(calls), _cost_in_bytes(parcel))
         digests, now = self._digests, dict[int, Any]()
         for place, call in enumerate(calls):
             part = self._refreshed(self._part_of(call[0])[0])
-            key = digests.of_call(digests.of(call[0], now), *call[1:], now) if digests else None
-            self._send(part, parcel, call, _prelude.PLACE.pack(number, place), key, stored)
+            key = (
+                digests.hash_call(digests.hash_value(call[0], now), *call[1:], now)
+                if digests
+                else None
+            )
+            self._send(
+                part, parcel, call, _prelude.BUNDLE_POSITION.pack(number, place), key, stored
+            )
 
     def _send(
         self, part: _Part, parcel: Parcel, call: Call, place: bytes, key: bytes | None, stored: int
@@ -335,7 +360,7 @@ class Rows:
             self._arrays.append((sent + queued - 1, parcel[1]))
 
 
-class _Bundles:
+class _BundleSizer:
     """Chooses how many calls go into one pickle, so that arguments they share are sent only once.
 
     The number grows as long as a pickle of several calls is not much larger than that of one call.
@@ -343,23 +368,23 @@ class _Bundles:
 
     def __init__(self) -> None:
         self.size = 1
-        self._count = self._alone_bytes = 0
+        self._count = self._single_call_bytes = 0
         #: Backoff for bundling that saves no space: the number of calls to send singly before the
         #: next try, and the pause to use if that try fails too.
         self._pause, self._next_pause = 0, 2
 
-    def note(self, calls: int, length: int) -> int:
+    def record(self, calls: int, length: int) -> int:
         """Adjust the number of calls per pickle, given that `calls` calls took `length` bytes.
 
         Returns a serial number for that pickle.
         """
         if calls == 1:
-            self._alone_bytes, self._pause = length, self._pause - 1
+            self._single_call_bytes, self._pause = length, self._pause - 1
             self.size = max(self.size, 1 if self._pause > 0 else 2)
-        elif length > 0.75 * calls * self._alone_bytes:
+        elif length > 0.75 * calls * self._single_call_bytes:
             self.size, self._pause = 1, self._next_pause
             self._next_pause *= 4
-        elif length < 1.5 * self._alone_bytes + BUNDLE_SLACK_BYTES:
+        elif length < 1.5 * self._single_call_bytes + BUNDLE_SLACK_BYTES:
             self.size = min(max(self.size, 4 * calls), BUNDLE_CALLS_MAX)
         else:
             self.size = max(calls // 2, 2)
@@ -367,7 +392,7 @@ class _Bundles:
         return self._count
 
 
-class _ByValue(BaseException):
+class _NeedsPickleByValue(BaseException):
     """Raised when an argument contains a function or class that must be pickled by value."""
 
     def __init__(self, value: object) -> None:
@@ -378,7 +403,7 @@ class _RowPickler(ArgumentPickler):
     """Pickles one call's arguments, with functions and classes only as references.
 
     `definitions` lists the functions and classes that workers already have: each is pickled as its
-    index. Importable ones are pickled by name. Any other raises `_ByValue`.
+    index. Importable ones are pickled by name. Any other raises `_NeedsPickleByValue`.
     """
 
     def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
@@ -386,36 +411,36 @@ class _RowPickler(ArgumentPickler):
         self._definitions = definitions
 
     def pack_row(self, row: object) -> Parcel:
-        self.arrays.plain_bytes_min = PLAIN_ARGUMENT_BYTES_MIN
+        self.arrays.unhashed_bytes_min = UNHASHED_ARGUMENT_BYTES_MIN
         try:
             return self.pack(row)
         finally:
-            self.arrays.plain_bytes_min = PLAIN_BYTES_MIN
+            self.arrays.unhashed_bytes_min = UNHASHED_BYTES_MIN
 
     def reducer_override(self, value: Any) -> Any:
-        if id(value) in BY_NAME:
+        if id(value) in PICKLED_BY_NAME:
             return NotImplemented
-        if not isinstance(value, DEFINITIONS):
+        if not isinstance(value, DEFINITION_TYPES):
             return super().reducer_override(value)
         for place, definition in enumerate(self._definitions):
             if definition is value:
                 return _prelude.definition, (place,)
-        if _script.place_of(value) or super().reducer_override(value) is not NotImplemented:
-            raise _ByValue(value)
+        if _script.qualified_name(value) or super().reducer_override(value) is not NotImplemented:
+            raise _NeedsPickleByValue(value)
         return NotImplemented
 
 
 def _is_constant(function: Any, definitions: list[object]) -> bool:
-    return not definitions and (function is None or bool(imported_as(function)))
+    return not definitions and (function is None or bool(importable_name(function)))
 
 
-def _weight(parcel: Parcel) -> int:
+def _cost_in_bytes(parcel: Parcel) -> int:
     data, arrays, executions = parcel
     handles = HANDLE_BYTES * (len(arrays) + len(executions))
     return len(data) + handles + sum(array.nbytes for array in arrays)
 
 
-def _is_same(function: Any, part: _Part) -> bool:
+def _is_same_function(function: Any, part: _Part) -> bool:
     """Whether `function` is equivalent to the already pickled `part.function`.
 
     Comparing identity is not enough: each evaluation of `obj.method` or a lambda makes a new

@@ -19,12 +19,12 @@ from typing import Any, TypeVar, overload
 from allhands import _native
 from allhands._errors import ClusterError
 from allhands._serialize import _script
-from allhands._serialize._arrays import Arrays, in_flight, recent
+from allhands._serialize._arrays import Arrays, in_flight, recent_copies
 from allhands._serialize._pickling import Parcel, pack, unpack
 from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
 from allhands._submit import _warnings
-from allhands._submit._context import CallEnvironment, Context, Files, Observer, tracker_pipe
+from allhands._submit._context import CallEnvironment, Context, ContextObserver, Files, tracker_pipe
 from allhands._text import error_text
 from allhands._worker import _output, _template
 
@@ -36,7 +36,7 @@ INSTALL_SECONDS_MAX = 900
 #: How long an exiting program waits for a large cached result to be uploaded to a worker.
 UPLOAD_SECONDS_MAX = 600
 
-ENDED = (
+SESSION_ENDED_MESSAGE = (
     "cannot submit the call: this Parallel or Executor was created before allhands.shutdown() or "
     "a fork. Create a new one"
 )
@@ -53,7 +53,7 @@ class Session:
         is_portable = bool(metadata) or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
         script, arguments = _launcher.script(metadata, is_portable), _launcher.arguments()
         slots = slots if self.is_embedded else None
-        _script.adopt_spawned_main()
+        _script.register_spawned_main()
         lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
         #: The embedded cluster's initial number of slots, or 0 if the cluster is remote or has a
         #: fixed size.
@@ -62,19 +62,21 @@ class Session:
         if _has_green_threads():
             _native.poll_with(time.sleep)
         self.listener = threading.Thread(
-            target=_output.hear, args=(lines,), name="allhands-log", daemon=True
+            target=_output.receive_logs, args=(lines,), name="allhands-log", daemon=True
         )
         self.listener.start()
         env = dict(env)
         if not self.is_embedded:
-            env[_template.VARIABLE] = _template.OF_FORKS
+            env[_template.TEMPLATE_VARIABLE] = _template.CHILD_ONLY_VARIABLES
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
         # A unique value keeps other runs of the program from reusing our executors or fork server.
         env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
         self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
-        stays = self.is_embedded or is_portable
-        self._observer = Observer(env, self.is_embedded, None if stays else Environment(), files)
+        skips_environment = self.is_embedded or is_portable
+        self._observer = ContextObserver(
+            env, self.is_embedded, None if skips_environment else Environment(), files
+        )
 
     def add_slots(self, count: int) -> None:
         with _lock:
@@ -99,7 +101,7 @@ class Session:
         """Return the program's current directory, import path and variables, to send to tasks."""
         with _lock:
             if self.has_ended:
-                raise ClusterError(ENDED)
+                raise ClusterError(SESSION_ENDED_MESSAGE)
             return self._observer.snapshot()
 
 
@@ -121,7 +123,7 @@ thread = _Thread()
 entered: Context | None = None
 
 #: True in a forked child whose parent had opened the cache database. The child must not use it.
-cache_is_parents = False
+parent_opened_cache = False
 
 _lock = threading.RLock()
 _session: Session | None = None
@@ -254,7 +256,7 @@ def _end(leave: Callable[[], None]) -> None:
         ended, _session = _session, None
         if ended is not None:
             ended.has_ended = True
-            recent.clear()
+            recent_copies.clear()
             in_flight.clear()
             del ended._observer
             leave()
@@ -264,12 +266,12 @@ def _end(leave: Callable[[], None]) -> None:
 
 
 def _forked() -> None:
-    global _lock, _session, cache_is_parents
+    global _lock, _session, parent_opened_cache
     _native.forked()
-    recent.clear()
+    recent_copies.clear()
     if _session is not None:
         _session.has_ended = True
-        cache_is_parents |= _session.is_embedded and _session.has_cached
+        parent_opened_cache |= _session.is_embedded and _session.has_cached
     _lock, _session, thread.inherited = threading.RLock(), None, None
 
 
@@ -287,7 +289,7 @@ def is_embedded() -> bool:
     return entered.local is not None if entered and in_task() else session().is_embedded
 
 
-def is_plain() -> bool:
+def is_local_without_env() -> bool:
     """Whether tasks would run on this machine with this process's variables. Does not connect."""
     if entered is not None:
         return entered.local is not None or not in_task()
@@ -317,7 +319,7 @@ def cores() -> int:
     return 0 if entered is not None else session().cores
 
 
-def usual_slots() -> int:
+def base_slots() -> int:
     """Return the slots without those that were added for a large `n_jobs` or `max_workers`."""
     return cores() or slots()
 
@@ -348,7 +350,7 @@ def effective_n_jobs(n_jobs: int) -> int:
     if n_jobs > 0:
         return n_jobs
     # -1 gives at least 2, so that calls go to the cluster even if no worker has joined yet.
-    return max(usual_slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
+    return max(base_slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
 
 
 #: The objects that track running `Parallel` and `map` calls, by `id()`. Each has a `wait_all`

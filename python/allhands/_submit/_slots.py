@@ -7,16 +7,18 @@ from collections.abc import Callable
 from allhands._submit import _session, _warnings
 
 
-def provide(owner: object, option: str, calls: int, cpus: int) -> Callable[[], object]:
+def ensure_slots(owner: object, option: str, calls: int, cpus: int) -> Callable[[], object]:
     """Add slots for `calls` calls, until `owner` is freed or the returned function runs."""
-    slots = _session.usual_slots() if calls > 1 else 0
+    slots = _session.base_slots() if calls > 1 else 0
     if calls > slots > 0:
         if _session.cores() and cpus == 1:
             _session.session().add_slots(calls)
             return weakref.finalize(owner, _session.session().add_slots, -calls)
         text = f"{option}={calls} is more than the {slots} slots, so fewer calls run at once"
         if _session.is_embedded():
-            _warnings.tell(f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots")
+            _warnings.warn_once(
+                f"{text}. If they mostly wait, use allhands.init(slots=...)", "slots"
+            )
         elif not _session.in_task() and _warnings.is_new("slots"):
             # Print instead of warning: a small cluster must not make the program fail under
             # `-W error`.

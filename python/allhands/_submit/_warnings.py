@@ -6,41 +6,43 @@ import warnings
 from allhands import _native
 from allhands._shipping._sources import is_installed
 
-_PASSED = "allhands", "joblib"
+_SKIPPED_PACKAGES = "allhands", "joblib"
 
 #: The subjects of the warnings that this session has already issued.
-_told: set[str] = set()
+_warned_subjects: set[str] = set()
 
 
 def end() -> None:
     warn()
-    _told.clear()
+    _warned_subjects.clear()
 
 
 def warn() -> None:
     """Issue the pending warnings about tasks' files and variables. Cheap if there are none."""
     for text in _native.take_warnings():
-        tell(text)
+        warn_once(text)
 
 
-def tell(text: str, about: str = "", also_for_libraries: bool = True) -> None:
+def warn_once(text: str, about: str = "", also_for_libraries: bool = True) -> None:
     """Warn once per subject `about`, at the line that called allhands or joblib."""
     frame, level = sys._getframe(), 1
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _PASSED:
+    while (
+        frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED_PACKAGES
+    ):
         frame, level = frame.f_back, level + 1
     is_wanted = also_for_libraries or not is_installed(frame.f_code.co_filename)
     if is_wanted and is_new(about or text):
         warnings.warn(text, RuntimeWarning, stacklevel=level)
 
 
-def ignore(why: str, also_for_libraries: bool = True, /, **options: object) -> None:
+def warn_ignored(why: str, also_for_libraries: bool = True, /, **options: object) -> None:
     """Warn once for each of the `options` that is set, saying that it is ignored and `why`."""
     for name in filter(options.get, options):
-        tell(f"allhands ignores the option {name!r}, because {why}", "", also_for_libraries)
+        warn_once(f"allhands ignores the option {name!r}, because {why}", "", also_for_libraries)
 
 
 def is_new(subject: str) -> bool:
     """Return True the first time that this session passes `subject`, and False afterwards."""
-    was_told = subject in _told
-    _told.add(subject)
-    return not was_told
+    was_warned = subject in _warned_subjects
+    _warned_subjects.add(subject)
+    return not was_warned

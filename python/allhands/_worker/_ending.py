@@ -19,19 +19,19 @@ from contextlib import suppress
 from allhands import _native
 
 #: The environment variable that passes the paths of the two pipes to executor processes.
-PIPES = "ALLHANDS_PYTHON_PIPES"
+PIPES_VARIABLE = "ALLHANDS_PYTHON_PIPES"
 
 #: The signal that wakes the main thread from a blocking call. It is ignored by default.
-_WAKE = signal.SIGURG
+_WAKE_SIGNAL = signal.SIGURG
 
-_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
+_FILE_TYPES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
 
 #: In an executor: its write end of the pipe through which the program detects that it has exited.
-_presence: list[int] = []
-_has_left = False
+_liveness_pipe: list[int] = []
+_has_stopped = False
 
 
-class Dismissal:
+class ShutdownPipes:
     """Tells the local processes of an `allhands.Executor` to exit, and waits until they have.
 
     It uses two pipes. The processes also exit if this object is garbage-collected.
@@ -39,47 +39,49 @@ class Dismissal:
 
     def __init__(self) -> None:
         watched, self._signal = os.pipe()
-        self._presence, unused = os.pipe()
+        self._liveness_pipe, unused = os.pipe()
         os.close(unused)
         self._owner = os.getpid()
-        self.pipes = " ".join(f"/proc/{self._owner}/fd/{fd}" for fd in (watched, self._presence))
-        for fd in (watched, self._signal, self._presence):
+        self.pipes = " ".join(
+            f"/proc/{self._owner}/fd/{fd}" for fd in (watched, self._liveness_pipe)
+        )
+        for fd in (watched, self._signal, self._liveness_pipe):
             weakref.finalize(self, os.close, fd).atexit = False
 
-    def dismiss(self) -> None:
+    def stop_processes(self) -> None:
         if os.getpid() == self._owner:
             os.write(self._signal, b"\0")
             # Open and close the pipe once: `poll` would block forever if it had never had a writer.
-            os.close(os.open(f"/proc/self/fd/{self._presence}", os.O_WRONLY))
-            _wait(self._presence)
+            os.close(os.open(f"/proc/self/fd/{self._liveness_pipe}", os.O_WRONLY))
+            _wait(self._liveness_pipe)
 
 
 def prepare() -> None:
     """Make this process flush its files at exit, and exit when the `Executor` it serves ends."""
     atexit.register(_flush_files)
-    if pipes := os.environ.pop(PIPES, "").split():
+    if pipes := os.environ.pop(PIPES_VARIABLE, "").split():
         # If the pipes cannot be opened, this process exits only when its job ends.
         with suppress(OSError):
             watched = os.open(pipes[0], os.O_RDONLY | os.O_NONBLOCK)
-            _presence.append(os.open(pipes[1], os.O_WRONLY | os.O_NONBLOCK))
-            os.register_at_fork(after_in_child=_leave)
-            signal.signal(_WAKE, lambda *_: None)
-            _thread.start_new_thread(_end_after, (watched, _thread.get_ident()))
+            _liveness_pipe.append(os.open(pipes[1], os.O_WRONLY | os.O_NONBLOCK))
+            os.register_at_fork(after_in_child=_close_liveness_pipe)
+            signal.signal(_WAKE_SIGNAL, lambda *_: None)
+            _thread.start_new_thread(_stop_when_signalled, (watched, _thread.get_ident()))
 
 
-def note_end() -> None:
+def mark_stopped() -> None:
     """Record that this executor process has stopped running tasks and is about to exit."""
-    global _has_left
-    _has_left = True
+    global _has_stopped
+    _has_stopped = True
 
 
-def _leave() -> None:
+def _close_liveness_pipe() -> None:
     """Keep `Executor.shutdown` from waiting for a child process that a task has forked.
 
     `shutdown` waits until all processes have closed a certain pipe, so the child closes its copy.
     """
-    while _presence:
-        os.close(_presence.pop())
+    while _liveness_pipe:
+        os.close(_liveness_pipe.pop())
 
 
 def _wait(pipe: int) -> None:
@@ -88,12 +90,12 @@ def _wait(pipe: int) -> None:
     poll.poll()
 
 
-def _end_after(watched: int, main: int) -> None:
+def _stop_when_signalled(watched: int, main: int) -> None:
     _wait(watched)
     # Repeat the request, because it has no effect while the main thread is still starting up.
-    while not _has_left:
+    while not _has_stopped:
         _native.retire()
-        signal.pthread_kill(main, _WAKE)
+        signal.pthread_kill(main, _WAKE_SIGNAL)
         time.sleep(0.01)
 
 
@@ -101,7 +103,7 @@ def _flush_files() -> None:
     """Flush open files: the garbage collector may close one before its buffer is written."""
     objects = gc.get_objects()
     kinds = {
-        kind for kind in set(map(type, objects)) if kind in _FILES or io.IOBase in kind.__mro__
+        kind for kind in set(map(type, objects)) if kind in _FILE_TYPES or io.IOBase in kind.__mro__
     }
     files = [one for one in objects if type(one) in kinds]
     compressed = [one for one in files if type(one).__module__ in ("gzip", "bz2", "lzma")]

@@ -80,10 +80,10 @@ def _note_local_file(error: FileNotFoundError) -> None:
             f"allhands.init(outputs=[{os.path.relpath(directory)!r}])"
         )
     elif os.path.exists(path):
-        near = os.path.relpath(path)
+        relative = os.path.relpath(path)
         error.add_note(
             f"This machine has {path}, and the worker does not: call "
-            f"allhands.init(files=[{near!r}]) if tasks read it"
+            f"allhands.init(files=[{relative!r}]) if tasks read it"
         )
 
 
@@ -93,7 +93,7 @@ def _parts(error: BaseException) -> Parts:
     for base in kind.__mro__[:-2]:
         for name, member in vars(base).items():
             # Skip `AttributeError.obj`, which may be arbitrarily large.
-            if isinstance(member, MemberDescriptorType) and member is not _OBJECT:
+            if isinstance(member, MemberDescriptorType) and member is not _ATTRIBUTE_ERROR_OBJ:
                 with suppress(AttributeError):
                     value = member.__get__(error)
                     if value is not None or base.__module__ != "builtins":
@@ -108,28 +108,28 @@ def _parts(error: BaseException) -> Parts:
         base.__module__ != "builtins" and {"__reduce__", "__reduce_ex__"} & vars(base).keys()
         for base in kind.__mro__
     )
-    text = _text(str, error)
+    text = _safe_text(str, error)
     return Parts(
-        _pickled(kind),
-        _pickled(error) if reduces else None,
-        [(_pickled(one), _text(repr, one)[:1000]) for one in args],
-        {name: _pickled(value, error) for name, value in attributes.items()},
+        _try_pickle(kind),
+        _try_pickle(error) if reduces else None,
+        [(_try_pickle(one), _safe_text(repr, one)[:1000]) for one in args],
+        {name: _try_pickle(value, error) for name, value in attributes.items()},
         members,
         text,
         f"{kind.__qualname__}: {text}",
     )
 
 
-_OBJECT = vars(AttributeError)["obj"]
+_ATTRIBUTE_ERROR_OBJ = vars(AttributeError)["obj"]
 
 
-def _text(convert: Any, value: object) -> str:
+def _safe_text(convert: Any, value: object) -> str:
     with suppress(Exception):
         return str(convert(value))
     return f"<{type(value).__name__}>"
 
 
-def _pickled(value: object, within: BaseException | None = None) -> bytes | None:
+def _try_pickle(value: object, within: BaseException | None = None) -> bytes | None:
     with suppress(Exception):
         # An attribute may itself be an exception, such as `URLError.reason`.
         if within is not None and isinstance(value, BaseException) and value is not within:
@@ -138,27 +138,27 @@ def _pickled(value: object, within: BaseException | None = None) -> bytes | None
     return None
 
 
-def _loaded(pickled: bytes | None, otherwise: object = None) -> Any:
+def _try_unpickle(pickled: bytes | None, otherwise: object = None) -> Any:
     with suppress(Exception):
         return pickle.loads(pickled or b"")
     return otherwise
 
 
 def _exception(parts: Parts, breaks_pool: bool = False) -> BaseException:
-    kind = _loaded(parts.kind)
+    kind = _try_unpickle(parts.kind)
     with suppress(Exception):
-        error = _make(_breaking(kind) if breaks_pool else kind, parts)
+        error = _instantiate(_as_broken_pool(kind) if breaks_pool else kind, parts)
         try:
             str(error)
         except Exception:
             # `__str__` needs an attribute that could not be pickled, so use the original message.
-            error = _make(_subclass(type(error), __str__=lambda _: parts.text), parts)
+            error = _instantiate(_subclass(type(error), __str__=lambda _: parts.text), parts)
         return error
     return TaskError(f"cannot unpickle the exception that a task raised: {parts.line}")
 
 
-def _make(kind: type[BaseException], parts: Parts) -> BaseException:
-    error = _loaded(parts.whole)
+def _instantiate(kind: type[BaseException], parts: Parts) -> BaseException:
+    error = _try_unpickle(parts.whole)
     is_whole = type(error) is kind
     if not is_whole:
         # Find the built-in base class, whose `__new__` determines the memory layout.
@@ -167,20 +167,20 @@ def _make(kind: type[BaseException], parts: Parts) -> BaseException:
             base = base.__base__
         if parts.members is None:
             error = base.__new__(kind)
-            error.args = tuple(_loaded(*one) for one in parts.args)
+            error.args = tuple(_try_unpickle(*one) for one in parts.args)
         else:
             message, members = parts.members
             error = BaseExceptionGroup.__new__(kind, message, list(map(_exception, members)))  # type: ignore[type-var]
     for name, pickled in parts.attributes.items():
         if not (is_whole and hasattr(error, name)):
             with suppress(AttributeError, TypeError):
-                object.__setattr__(error, name, _loaded(pickled))
+                object.__setattr__(error, name, _try_unpickle(pickled))
     assert isinstance(error, BaseException)
     return error
 
 
 @functools.cache
-def _breaking(kind: type[BaseException]) -> type[BaseException]:
+def _as_broken_pool(kind: type[BaseException]) -> type[BaseException]:
     if issubclass(BrokenProcessPool, kind):
         return BrokenProcessPool
     return kind if issubclass(kind, BrokenProcessPool) else _subclass(kind, BrokenProcessPool)

@@ -18,19 +18,19 @@ from allhands._shipping._sources import is_installed
 
 #: Directory listings by these packages are ignored. They serve an import, or a search that raises
 #: its own audit event.
-_LISTERS = {"glob", "pathlib", "pkg_resources", "pkgutil"}
-_LISTERS |= {"importlib", "importlib_metadata", "importlib_resources"}
+_LISTING_PACKAGES = {"glob", "pathlib", "pkg_resources", "pkgutil"}
+_LISTING_PACKAGES |= {"importlib", "importlib_metadata", "importlib_resources"}
 
 #: File accesses by these packages are attributed to their caller, except for those by the `pathlib`
 #: functions in the second set.
-_PASSED = {"allhands", "asyncio", "genericpath", "os", "pathlib", "subprocess"}
-_ON_THEIR_OWN = {"resolve", "_select_from", "_iterate_directories"}
+_PASS_THROUGH_PACKAGES = {"allhands", "asyncio", "genericpath", "os", "pathlib", "subprocess"}
+_PATHLIB_INTERNALS = {"resolve", "_select_from", "_iterate_directories"}
 
 #: When one of these packages reads all environment variables, that is attributed to its caller.
-_COPIERS = {"_collections_abc", "collections", "os", "pydantic_settings"}
+_ENVIRON_COPYING_PACKAGES = {"_collections_abc", "collections", "os", "pydantic_settings"}
 
 #: multiprocessing imports these when it first starts a new interpreter.
-_STARTERS = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver"
+_SPAWN_MODULES = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver"
 
 
 def watch() -> None:
@@ -46,7 +46,7 @@ def watch() -> None:
             raise
 
     def iterate(self: Any) -> Any:
-        package, file = _caller(_COPIERS)
+        package, file = _caller(_ENVIRON_COPYING_PACKAGES)
         # An extension module has no frame, so during its import the caller appears to be importlib.
         if package != "allhands" and not is_installed(file) and not file.startswith("<frozen"):
             _native.note_variable(b"*")
@@ -81,7 +81,7 @@ def watch() -> None:
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
     if event in {"os.listdir", "os.scandir"}:
-        if not isinstance(args[0], int) and _caller()[0] in _LISTERS:
+        if not isinstance(args[0], int) and _caller()[0] in _LISTING_PACKAGES:
             _native.skip_listing()
     elif event == "open" and args[2] & os.O_EXCL and not isinstance(args[0], int):
         # In Python code, `O_EXCL` means that an existing file matters. In C code it is not
@@ -96,18 +96,18 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         # Ignore the subprocesses of libraries, which typically only query the machine.
         if not is_installed(_caller()[1]):
             _native.note_command()
-    elif event == "import" and args[0] in _STARTERS:
+    elif event == "import" and args[0] in _SPAWN_MODULES:
         _native.note_command()
     elif event == "ctypes.dlsym":
         _native.follow_loader()
 
 
-def _caller(passed: set[str] = _PASSED) -> tuple[str, str]:
-    """Return the package and file of the nearest caller outside the `passed` packages."""
+def _caller(skipped: set[str] = _PASS_THROUGH_PACKAGES) -> tuple[str, str]:
+    """Return the package and file of the nearest caller outside the `skipped` packages."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_globals is globals():
             continue
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package not in passed or frame.f_code.co_name in _ON_THEIR_OWN:
+        if package not in skipped or frame.f_code.co_name in _PATHLIB_INTERNALS:
             return package, frame.f_code.co_filename
     return "", ""

@@ -20,14 +20,14 @@ OWN_PROCESS_DEPTH_MAX = 32
 #: The maximum number of chains between the program and a nested call. Each occupies one process.
 CHAINS_MAX = 200
 
-ISOLATION, _CHAIN = "ALLHANDS_ISOLATION", "ALLHANDS_PYTHON_CHAIN"
+ISOLATION_VARIABLE, _CHAIN_VARIABLE = "ALLHANDS_ISOLATION", "ALLHANDS_PYTHON_CHAIN"
 
 #: The environment variable that carries `max_tasks_per_child` to an executor process.
-TASKS_MAX = "ALLHANDS_PYTHON_TASKS_MAX"
+TASKS_MAX_VARIABLE = "ALLHANDS_PYTHON_TASKS_MAX"
 
 #: The environment variables that give a call a process to itself, or let it share one.
-ALONE = {ISOLATION: "task", _CHAIN: ""}
-SHARING = {ISOLATION: "job", _CHAIN: ""}
+EXCLUSIVE_ENV = {ISOLATION_VARIABLE: "task", _CHAIN_VARIABLE: ""}
+SHARED_ENV = {ISOLATION_VARIABLE: "job", _CHAIN_VARIABLE: ""}
 
 
 class Ancestry(NamedTuple):
@@ -76,9 +76,9 @@ def chain() -> tuple[dict[str, str], bool]:
     Returns `(env, is_same_process)`. Workers assign calls to processes by their environment
     variables, so submitting the call with `env` sends it to the chosen process.
     """
-    own = os.environ.get(_CHAIN, "")
+    own = os.environ.get(_CHAIN_VARIABLE, "")
     if own and (thread.link is None or thread.link.done()):
-        return SHARING | {_CHAIN: own}, True
+        return SHARED_ENV | {_CHAIN_VARIABLE: own}, True
     chains = int(own.partition(".")[0] or 0) + 1
     if chains > CHAINS_MAX:
         raise ClusterError(
@@ -86,4 +86,4 @@ def chain() -> tuple[dict[str, str], bool]:
             "processes. Make the task an `async def`, or have it submit the recursive call first: "
             "the first call can share its caller's process"
         )
-    return SHARING | {_CHAIN: f"{chains}.{os.urandom(8).hex()}"}, False
+    return SHARED_ENV | {_CHAIN_VARIABLE: f"{chains}.{os.urandom(8).hex()}"}, False

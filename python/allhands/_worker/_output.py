@@ -24,7 +24,7 @@ from allhands import _native
 from allhands._serialize._pickling import dumps
 
 #: A captured warning: (message, category, file name, line number).
-Warned: TypeAlias = tuple[str, type[Warning], str, int]
+CapturedWarning: TypeAlias = tuple[str, type[Warning], str, int]
 
 #: The maximum number of distinct warnings that are kept for one task.
 WARNINGS_MAX = 100
@@ -55,7 +55,8 @@ class Record(NamedTuple):
     extra: dict[str, tuple[bytes, str]]
     #: The length of the message. The rest of the text is a traceback.
     length: int
-    #: The ids, from `_name`, of the handlers that have already handled the record in the executor.
+    #: The ids, from `_handler_id`, of the handlers that have already handled the record in the
+    #: executor.
     handled: list[str]
 
 
@@ -73,7 +74,7 @@ class Said:
     process: tuple[str, bytes] | None = None
 
     def __init__(self) -> None:
-        self.warned: dict[Warned, None] = {}
+        self.warned: dict[CapturedWarning, None] = {}
         self.held: list[Record] = []
         self.sent: deque[Record] | None = None
 
@@ -92,10 +93,10 @@ class Said:
         copy.held = sorted([*self.held, *(self.sent or ())], key=lambda record: record.id)
         return copy
 
-    def repeat(self) -> None:
+    def replay(self) -> None:
         """Emit the task's log records and warnings in this process."""
         if self.process and _first_processes.setdefault(*self.process) != self.process[1]:
-            warnings.warn(_REPLACED, RuntimeWarning, stacklevel=1)
+            warnings.warn(_PROCESS_REPLACED_MESSAGE, RuntimeWarning, stacklevel=1)
         for record in self.held if self.run == run else ():
             if thread.captured is None:
                 _handle(record)
@@ -103,9 +104,14 @@ class Said:
                 thread.captured.held.append(record)
                 _native.note_output()
         for text, category, file, row in self.warned:
-            message = Warning.__new__(_of_text(category), text)
+            message = Warning.__new__(_with_plain_str(category), text)
             warnings.warn_explicit(
-                message, category, file, row, _module(file), _registries.setdefault(file, {})
+                message,
+                category,
+                file,
+                row,
+                _module_name(file),
+                _warning_registries.setdefault(file, {}),
             )
 
 
@@ -117,29 +123,29 @@ class _Thread(threading.local):
 thread = _Thread()
 
 #: If a task has this process to itself: its captured output, to which all threads contribute.
-_only: Said | None = None
+_process_output: Said | None = None
 
-_registries: dict[str, dict[Any, Any]] = {}
+_warning_registries: dict[str, dict[Any, Any]] = {}
 
 _first_processes: dict[str, bytes] = {}
-_REPLACED = (
+_PROCESS_REPLACED_MESSAGE = (
     "the process of an Executor(max_workers=1) was replaced, so globals set by earlier calls are "
     "lost: the process crashed, or the cluster stopped or moved it. Set such globals in an "
     "initializer"
 )
 
 
-def begin(is_alone: bool) -> Said:
+def begin(is_exclusive: bool) -> Said:
     """Start collecting records and warnings for a task on this thread."""
-    global _only
+    global _process_output
     captured = thread.captured = Said()
-    _only = captured if is_alone else None
+    _process_output = captured if is_exclusive else None
     return captured
 
 
 def end() -> None:
-    global _only
-    thread.captured = _only = None
+    global _process_output
+    thread.captured = _process_output = None
 
 
 def levels() -> dict[str, int]:
@@ -148,10 +154,10 @@ def levels() -> dict[str, int]:
     return {one.name: one.level for one in loggers if isinstance(one, logging.Logger) and one.level}
 
 
-_STANDARD = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+_STANDARD_RECORD_FIELDS = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 
 
-class _ToProgram(logging.Handler):
+class _ForwardingHandler(logging.Handler):
     _burst_began, _burst_lines = 0.0, 0
 
     def __init__(self) -> None:
@@ -160,16 +166,20 @@ class _ToProgram(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text, captured = self.format(record), thread.captured or _only
+            text, captured = self.format(record), thread.captured or _process_output
             if captured is None:
                 if not _handlers(record.name):
                     print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
                 return
-            extra = {name: one for name, one in vars(record).items() if name not in _STANDARD}
+            extra = {
+                name: one
+                for name, one in vars(record).items()
+                if name not in _STANDARD_RECORD_FIELDS
+            }
             place = record.pathname, record.lineno, record.funcName
             origin = record.name, record.levelno, *place, record.process or 0, record.created
-            pickled = {name: _both(one) for name, one in extra.items()}
-            handled = [_name(*one) for one in _handlers(record.name)]
+            pickled = {name: _pickle_and_repr(one) for name, one in extra.items()}
+            handled = [_handler_id(*one) for one in _handlers(record.name)]
             if logging.root not in _loggers(record.name):
                 handled.append(_NOT_FOR_ROOT)
             number = next(self._numbers)
@@ -208,7 +218,7 @@ def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
     return [one for one in found if type(one[1]) is not logging.NullHandler]
 
 
-def _name(logger: str, handler: logging.Handler) -> str:
+def _handler_id(logger: str, handler: logging.Handler) -> str:
     """Return an id for a log handler, made of its logger's name and its output file.
 
     A task's log record is handled on the worker and then again in the program. Comparing handler
@@ -233,7 +243,7 @@ def process_name(process: int) -> str:
     return f"AllhandsProcess-{process}"
 
 
-def _both(value: object) -> tuple[bytes, str]:
+def _pickle_and_repr(value: object) -> tuple[bytes, str]:
     with suppress(Exception):
         return dumps(value), repr(value)[:200]
     return b"", repr(value)
@@ -267,14 +277,18 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
 def capture(is_importing: Callable[[], bool]) -> None:
     """Make this executor process forward the log records and warnings of its tasks."""
     os.register_at_fork(after_in_child=end)
-    to_program, call, configure = _ToProgram(), logging.Logger.callHandlers, logging.basicConfig
+    forwarder, call, configure = (
+        _ForwardingHandler(),
+        logging.Logger.callHandlers,
+        logging.basicConfig,
+    )
 
     # Patch `callHandlers` instead of adding a root handler, which would disable `basicConfig` in
     # tasks and miss records that do not propagate.
     def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
         if self.hasHandlers():
             call(self, record)
-        to_program.handle(record)
+        forwarder.handle(record)
 
     @functools.wraps(configure)
     def configure_for_task(**options: Any) -> None:
@@ -289,10 +303,10 @@ def capture(is_importing: Callable[[], bool]) -> None:
     logging.basicConfig = configure_for_task
     show = warnings.showwarning
 
-    def note(
+    def capture_warning(
         message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
-        captured = thread.captured or _only
+        captured = thread.captured or _process_output
         if captured is None:
             if not issubclass(category, (DeprecationWarning, ResourceWarning)):
                 show(message, category, filename, lineno, file, line)
@@ -300,12 +314,12 @@ def capture(is_importing: Callable[[], bool]) -> None:
             captured.warned[str(message), category, filename, lineno] = None
             _native.note_output()
 
-    warnings.showwarning = note
+    warnings.showwarning = capture_warning
     # Capture every warning. The program applies its own filters when it receives them.
     warnings.simplefilter("always")
 
 
-def hear(lines: _native.Lines) -> None:
+def receive_logs(lines: _native.Lines) -> None:
     """Pass the log records of tasks to the program's loggers, until the session ends."""
     while line := lines.next():
         text, fields = line[0], dict(line[1])
@@ -324,23 +338,23 @@ def hear(lines: _native.Lines) -> None:
 
 #: The ids of recently handled records, oldest first, for dropping duplicates. By the time an id is
 #: evicted, both copies of its record have arrived.
-_heard: OrderedDict[tuple[str, int], None] = OrderedDict()
-HEARD_MAX = 2 * HELD_RECORDS_MAX
+_seen_records: OrderedDict[tuple[str, int], None] = OrderedDict()
+SEEN_RECORDS_MAX = 2 * HELD_RECORDS_MAX
 
 #: Held while a handler runs, so that a result waits for the records that are being handled.
-_handling = threading.RLock()
-os.register_at_fork(after_in_child=_handling._at_fork_reinit)  # type: ignore[attr-defined]
+_handler_lock = threading.RLock()
+os.register_at_fork(after_in_child=_handler_lock._at_fork_reinit)  # type: ignore[attr-defined]
 
 
 def _handle(record: Record) -> None:
     name, level, file, row, function, process, created = record.origin
     logger = logging.getLogger(name)
-    with _handling:
-        if record.id in _heard:
+    with _handler_lock:
+        if record.id in _seen_records:
             return
-        _heard[record.id] = None
-        if len(_heard) > HEARD_MAX:
-            _heard.popitem(last=False)
+        _seen_records[record.id] = None
+        if len(_seen_records) > SEEN_RECORDS_MAX:
+            _seen_records.popitem(last=False)
         if logger.isEnabledFor(level) and _QUEUED not in record.handled:
             text, trace = record.text[: record.length], record.text[record.length :].lstrip("\n")
             made = logger.makeRecord(logger.name, level, file, row, text, (), None, function)
@@ -362,13 +376,13 @@ def _deliver(logger: logging.Logger, record: logging.LogRecord, handled: set[str
             if (
                 record.levelno >= handler.level
                 and not is_barred
-                and _name(owner, handler) not in handled
+                and _handler_id(owner, handler) not in handled
             ):
                 handler.handle(record)
 
 
 @functools.cache
-def _module(file: str) -> str:
+def _module_name(file: str) -> str:
     """The name of the module in `file`, which warning filters match against."""
     for name, module in list(sys.modules.items()):
         if inspect.getattr_static(module, "__file__", None) == file:
@@ -376,7 +390,7 @@ def _module(file: str) -> str:
     return file.removesuffix(".py")
 
 
-def _of_text(category: type[Warning]) -> type[Warning]:
+def _with_plain_str(category: type[Warning]) -> type[Warning]:
     """Return a warning class like `category` for which `str(warning)` is just the given message.
 
     That is `category` itself, or a subclass if `category` overrides `__str__`.

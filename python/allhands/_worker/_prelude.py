@@ -22,17 +22,17 @@ from allhands._worker import _nesting
 from allhands._wrapper import as_scheduled
 
 #: Locates a call that was pickled together with others: (the bundle's number, the index in it).
-PLACE = struct.Struct("<QI")
+BUNDLE_POSITION = struct.Struct("<QI")
 
 #: Calls shorter than this may share one copy of their objects, as they would in a joblib batch,
 #: which has this target duration.
 SHARED_SECONDS_MAX = 0.2
 #: The time budget for unpickling fresh copies for short calls: an initial allowance in seconds,
 #: plus a fraction of the elapsed time.
-FIRST_SECONDS, SHARE_OF_TIME = 0.02, 0.02
+INITIAL_BUDGET_SECONDS, BUDGET_TIME_FRACTION = 0.02, 0.02
 #: The allowance covers at most this many copies, so that copying cannot dominate a short
 #: `Parallel`.
-FIRST_COPIES = 32
+INITIAL_COPIES_MAX = 32
 
 
 class Prelude(NamedTuple):
@@ -56,76 +56,82 @@ def definition(place: int) -> object:
     return _definitions.get()[place]
 
 
-class Loaded:
+class LoadedBatch:
     """The unpickled function and globals that the calls of one `Parallel` or `map` share.
 
-    `load` is the function that unpickles. `is_alone`: this process runs only one call at a time.
+    `load` is the function that unpickles. `is_exclusive`: this process runs only one call at a time.
     """
 
     def __init__(
-        self, parcels: list[Parcel], load: Callable[[Parcel], Any], is_alone: bool
+        self, parcels: list[Parcel], load: Callable[[Parcel], Any], is_exclusive: bool
     ) -> None:
-        self.parcels, self._load, self._is_alone = parcels, load, is_alone
-        self._credit = FIRST_SECONDS
+        self.parcels, self._load, self._is_exclusive = parcels, load, is_exclusive
+        self._credit = INITIAL_BUDGET_SECONDS
         #: Three times: when the last copy was made, when the budget allows the next copy, and when
         #: the last call began.
-        self._since = self._due = self._begun = perf_counter()
+        self._last_copy_at = self._next_copy_at = self._last_call_at = perf_counter()
         #: The seconds that the latest copies took.
-        self._took = deque([0.0], maxlen=3)
+        self._copy_durations = deque([0.0], maxlen=3)
         #: The last unpickled bundle of calls: ((its number, `_installer.assignments` then), its
         #: calls).
         self._bundle: tuple[object, list[Any]] = None, []
-        self._read()
+        self._load_prelude()
         function, is_renewed = self.prelude.function, self.prelude.is_renewed
-        self._has_state = is_alone and (
+        self._has_state = is_exclusive and (
             is_renewed or (function is not None and has_state(function))
         )
         self._state = _state_of(function) if self._has_state and not is_renewed else None
 
-    def _read(self) -> None:
+    def _load_prelude(self) -> None:
         self.prelude = Prelude(*self._load(self.parcels[0]))
         self._assignments, self._is_used = _installer.assignments, False
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
         """Run a call. The Rust extension calls this directly for calls with simple arguments."""
-        if self._is_due():
+        if self._needs_fresh_copy():
             self._renew()
         return as_scheduled(self.prelude.function)(*args, **kwargs)
 
-    def _is_due(self) -> bool:
+    def _needs_fresh_copy(self) -> bool:
         """Record the start of a call, and return whether it needs a fresh copy of the function."""
-        now, last, is_used = perf_counter(), self._begun, self._is_used
-        self._begun, self._is_used = now, True
-        return is_used and (now >= self._due or now - last > SHARED_SECONDS_MAX)
+        now, last, is_used = perf_counter(), self._last_call_at, self._is_used
+        self._last_call_at, self._is_used = now, True
+        return is_used and (now >= self._next_copy_at or now - last > SHARED_SECONDS_MAX)
 
     def _renew(self) -> None:
         if self._state is None or _state_of(self.prelude.function) != self._state:
-            self._read()
+            self._load_prelude()
             # A function that has changed once is not compared again.
             self._state, self._is_used = None, True
-        self._spend()
+        self._charge_budget()
 
-    def _spend(self) -> None:
+    def _charge_budget(self) -> None:
         """Charge the last copy to the time budget, and compute when the next copy is allowed."""
-        begun, now = self._begun, perf_counter()
-        most = min(FIRST_SECONDS, FIRST_COPIES * (now - begun))
-        credit = min(self._credit + SHARE_OF_TIME * (begun - self._since), most)
+        begun, now = self._last_call_at, perf_counter()
+        most = min(INITIAL_BUDGET_SECONDS, INITIAL_COPIES_MAX * (now - begun))
+        credit = min(self._credit + BUDGET_TIME_FRACTION * (begun - self._last_copy_at), most)
         # Charge the fastest recent copy, so that a busy machine or a garbage collection cannot
         # change which calls share objects.
-        self._took.append(now - begun)
-        self._credit, self._since, self._begun = credit - min(self._took), now, now
-        self._due = now if self.prelude.is_exact else now - self._credit / SHARE_OF_TIME
+        self._copy_durations.append(now - begun)
+        self._credit, self._last_copy_at, self._last_call_at = (
+            credit - min(self._copy_durations),
+            now,
+            now,
+        )
+        self._next_copy_at = (
+            now if self.prelude.is_exact else now - self._credit / BUDGET_TIME_FRACTION
+        )
 
     def call_of(self, args: Any, kwargs: Any, parcel: Parcel | None, place: bytes) -> Any:
         """Return the function and the arguments of one call."""
         if parcel is not None and place:
-            return self._of_bundle(parcel, *PLACE.unpack(place))
+            return self._call_from_bundle(parcel, *BUNDLE_POSITION.unpack(place))
         if self._assignments != _installer.assignments:
             # Other calls have replaced the globals.
-            self._read()
+            self._load_prelude()
         if parcel is None:
             return self._call if self._has_state else self.prelude.function, args, kwargs
-        if self._has_state and self._is_due():
+        if self._has_state and self._needs_fresh_copy():
             self._renew()
         token = _definitions.set(self.prelude.definitions)
         try:
@@ -134,12 +140,12 @@ class Loaded:
             _definitions.reset(token)
         return self.prelude.function if function is None else function, args, kwargs
 
-    def _of_bundle(self, parcel: Parcel, number: int, index: int) -> Any:
-        (version, calls), is_due = self._bundle, self._is_alone and self._is_due()
+    def _call_from_bundle(self, parcel: Parcel, number: int, index: int) -> Any:
+        (version, calls), is_due = self._bundle, self._is_exclusive and self._needs_fresh_copy()
         if is_due or version != (number, _installer.assignments) or calls[index] is None:
             calls = self._load(parcel)
         if is_due:
-            self._spend()
+            self._charge_budget()
         (function, args, kwargs), calls[index] = calls[index], None
         version = number, _installer.assignments
         self._bundle = (version, calls) if index + 1 < len(calls) else (None, [])
@@ -160,7 +166,11 @@ def _is_named(value: Any) -> bool:
     """Whether `value` is a class, a module, or a function that can be looked up by its name."""
     module = sys.modules.get(getattr(value, "__module__", None) or "")
     found = getattr(module, str(getattr(value, "__qualname__", "")), None)
-    return isinstance(value, type | ModuleType) or found is value or bool(_script.place_of(value))
+    return (
+        isinstance(value, type | ModuleType)
+        or found is value
+        or bool(_script.qualified_name(value))
+    )
 
 
 class _StatePickler(pickle.Pickler):
@@ -176,7 +186,7 @@ class _StatePickler(pickle.Pickler):
         return NotImplemented
 
 
-def _is_compared(buffer: pickle.PickleBuffer) -> bool:
+def _is_buffer_compared(buffer: pickle.PickleBuffer) -> bool:
     view = memoryview(buffer)
     if not view.readonly and view.nbytes > INLINE_BYTES_MAX:
         raise OverflowError("cannot check a function's state for changes: a buffer is too large")
@@ -187,7 +197,7 @@ def _state_of(function: object) -> bytes | None:
     """A pickle of a function's state, to detect changes. None if it cannot be pickled."""
     file = io.BytesIO()
     try:
-        _StatePickler(file, 5, buffer_callback=_is_compared).dump(function)
+        _StatePickler(file, 5, buffer_callback=_is_buffer_compared).dump(function)
     except Exception:
         return None
     return file.getvalue()

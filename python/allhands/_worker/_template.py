@@ -9,22 +9,24 @@ import socket
 
 #: A program sets this environment variable to declare that it supports a fork server. The worker
 #: sets it to "serve" in the process that is to be the server.
-VARIABLE = "ALLHANDS_TEMPLATE"
+TEMPLATE_VARIABLE = "ALLHANDS_TEMPLATE"
 
-#: The value that the program gives `VARIABLE`. It lists the variables that only forked children
-#: read, so executors that differ in them can share a fork server.
-OF_FORKS = "ALLHANDS_PYTHON_EXECUTOR,ALLHANDS_PYTHON_INITIALIZER,ALLHANDS_PYTHON_TASKS_MAX"
+#: The value that the program gives `TEMPLATE_VARIABLE`. It lists the variables that only forked
+#: children read, so executors that differ in them can share a fork server.
+CHILD_ONLY_VARIABLES = (
+    "ALLHANDS_PYTHON_EXECUTOR,ALLHANDS_PYTHON_INITIALIZER,ALLHANDS_PYTHON_TASKS_MAX"
+)
 
-_EXECUTOR = "ALLHANDS_EXECUTOR"
+_EXECUTOR_VARIABLE = "ALLHANDS_EXECUTOR"
 
 
 def serve() -> None:
     """If this process is a fork server, fork on each request and return only in the children."""
-    if os.environ.get(VARIABLE) != "serve":
+    if os.environ.get(TEMPLATE_VARIABLE) != "serve":
         return
-    os.environ[VARIABLE] = OF_FORKS
+    os.environ[TEMPLATE_VARIABLE] = CHILD_ONLY_VARIABLES
     worker, parent = socket.socket(fileno=os.dup(0)), os.getpid()
-    _move(os.open(os.devnull, os.O_RDONLY), 0)
+    _move_descriptor(os.open(os.devnull, os.O_RDONLY), 0)
     # Without this, a garbage collection in a child would touch, and so copy, every shared page.
     gc.freeze()
     response = 0
@@ -43,13 +45,13 @@ def serve() -> None:
         if response == 0:
             os.setpgid(0, 0)
             worker.close()
-            _move(files[0], 1)
-            _move(files[1], 2)
+            _move_descriptor(files[0], 1)
+            _move_descriptor(files[1], 2)
             path, *variables = os.fsdecode(request[1:]).split("\0")
             for variable in variables:
                 name, _, value = variable.partition("=")
                 os.environ[name] = value
-            os.environ[_EXECUTOR] = f"{parent}:{path}"
+            os.environ[_EXECUTOR_VARIABLE] = f"{parent}:{path}"
             return
         if response > 0:
             # Set the process group here too: the worker may kill it before the child gets to run.
@@ -58,6 +60,6 @@ def serve() -> None:
             os.close(file)
 
 
-def _move(file: int, place: int) -> None:
-    os.dup2(file, place)
+def _move_descriptor(file: int, target: int) -> None:
+    os.dup2(file, target)
     os.close(file)
