@@ -36,7 +36,8 @@ TURN_SECONDS_MAX = 300
 #: Ray contacts external hosts to learn its own address, so all systems run without a network.
 ISOLATED = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up; exec "$@"', "-"]
 
-START, SINGLE = "start, and the first result", "500 calls, one at a time"
+START = "start, and the first result"
+SINGLE = "500 calls, one at a time"
 RUST = {"noop": "1,000,000 empty calls", "factorial": "10,000 factorials, 70 MB returned"}
 
 #: The duration of each round in seconds, by job and then by system.
@@ -254,7 +255,8 @@ def chart(times: Times) -> str:
         marks.append(f'<path d="M{x(ratio)} 34V{bottom}" stroke="{stroke}"/>')
         marks.append(text(x(ratio), bottom + 12, "middle", f"{ratio:g}&#215;"))
     for place, (job, of_job) in enumerate(times.items()):
-        top, medians = 50 + 26 * place, {k: statistics.median(v) for k, v in of_job.items()}
+        top = 50 + 26 * place
+        medians = {k: statistics.median(v) for k, v in of_job.items()}
         marks.append(text(305, top, "end", job))
         own = medians.pop("allhands")
         marks += [dot(x(seconds / own), top, peer) for peer, seconds in medians.items()]

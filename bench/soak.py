@@ -23,14 +23,16 @@ from pathlib import Path
 from wide import PROGRAM, Cluster, network
 
 LIMITS = ["--cache-bytes=64MiB", "--history-bytes=2MiB"]
-AT_ONCE, REPORTS = 3, 10
+AT_ONCE = 3
+REPORTS = 10
 
 
 def run(
     cluster: Cluster, commands: list[list[str]], durations: dict[int, float], number: int
 ) -> int:
     """Runs one program, and returns its exit code. Records its duration in `durations`."""
-    chance, begun = random.Random(number), time.monotonic()
+    chance = random.Random(number)
+    begun = time.monotonic()
     which = chance.randrange(len(commands))
     command = ["ip", "netns", "exec", PROGRAM, *commands[which]]
     with subprocess.Popen(command, env=cluster.env, stdout=subprocess.DEVNULL) as program:

@@ -26,9 +26,11 @@ from pathlib import Path
 from typing import Any
 
 ALLHANDS = os.environ.get("ALLHANDS", "allhands")
-PROGRAM, CLUSTER = f"wide{os.getpid()}-program", f"wide{os.getpid()}-cluster"
+PROGRAM = f"wide{os.getpid()}-program"
+CLUSTER = f"wide{os.getpid()}-cluster"
 HOSTS = {PROGRAM: "10.78.0.2", CLUSTER: "10.78.0.1"}
-TUNSETIFF, IFF_TUN_WITHOUT_HEADER = 0x400454CA, 0x1001
+TUNSETIFF = 0x400454CA
+IFF_TUN_WITHOUT_HEADER = 0x1001
 
 
 def ip(line: str) -> None:
@@ -52,7 +54,8 @@ def delay(ends: list[int], seconds: float) -> None:
 
 
 def tun(space: str, other: str) -> int:
-    end, name = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK), f"wide{os.getpid()}"
+    end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+    name = f"wide{os.getpid()}"
     fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH", name.encode(), IFF_TUN_WITHOUT_HEADER))
     ip(f"link set {name} netns {space}")
     ip(f"-n {space} addr add {HOSTS[space]} peer {HOSTS[other]} dev {name}")
@@ -94,14 +97,13 @@ class Cluster:
         slots: int,
         flags: Sequence[str] = (),
     ) -> None:
-        self.home, self.undo = home, undo
+        self.home = home
+        self.undo = undo
         self.pids: dict[str, int] = {}
         self.env = dict(os.environ, ALLHANDS_CLUSTER=f"{home}/c")
         places = {n: f"{HOSTS[CLUSTER]}:{7090 + 10 * n}" for n in (1, 2, 3)}
-        at, members = (
-            ",".join(places.values()),
-            ",".join(f"{n}={place}" for n, place in places.items()),
-        )
+        at = ",".join(places.values())
+        members = ",".join(f"{n}={place}" for n, place in places.items())
         subprocess.run(
             [ALLHANDS, "init", home / "c", "--at", at, f"--workers={workers}"],
             check=True,
@@ -152,7 +154,8 @@ class Cluster:
     def run(self, command: list[str]) -> bool:
         before = self.status()
         leader = self.pids[f"coordinator-{before['leader']}"]
-        (seconds, written), begun = cpu_and_disk_usage(leader), time.monotonic()
+        seconds, written = cpu_and_disk_usage(leader)
+        begun = time.monotonic()
         ran = subprocess.run(
             ["ip", "netns", "exec", PROGRAM, *command],
             env=self.env,

@@ -48,7 +48,8 @@ def as_namespace(path: str) -> str:
 
 def place_of(path: str, *, may_create: bool) -> Place:
     """Read the marker in the directory `path`. With `may_create`, create it if it is missing."""
-    file, marker = Path(path, "joblib", "allhands", ".gitignore"), ""
+    file = Path(path, "joblib", "allhands", ".gitignore")
+    marker = ""
     with suppress(OSError):
         if may_create and not file.exists():
             file.parent.parent.mkdir(parents=True, exist_ok=True)

@@ -273,10 +273,8 @@ class Executor(futures.Executor):
                 yield fn, row, kwargs
 
         self._check_open()
-        pool, (source, calls_per_task) = (
-            self._pool,
-            chunked(calls(), chunksize if self._may_chunk else 1),
-        )
+        pool = self._pool
+        source, calls_per_task = chunked(calls(), chunksize if self._may_chunk else 1)
         with self._lock:
             self._check_open()
             mapping = pool.map(chunksize // calls_per_task, calls_per_task > 1, self._lock)

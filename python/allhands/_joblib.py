@@ -92,7 +92,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
         On a slow network, also send an extra batch to keep the workers busy.
         """
-        parallel, pool = self.parallel, self._pool
+        parallel = self.parallel
+        pool = self._pool
         # Discount the time spent queueing behind the extra batches. joblib would count it as
         # computation, and choose too small a batch size.
         super().batch_completed(batch_size, duration / (pool.in_flight_factor() if pool else 1))
@@ -128,7 +129,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
         A task that polls occupies a core which its nested calls may need. Blocking frees that core.
         """
-        parallel, pool = self.parallel, self._pool
+        parallel = self.parallel
+        pool = self._pool
         waits = _session.in_task() or (not parallel.return_generator and parallel.timeout is None)
         if pool and waits and not pool.wait(lambda: parallel._aborting, parallel.timeout):
             raise TaskTimeoutError(f"no task finished within {parallel.timeout} s")

@@ -24,7 +24,10 @@ class _JobExecution(Execution[T]):
 
     def __init__(self, handle: _native.Execution, job_id: int, job: "Job | None") -> None:
         self._attached_handle: _native.Execution | None = handle
-        self._id, self._job_id, self._job, self._ended = handle.id(), job_id, job, None
+        self._id = handle.id()
+        self._job_id = job_id
+        self._job = job
+        self._ended = None
 
     @property
     def id(self) -> str:
@@ -159,7 +162,8 @@ class Job:
     def __init__(self, id: int) -> None:
         self._session = _session.session()
         self._job = _native.Job(id)
-        self.id, self.name = id, self._job.name()
+        self.id = id
+        self.name = self._job.name()
 
     def progress(self) -> Progress:
         """Count the job's tasks.

@@ -73,7 +73,8 @@ class _Namespace(NamedTuple):
     def place(self) -> _folders.Place:
         if not self.is_directory:
             return _folders.Place(str(self))
-        path, context = self._path(), _session.entered
+        path = self._path()
+        context = _session.entered
         if context is None or context.local is not None:
             return _folders.place_of(path, may_create=True)
         return context.places.get(path) or _folders.place_of(path, may_create=False)
@@ -119,7 +120,9 @@ class MemorizedResult(Generic[T]):
     """
 
     def __init__(self, caching: _cache.Caching, namespace: str, key: str) -> None:
-        self._caching, self._namespace, self._key = caching, namespace, key
+        self._caching = caching
+        self._namespace = namespace
+        self._key = key
 
     def get(self) -> T:
         """Read the result from the cache.
@@ -176,7 +179,8 @@ class MemorizedResult(Generic[T]):
         vars(self).update(state)
         # Convert an object that release 0.1.0 pickled, which has no `_namespace`.
         if "_namespace" not in state and self._caching is None:
-            self.__class__, vars(self)["_values"] = NotMemorizedResult, [state["_value"]]
+            self.__class__ = NotMemorizedResult
+            vars(self)["_values"] = [state["_value"]]
         elif "_namespace" not in state:
             self._namespace, *version = vars(self._caching)["_cache"]
             vars(self._caching)["_version"] = tuple(version)
@@ -305,7 +309,9 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
             # Accept positional arguments in the order that release 0.1.0 used.
             backend, ignore, cache_validation_callback = "local", backend, ignore
         _warn_ignored_options(backend, mmap_mode, verbose, compress=compress, timestamp=timestamp)
-        self.ignore, self.mmap_mode, self._verbose = ignore or [], mmap_mode, verbose
+        self.ignore = ignore or []
+        self.mmap_mode = mmap_mode
+        self._verbose = verbose
         self.cache_validation_callback = cache_validation_callback
         self._namespace = _namespace(self, location)
         self._caching = _cache.Caching("memory", func, names_of(func, "ignore", self.ignore))
@@ -511,7 +517,8 @@ class _CachedCall:
     def __init__(
         self, memorized: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
     ) -> None:
-        caching, self._is_valid = memorized._caching, memorized.cache_validation_callback
+        caching = memorized._caching
+        self._is_valid = memorized.cache_validation_callback
         self._key = caching.key(memorized.func, args, kwargs)
         namespace, marker = location.place()
         key = self._key.digest + marker
@@ -614,7 +621,9 @@ class Memory:
             backend, mmap_mode, verbose, compress=compress, backend_options=backend_options
         )
         self.location = None if location is None else os.path.normpath(location)
-        self.namespace, self.mmap_mode, self._verbose = namespace, mmap_mode, verbose
+        self.namespace = namespace
+        self.mmap_mode = mmap_mode
+        self._verbose = verbose
         self._namespace = _namespace(
             self, location if namespace is None else _Namespace(namespace, False)
         )

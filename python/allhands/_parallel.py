@@ -184,7 +184,8 @@ class Parallel:
         verbose = config.get("verbose", 0) if verbose is _UNSET else verbose
         max_nbytes = config.get("max_nbytes", "1M") if max_nbytes is _UNSET else max_nbytes
         mmap_mode = config.get("mmap_mode", "r") if mmap_mode is _UNSET else mmap_mode
-        prefer, require = prefer or config.get("prefer"), require or config.get("require")
+        prefer = prefer or config.get("prefer")
+        require = require or config.get("require")
         backend = backend or config.get("backend")
         if require and _backends.kind_of(backend) != "sequential":
             backend = backend if getattr(backend, "supports_sharedmem", False) else "threading"
@@ -205,8 +206,11 @@ class Parallel:
         if isinstance(timeout, timedelta):
             timeout = timeout.total_seconds()
         self.n_jobs = 1 if kind == "sequential" else -1 if n_jobs is None else int(n_jobs)
-        self.return_as, self.verbose, self.timeout = return_as, verbose, timeout
-        self.pre_dispatch, self.batch_size = pre_dispatch, batch_size
+        self.return_as = return_as
+        self.verbose = verbose
+        self.timeout = timeout
+        self.pre_dispatch = pre_dispatch
+        self.batch_size = batch_size
         self._temp_folder = temp_folder or config.get("temp_folder")
         self._prefers_threads = prefer == "threads"
         self._shares_memory = kind == "threading"
@@ -217,7 +221,8 @@ class Parallel:
             raise ValueError(f"name must be 1 to {NAME_BYTES_MAX} bytes long, not {name!r}")
         if keep is not None and name is None:
             raise ValueError("cannot keep the results of a run without a name: pass name= too")
-        self._name, self._keep = name, None if keep is None else seconds("keep", keep)
+        self._name = name
+        self._keep = None if keep is None else seconds("keep", keep)
         #: The number of failed calls at which the first exception is raised. None means never.
         self._fail_after = fail_after or (None if on_error == "collect" else 1)
         _policy.read("Parallel", policy, _policy.SharedPolicy)
@@ -234,7 +239,8 @@ class Parallel:
                 'backend="threading" or require="sharedmem"'
             )
         if initializer is None and "initializer" in given:
-            initializer, initargs = given["initializer"], given.get("initargs", ())
+            initializer = given["initializer"]
+            initargs = given.get("initargs", ())
         self._settings: dict[str, Any] = {
             "max_nbytes": size_in_bytes(max_nbytes),
             "mmap_mode": mmap_mode,
@@ -351,7 +357,8 @@ class Parallel:
             self._prepare_inline()
             values = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
         else:
-            caller, timeout = self._caller(is_single=True), self._time_left(time.monotonic())
+            caller = self._caller(is_single=True)
+            timeout = self._time_left(time.monotonic())
             values = _reduce.reduce(caller, calls, function, timeout, self._timeout_error)
         return functools.reduce(function, values, *([] if initial is _UNSET else [initial]))
 
@@ -439,7 +446,8 @@ class Parallel:
 
         env = caller.current_setup().env
         env = {name: value for name, value in env.items() if not name.startswith("ALLHANDS_")}
-        paths, outputs = _session.session().files.read(), _session.outputs()
+        paths = _session.session().files.read()
+        outputs = _session.outputs()
         files = _native.digest_files(paths) if paths else None
         initializer = self._settings["initializer"], self._settings["initargs"]
         return CallHasher((env, own_variables(), files, initializer, *[outputs] * bool(outputs)))
@@ -456,7 +464,8 @@ class Parallel:
         else:
             pieces = self._run_streamed(calls)
         buffered: dict[int, list[Any]] = {}
-        given, failures = 0, list[BaseException]()
+        given = 0
+        failures = list[BaseException]()
         with _progress(self.verbose, calls) as advance, closing(pieces):
             next(pieces)
             yield []
@@ -527,7 +536,8 @@ class Parallel:
     def _run_streamed(
         self, iterable: Iterable[Call]
     ) -> Generator[list[IndexedOutcome], float | None, None]:
-        is_sequence, total = type(iterable) in (list, tuple), operator.length_hint(iterable)
+        is_sequence = type(iterable) in (list, tuple)
+        total = operator.length_hint(iterable)
         may_chunk = not _policy.has_per_call_options(self._policy) and self._fail_after == 1
         calls, calls_per_task = chunked(
             iter(iterable), (self._batch_size() or 1) if may_chunk else 1
@@ -592,7 +602,8 @@ class Parallel:
             caller.release()
 
     def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:
-        jobs, ahead = _session.effective_n_jobs(self.n_jobs), self._pre_dispatch()
+        jobs = _session.effective_n_jobs(self.n_jobs)
+        ahead = self._pre_dispatch()
         if ahead is not None and ahead < jobs:
             cap = ahead
         else:
@@ -656,7 +667,9 @@ class _OutcomeReader:
     """
 
     def __init__(self, run: _native.Run, calls_per_task: int) -> None:
-        self._run, self._calls_per_task, self._lock = run, calls_per_task, threading.RLock()
+        self._run = run
+        self._calls_per_task = calls_per_task
+        self._lock = threading.RLock()
         self._buffered: list[tuple[int, Any]] = []
         _session.streams[id(self)] = self
 
@@ -666,7 +679,8 @@ class _OutcomeReader:
 
     def read(self) -> list[IndexedOutcome]:
         with self._lock:
-            read, self._buffered = self._buffered + self._run.read(), []
+            read = self._buffered + self._run.read()
+            self._buffered = []
         _warnings.warn()
         pieces = [(index * self._calls_per_task, decode_outcome(piece)) for index, piece in read]
         if self._calls_per_task == 1:

@@ -136,13 +136,16 @@ class _Runner:
         self._current_batch: LoadedBatch | None = None
 
     def run_single(self, parcels: list[Parcel]) -> PackedOutcome:
-        captured, self._current_batch = _output.begin(self._is_exclusive), None
-        retry_when, is_loaded = None, False
+        captured = _output.begin(self._is_exclusive)
+        self._current_batch = None
+        retry_when = None
+        is_loaded = False
         try:
             self._apply_context(parcels[1:])
             (function, args, kwargs), retry_when, ancestry = _load(parcels[0], unpack_call)
             self._begin_task(ancestry)
-            is_loaded, begun = True, time.perf_counter()
+            is_loaded = True
+            begun = time.perf_counter()
             value = _coroutines.result(as_scheduled(function)(*args, **kwargs))
             return _pack_single_result(value, captured, time.perf_counter() - begun), None
         except BaseException as error:
@@ -156,7 +159,8 @@ class _Runner:
 
         A simple result is returned as `(value,)` instead, for the Rust extension to encode.
         """
-        captured, self._current_batch = _output.begin(self._is_exclusive), None
+        captured = _output.begin(self._is_exclusive)
+        self._current_batch = None
         try:
             with self._load_lock:
                 loaded = self._enter_batch(batch)
@@ -225,7 +229,8 @@ class _Runner:
             _session.entered = self._context_applier.apply(parcels[0])
             self._context = parcels[0][0]
         if settings and not self._has_settings:
-            self._settings, self._has_settings = _load(settings, _settings.import_modules), True
+            self._settings = _load(settings, _settings.import_modules)
+            self._has_settings = True
         if len(parcels) > 1 and not self._is_initialized:
             self._initialize(parcels[1])
 
@@ -236,8 +241,10 @@ class _Runner:
         if computing != _nesting.computing.get():
             _nesting.computing.set(computing)
         if self._affinity and depth == 0 and _output.thread.captured:
-            _output.thread.captured.process, self._affinity = (self._affinity, os.urandom(8)), None
-        self._tasks_left -= depth == 0
+            _output.thread.captured.process = (self._affinity, os.urandom(8))
+            self._affinity = None
+        if depth == 0:
+            self._tasks_left -= 1
         if self._tasks_left == 0:
             _native.retire()
 
@@ -255,7 +262,8 @@ class _Runner:
         (function, args, _), *_ = _load(parcel, unpack_call)
         self._apply_settings()
         # Set the flag first, so that nested calls from the initializer do not run it again.
-        self._is_initialized, _nesting.thread.depth = True, 1
+        self._is_initialized = True
+        _nesting.thread.depth = 1
         try:
             _installer.run_initializer(partial(function, *args))
         except BaseException as error:
@@ -283,7 +291,8 @@ def _flush() -> None:
 
 def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
     depth = _nesting.thread.depth
-    _session.thread.is_loading, _nesting.thread.depth = True, 1
+    _session.thread.is_loading = True
+    _nesting.thread.depth = 1
     try:
         return read(call)
     except ModuleNotFoundError as error:
@@ -295,7 +304,8 @@ def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
         )
         raise
     finally:
-        _session.thread.is_loading, _nesting.thread.depth = False, depth
+        _session.thread.is_loading = False
+        _nesting.thread.depth = depth
 
 
 def _pack_single_result(value: object, captured: _output.Said, seconds: float) -> Parcel:

@@ -94,7 +94,8 @@ class Task(Wrapper, Generic[P, T]):
 
     def __init__(self, function: Callable[P, T], **options: Unpack[_Options]) -> None:
         super().__init__(function)
-        self._options, self._policy = options, _policy.read("a task", options, _Options)
+        self._options = options
+        self._policy = _policy.read("a task", options, _Options)
         self._name = options.get("name") or name_of(function)
         wait = options.get("wait", False)
         self._wait = wait if isinstance(wait, bool) else names_of(function, "wait", wait)
@@ -133,7 +134,8 @@ class Task(Wrapper, Generic[P, T]):
         """
         changed: Task[P, T] = Task(self.func, **(self._options | options))
         # Calls pickle the original task, which workers can import along with its module's globals.
-        changed._travels_as, changed._bound = self._travels_as or self, self._bound
+        changed._travels_as = self._travels_as or self
+        changed._bound = self._bound
         return changed
 
     def __get__(self, instance: object, owner: type | None = None) -> "Task[..., T]":
@@ -273,7 +275,8 @@ class Task(Wrapper, Generic[P, T]):
     ) -> SubmittedCall:
         if newer := self._autoreloaded():
             return newer._send(args, kwargs, job, defaults)
-        args, policy = self._with_self(args, kwargs), (defaults or {}) | self._policy
+        args = self._with_self(args, kwargs)
+        policy = (defaults or {}) | self._policy
         if start := self._options.get("start_at"):
             policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
         caller = Caller(**policy)

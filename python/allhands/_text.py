@@ -90,7 +90,8 @@ def _frames(error: BaseException) -> list[str]:
     ]
     frames = []
     for code, line in places[-FRAMES_MAX:]:
-        file, name = code.co_filename, code.co_name
+        file = code.co_filename
+        name = code.co_name
         frames.append(f'\n  File "{_elide_middle(file, CHARACTERS_MAX)}", line {line}, in {name}')
         if source := linecache.getline(file, line or 0).strip():
             frames[-1] += f"\n    {_elide_middle(source, 2 * CHARACTERS_MAX)}"
@@ -175,7 +176,8 @@ class _ValueFormatter:
         return self._instance(value, kind, depth)
 
     def _instance(self, value: Any, kind: type, depth: int) -> str:
-        name, library = kind.__name__, kind.__module__.partition(".")[0]
+        name = kind.__name__
+        library = kind.__module__.partition(".")[0]
         if library == "pathlib":
             return f"Path({_elide_middle(str(value), CHARACTERS_MAX)!r})"
         if library in ("datetime", "decimal", "uuid") and getattr(value, "tzinfo", None) is None:
@@ -233,7 +235,8 @@ class _ValueFormatter:
 
 def _changed_parameters(estimator: object) -> list[tuple[str, object]]:
     """The parameters of an estimator that differ from their defaults."""
-    own, declared = vars(estimator), _signature(type(estimator).__init__).parameters
+    own = vars(estimator)
+    declared = _signature(type(estimator).__init__).parameters
     given = [(name, own[name]) for name in declared if name in own]
     return [(name, one) for name, one in given if not _equals_default(one, declared[name].default)]
 

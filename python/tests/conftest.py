@@ -65,10 +65,8 @@ def _fetched_python(projects):
 @pytest.fixture(scope="session")
 def dev(tmp_path_factory, projects):
     """Workers as on other machines."""
-    directory, trees = (
-        tmp_path_factory.mktemp("dev"),
-        has_user_namespaces() and _fetched_python(projects),
-    )
+    directory = tmp_path_factory.mktemp("dev")
+    trees = has_user_namespaces() and _fetched_python(projects)
     with HiddenCluster(directory, projects, trees=trees) as cluster:
         yield cluster
     remove_tree(cluster.directory / "data")

@@ -262,9 +262,12 @@ class Program(random.Random):
 
     def __init__(self, seed):
         super().__init__(seed)
-        self.text, self.scene, self.count = PRELUDE, "", 0
+        self.text = PRELUDE
+        self.scene = ""
+        self.count = 0
         # These features need a slow import or more processes, so only some programs use them.
-        self.has_joblib, self.has_pool = self.random() < 0.2, self.random() < 0.5
+        self.has_joblib = self.random() < 0.2
+        self.has_pool = self.random() < 0.5
         self.has_numpy = self.random() < 0.05
         if self.has_pool:
             self.add("pool = Executor(2)")
@@ -358,7 +361,8 @@ def scene(function):
 
 @scene
 def definitions(p):
-    name, k = p.function(), p.number()
+    name = p.function()
+    k = p.number()
     formula = p.formula(name)
     plain = f"def {name}(n):\n    return {formula}"
     default = f"def {name}(n, first=rate, *, last=table):\n    return {formula} + first + last[-1]"
@@ -689,7 +693,8 @@ def cached_data(p):
 @scene
 def cached_function(p):
     """Cached results stay valid when globals change, even for calls in later scenes."""
-    name, known_as = p.fresh("slow"), p.choice(FUNCTIONS[len(SCRIPT_ONLY) :])
+    name = p.fresh("slow")
+    known_as = p.choice(FUNCTIONS[len(SCRIPT_ONLY) :])
     p.add(f"@memory.cache\ndef {name}(n):\n    return {p.formula(known_as)}")
     p.add(f"{known_as} = {name}")
     p.show(f"{name}(1)")
@@ -869,7 +874,8 @@ def main():
     parser.add_argument("--jobs", type=int, default=1, help="how many programs run at once")
     parser.add_argument("--peer", choices=PEERS, default="inline", help="what to compare with")
     options = parser.parse_args()
-    count, compare = 0, partial(difference, peer=options.peer)
+    count = 0
+    compare = partial(difference, peer=options.peer)
     size = changing.SEEDS_IN_A_SCRIPT if options.peer == "joblib" else 1
     scripts = [options.seeds[at : at + size] for at in range(0, len(options.seeds), size)]
     with ThreadPoolExecutor(options.jobs) as threads:

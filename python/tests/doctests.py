@@ -14,10 +14,11 @@ def public_names():
     found = {}
     for name in [*allhands.__all__, "joblib"]:
         found[name] = value = getattr(allhands, name)
-        for member, method in vars(value).items() if inspect.isclass(value) else ():
-            is_public = not member.startswith("_") or member == "__call__"
-            if is_public and (inspect.isfunction(method) or isinstance(method, property)):
-                found[f"{name}.{member}"] = method
+        if inspect.isclass(value):
+            for member, method in vars(value).items():
+                is_public = not member.startswith("_") or member == "__call__"
+                if is_public and (inspect.isfunction(method) or isinstance(method, property)):
+                    found[f"{name}.{member}"] = method
     return found
 
 

@@ -127,9 +127,12 @@ class Laptop:
     """A venv with allhands, and a project that uses it. It is small, so it travels quickly."""
 
     def __init__(self, directory, cluster):
-        self.project, self.cluster, venv = directory / "project", cluster, directory / "venv"
+        self.project = directory / "project"
+        self.cluster = cluster
+        venv = directory / "venv"
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
-        self.python, (self.packages,) = venv / "bin/python", venv.glob("lib/*/site-packages")
+        self.python = venv / "bin/python"
+        (self.packages,) = venv.glob("lib/*/site-packages")
         for name in "allhands", "cloudpickle", "joblib":
             (self.packages / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
 

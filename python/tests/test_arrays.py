@@ -35,7 +35,8 @@ def matrix():
 @pytest.fixture
 def stored(monkeypatch):
     """The sizes of the buffers that this process stores during the test."""
-    lengths, put = [], Arrays.put
+    lengths = []
+    put = Arrays.put
     monkeypatch.setattr(
         Arrays, "put", lambda self, data, **how: lengths.append(len(data)) or put(self, data, **how)
     )
@@ -86,7 +87,8 @@ def test_temp_folder_holds_arrays_until_the_call_ends(library, matrix, tmp_path)
 
 def test_writing_a_large_value_to_the_temp_folder_twice_gives_the_same_hash(tmp_path):
     call(abs, 1)
-    arrays, table = Arrays(directory=ArrayDirectory(str(tmp_path))), list(range(1000))
+    arrays = Arrays(directory=ArrayDirectory(str(tmp_path)))
+    table = list(range(1000))
     first, again = (pack(table, arrays, 100)[1][0].fingerprint() for _ in range(2))
     assert first == again
 
@@ -189,7 +191,8 @@ def test_arrow_table_passed_to_concurrent_calls_is_stored_once():
     import pyarrow
 
     numbers = np.arange(300_000)
-    table, arrays = pyarrow.table({"n": numbers}), Arrays()
+    table = pyarrow.table({"n": numbers})
+    arrays = Arrays()
     first, second = (pack(table, arrays)[1] for _ in range(2))
     assert (first == second, arrays.stored_bytes) == (True, numbers.nbytes)
     # The table shares the memory of `numbers`, so this changes the table too.

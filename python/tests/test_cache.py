@@ -84,7 +84,8 @@ def test_cache_hit_is_not_recomputed_if_the_cache_is_cleared_right_afterwards(
     run = memory.cache(lambda: (tmp_path / uuid4().hex).touch())
     for _ in range(20):
         shelved = run.call_and_shelve()
-        run(), run()
+        run()
+        run()
         {"result": shelved, "memory": memory}[whose].clear()
         allhands.wait_all()
         assert not run.check_call_in_cache()
@@ -210,7 +211,8 @@ def test_recursive_call_with_the_same_cache_key_does_not_deadlock(memory):
 
 
 def test_function_that_modifies_its_own_captured_variables_still_hits_the_cache(memory):
-    calls, settings = [], {"rate": 1}
+    calls = []
+    settings = {"rate": 1}
     run = memory.cache(lambda: calls.append(1) or settings["rate"])
     assert [run(), run(), len(calls)] == [1, 1, 1]
     settings["rate"] = 2
@@ -226,7 +228,8 @@ def test_relative_cache_location_depends_on_the_working_directory(tmp_path, monk
     def draw():
         return uuid4()
 
-    name, seen = uuid4().hex, []
+    name = uuid4().hex
+    seen = []
     for project in "one", "two", "one":
         (tmp_path / project).mkdir(exist_ok=True)
         monkeypatch.chdir(tmp_path / project)
@@ -260,7 +263,8 @@ def test_result_cached_under_the_key_format_of_the_previous_release_is_migrated(
 
 def test_removing_the_cache_directory_invalidates_its_results(memory):
     shutil.rmtree(memory.location)
-    draw, seen = memory.cache(lambda: uuid4()), set()
+    draw = memory.cache(lambda: uuid4())
+    seen = set()
     with allhands.Executor(1) as executor:
         for _ in range(3):
             seen |= {executor.submit(draw).result(), draw()}
@@ -279,7 +283,8 @@ def test_symlinks_in_a_cache_location_are_resolved(tmp_path):
     def draw():
         return uuid4()
 
-    link, seen = tmp_path / "current", []
+    link = tmp_path / "current"
+    seen = []
     for name in "one", "two", "one":
         (tmp_path / name).mkdir(exist_ok=True)
         link.unlink(missing_ok=True)

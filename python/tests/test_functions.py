@@ -9,6 +9,7 @@ from allhands._serialize._functions import submodules
 
 
 def test_function_brings_the_submodules_that_it_names():
-    code, used = (lambda: (xml.dom.minidom, concurrent.futures)).__code__, [xml, concurrent, 1]
+    code = (lambda: (xml.dom.minidom, concurrent.futures)).__code__
+    used = [xml, concurrent, 1]
     assert set(submodules(code, used)) == {xml.dom, xml.dom.minidom, concurrent.futures}
     assert set(submodules(code, used)) == set(_find_imported_submodules(code, used))

@@ -96,7 +96,8 @@ def test_failing_initializer_breaks_the_executor():
 
 
 def test_crash_fails_only_its_own_future(executor):
-    crash, other = executor.submit(ctypes.string_at, 0), executor.submit(abs, -1)
+    crash = executor.submit(ctypes.string_at, 0)
+    other = executor.submit(abs, -1)
     with pytest.raises(allhands.TaskError, match=r"(?s)string_at.*signal 11"):
         crash.result()
     assert other.result() == 1
@@ -160,7 +161,8 @@ class Wordy(Exception):
 def test_exceptions_keep_their_picklable_attributes(executor):
     def fail():
         wordy = Wordy()
-        wordy.lock, wordy.rows = threading.Lock(), [1]
+        wordy.lock = threading.Lock()
+        wordy.rows = [1]
         with open(os.devnull, "rb") as response:
             raise ExceptionGroup(
                 "all",

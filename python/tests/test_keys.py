@@ -133,7 +133,8 @@ def build(recipe):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_only_equal_values_share_a_cache_key(seed):
-    draw, recipes = random.Random(seed), {}
+    draw = random.Random(seed)
+    recipes = {}
     for _ in range(12):
         holders = [draw.randrange(len(CONTAINERS)) for _ in range(draw.randrange(4))]
         for leaf in range(len(LEAVES)):
@@ -153,10 +154,12 @@ def test_closures_over_unpicklable_values_have_different_cache_keys():
     def reader(connection, settings):
         return lambda: (connection, settings)
 
-    one, other = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
+    one = sqlite3.connect(":memory:")
+    other = sqlite3.connect(":memory:")
     cases = [(one, 1), (other, 1), (one, {"at": one, "n": 1}), (one, {"at": one, "n": 2})]
     assert len({key(reader(*case)).digest for case in cases * 2}) == len(cases)
-    one.close(), other.close()
+    one.close()
+    other.close()
 
 
 #: joblib pickles a dtype with the default protocol, which Python 3.14 has changed.
@@ -182,7 +185,8 @@ def test_cache_keys_are_the_same_as_in_the_previous_release(value, digest):
 
 def test_cache_key_of_a_lambda_covers_its_attributes_and_module_variables_it_reads():
     settings = types.ModuleType("settings")
-    settings.__file__, settings.scale = "/project/settings.py", 1
+    settings.__file__ = "/project/settings.py"
+    settings.scale = 1
     function = defined("it = lambda x: x * settings.scale", settings=settings)
     keys = [key(function).digest]
     settings.scale = 2

@@ -59,7 +59,8 @@ def test_subpackage_imports_no_later_one_not_even_through_a_top_module(subpackag
 
 def test_every_module_is_loaded_once_and_has_its_released_name():
     for name, file in FILES.items():
-        module, flat = importlib.import_module(name), f"allhands.{file.stem}"
+        module = importlib.import_module(name)
+        flat = f"allhands.{file.stem}"
         assert module is importlib.import_module(flat)
         assert (module.__name__, module.__spec__.name, module.__file__) == (flat, flat, str(file))
 

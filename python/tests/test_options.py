@@ -95,7 +95,8 @@ def test_subclass_sees_each_call_finish(options):
         def print_progress(self):
             seen.append(self.n_completed_tasks)
 
-    seen, parallel = [], Counting(**options)
+    seen = []
+    parallel = Counting(**options)
     parallel([delayed(len)([])] * 5)
     assert (seen, parallel.n_dispatched_tasks, parallel.n_tasks) == ([1, 2, 3, 4, 5], 5, 5)
 

@@ -92,7 +92,8 @@ def run(directory, chosen, conftest):
     command = [sys.executable, "-m", "pytest", *flags]
     ended = subprocess.run(command, cwd=directory, env=env | {"PYTHONPATH": str(directory)})
     assert ended.returncode in (0, 1), "the suite has not run to its end"
-    passed, failed = set(), set()
+    passed = set()
+    failed = set()
     for case in ElementTree.parse(directory / "cases.xml").iter("testcase"):
         classes = re.findall(r"\.(?:ProcessPoolSpawn)?([A-Z]\w*)$", case.get("classname"))
         name = "::".join([*classes, case.get("name")])

@@ -181,7 +181,8 @@ def test_policy_applies_to_a_decorated_task(run, own, tmp_path):
 
 def test_decorated_task_runs_in_the_process_of_its_executor():
     with allhands.Executor(1) as executor:
-        plain, decorated = executor.submit(os.getpid), executor.submit(allhands.task(os.getpid))
+        plain = executor.submit(os.getpid)
+        decorated = executor.submit(allhands.task(os.getpid))
         assert plain.result() == decorated.result()
 
 
@@ -239,7 +240,8 @@ def test_context_describes_the_running_task():
 
 
 def test_wait_splits_tasks_into_done_and_not_done():
-    slow, wrong = allhands.task(time.sleep).submit(1000), allhands.task(int).submit("x")
+    slow = allhands.task(time.sleep).submit(1000)
+    wrong = allhands.task(int).submit("x")
     for condition in (futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION):
         assert allhands.wait([slow, wrong], return_when=condition) == ({wrong}, {slow})
     assert allhands.wait([slow, wrong], timeout=0.01).not_done == {slow}

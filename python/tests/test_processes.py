@@ -143,9 +143,13 @@ def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitt
         return os.getenv("MODE"), os.getcwd()
 
     with Executor(1) as executor:
-        sent, wanted = [], []
+        sent = []
+        wanted = []
         for mode in None, "train", "test", None:
-            monkeypatch.setenv("MODE", mode) if mode else monkeypatch.delenv("MODE", False)
+            if mode:
+                monkeypatch.setenv("MODE", mode)
+            else:
+                monkeypatch.delenv("MODE", False)
             monkeypatch.chdir(tempfile.mkdtemp(dir=tmp_path))
             sent.append(executor.submit(probe))
             wanted.append(probe())
@@ -165,7 +169,9 @@ def test_tasks_on_a_cluster_get_only_environment_variables_that_the_program_set(
 
 
 def test_multiprocessing_objects_reach_tasks(embedded):
-    lock, told, total = multiprocessing.Lock(), multiprocessing.Queue(), multiprocessing.Value("i")
+    lock = multiprocessing.Lock()
+    told = multiprocessing.Queue()
+    total = multiprocessing.Value("i")
     squares = multiprocessing.RawArray("d", 6)
 
     def work(n):

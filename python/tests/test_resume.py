@@ -42,7 +42,8 @@ def imported(): return LOCK and random() < 1 and deep()
 
 @pytest.mark.usefixtures("_shared_disk")
 def test_killed_run_is_resumed(cluster, program, project, tmp_path):
-    name, ran = uuid.uuid4().hex, tmp_path / "ran"
+    name = uuid.uuid4().hex
+    ran = tmp_path / "ran"
     (project / "program.py").write_text(GATED_SCRIPT)
     with subprocess.Popen([sys.executable, "program.py", name, tmp_path], cwd=project) as first:
         until(lambda: ran.exists() and sum(int(n) >= 10 for n in ran.read_text().split()) == 2)

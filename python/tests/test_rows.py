@@ -37,7 +37,8 @@ each_interface = pytest.mark.parametrize("run", [parallel, listed, mapped])
 
 @each_interface
 def test_values_round_trip_unchanged(run):
-    shared, cycle = [1], []
+    shared = [1]
+    cycle = []
     cycle.append(cycle)
     values = [
         *(None, True, False, 0, -(2**63), 2**63, 0.5, float("inf"), 1j),
@@ -54,7 +55,8 @@ def test_values_round_trip_unchanged(run):
 @pytest.mark.parametrize("length", [10, 10_000, 1_000_000])
 def test_arrays_come_back_writable(run, length):
     def make(n):
-        plain, frozen = np.full(length, float(n)), np.arange(length * 2.0).reshape(2, -1).T
+        plain = np.full(length, float(n))
+        frozen = np.arange(length * 2.0).reshape(2, -1).T
         frozen.flags.writeable = length == 10
         return plain, frozen, plain[::2]
 
@@ -127,7 +129,8 @@ def test_large_shared_argument_is_not_pickled_for_each_call():
             pickles.append(None)
             return dict, (dict(self),)
 
-    pickles, table = [], Table((n, str(n)) for n in range(5000))
+    pickles = []
+    table = Table((n, str(n)) for n in range(5000))
     calls = [delayed(dict.get)(table, n) for n in range(3000)]
     assert allhands.Parallel()(calls) == [str(n) for n in range(3000)]
     assert len(pickles) < 30
@@ -299,7 +302,9 @@ def test_buffer_shared_by_concurrent_calls_is_stored_once(monkeypatch, tmp_path)
         def __reduce_ex__(self, protocol):
             return bytes, (pickle.PickleBuffer(data),)
 
-    data, stored, put = bytes(2 << 20), [], Arrays.put
+    data = bytes(2 << 20)
+    stored = []
+    put = Arrays.put
     monkeypatch.setattr(
         Arrays, "put", lambda self, one, **how: stored.append(len(one)) or put(self, one, **how)
     )

@@ -93,7 +93,8 @@ def test_kept_result_brings_its_outputs_again(laptop, call):
             return drawn
         print({call}, end="")
     """
-    run, file = uuid.uuid4().hex, laptop.project / "drawn"
+    run = uuid.uuid4().hex
+    file = laptop.project / "drawn"
     first = laptop.run(text, RUN=run)
     assert file.read_text() == first
     file.unlink()
@@ -209,7 +210,8 @@ def test_what_a_task_renames_into_a_directory_of_its_worker_gives_a_warning(
     project, projects, relocating, make
 ):
     """Both machines have a directory `projects`, but not the same one."""
-    laptop, final = Laptop(project, relocating.directory), projects / uuid.uuid4().hex
+    laptop = Laptop(project, relocating.directory)
+    final = projects / uuid.uuid4().hex
     laptop.run(f"""
         import pathlib, allhands
         @allhands.task
@@ -378,7 +380,8 @@ def test_copy_of_all_variables_gives_a_warning_unless_the_shell_names_those_to_s
         os.environ["ASSIGNED"] = "1"
         print(allhands.task(lambda: %s)())
     """
-    copy, shell = text % "dict(os.environ.items()).get('DRY_RUN')", {"DRY_RUN": "hunter2"}
+    copy = text % "dict(os.environ.items()).get('DRY_RUN')"
+    shell = {"DRY_RUN": "hunter2"}
     assert laptop.run(copy, **shell) == "None\n"
     [warning] = warnings(laptop)
     words = "DRY_RUN", "hunter2", "ASSIGNED", " HOME,"
@@ -515,7 +518,8 @@ def test_library_path_of_the_program_overrides_a_runpath(project, request, worke
 @pytest.mark.parametrize("way", ["rpath", "inherited rpath", "absolute name"])
 def test_library_that_is_found_by_an_absolute_path_travels(laptop, project, way):
     directory = project / "libraries"
-    linked, rpath = build_libnumber(directory, 5), f"-Wl,--disable-new-dtags,-rpath,{directory}"
+    linked = build_libnumber(directory, 5)
+    rpath = f"-Wl,--disable-new-dtags,-rpath,{directory}"
     build_library(
         directory / "libmiddle.so", "int number(); int middle() { return number(); }", *linked
     )

@@ -82,7 +82,8 @@ def test_login_link_of_a_user_shows_only_their_jobs(cluster):
 
 def test_dashboard_serves_the_configured_tls_certificate(tmp_path):
     with Cluster(tmp_path, coordinators=1) as cluster:
-        cert, key = cluster.dir / "admin/cert.pem", cluster.dir / "admin/key.pem"
+        cert = cluster.dir / "admin/cert.pem"
+        key = cluster.dir / "admin/key.pem"
         serve_on_all_addresses(cluster, "--http-cert", cert, "--http-key", key)
         shown = ssl.get_server_certificate(("127.0.0.1", int(cluster.url().rsplit(":")[-1])))
         assert shown.split() == cert.read_text().split()

@@ -52,7 +52,8 @@ class Caching:
         module = getattr(function, "__module__", None)
         if module == "__main__":
             self.name = f"{_launcher.name().removesuffix('.py')}.{self.name}"
-        self._ignored, self._by_code = ignored, version is None
+        self._ignored = ignored
+        self._by_code = version is None
         if version is None:
             version = "" if is_edited(module) else source_of(function)
         declared = str(version)

@@ -38,7 +38,9 @@ class Entry:
     """The cache entry of one call."""
 
     def __init__(self, function: _native.Function, name: str, key: str) -> None:
-        self._results, self._name, self._key = results_of(function), name, key
+        self._results = results_of(function)
+        self._name = name
+        self._key = key
         self._id = f"{name} {key}"
         #: True if waiting for another caller would deadlock, as in a recursive call with the same
         #: key.

@@ -49,7 +49,8 @@ class Key:
     def __init__(
         self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_source_hashed: bool
     ) -> None:
-        self.function, self.is_source_hashed = function, is_source_hashed
+        self.function = function
+        self.is_source_hashed = is_source_hashed
         self._watched: list[tuple[Any, str, Callable[[], Any], Any]] = []
         self.is_legacy_key_valid = True
         scope = _HashScope(self)
@@ -109,7 +110,9 @@ class _HashScope:
     ordered: type[dict[Any, Any]] = OrderedDict
 
     def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
-        self.key, self.within, self.is_own = key, within, is_own
+        self.key = key
+        self.within = within
+        self.is_own = is_own
         self.notes: list[object] = []
 
     def digest(self, value: object) -> str:
@@ -145,7 +148,8 @@ class _HashScope:
             # Default arguments can capture values just as closures do, as in `lambda x, n=n:`.
             values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
             values += _script.cells(function).values()
-            inner, is_global = self.inner(function, is_own), "<" not in function.__qualname__
+            inner = self.inner(function, is_own)
+            is_global = "<" not in function.__qualname__
             return [inner.captured_digest(value, is_global) for value in values], inner.notes
 
         captured, notes = self.key.stable_state(function, "closure", read) if is_own else read()
@@ -191,7 +195,8 @@ class _HashScope:
         self.key.is_legacy_key_valid = False
 
     def function(self, function: FunctionType) -> list[object]:
-        code, captured = function.__code__, []
+        code = function.__code__
+        captured = []
         if not any(one is function for one in self.within):
             captured = self.closure(function)
             # Installed libraries are assumed not to be edited, and to keep a function's state in
@@ -313,7 +318,8 @@ def _hasher(has_numpy: bool) -> Any:
     class NotingHasher(base):  # type: ignore[misc]
         def __init__(self, scope: _HashScope) -> None:
             super().__init__("sha256")
-            self.coerce_mmap, self._scope = True, scope
+            self.coerce_mmap = True
+            self._scope = scope
             #: The argument and state tuples that `__reduce__` returned, which are not user data.
             self._reduce_tuples: tuple[object, ...] = ()
 

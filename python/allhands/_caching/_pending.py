@@ -25,14 +25,17 @@ class Pending(Coroutine[Any, Any, Any]):
     def __init__(
         self, run_async: Callable[..., Any], run_blocking: Callable[..., Any], *arguments: Any
     ) -> None:
-        self._run_async, self._run_blocking, self._arguments = run_async, run_blocking, arguments
+        self._run_async = run_async
+        self._run_blocking = run_blocking
+        self._arguments = arguments
         self._has_started = False
         self._values: list[Any] = []
         self._pickled = _pickled(arguments)
 
     @cached_property
     def _coroutine(self) -> Any:
-        self._has_started, self._pickled = True, None
+        self._has_started = True
+        self._pickled = None
         return self._run_async(*self._arguments)
 
     @property
@@ -43,7 +46,8 @@ class Pending(Coroutine[Any, Any, Any]):
             if self._pickled and self._pickled != _pickled(self._arguments):
                 self._arguments = pickle.loads(self._pickled)
             self._values.append(self._run_blocking(*self._arguments))
-            self._arguments, self._pickled = (), None
+            self._arguments = ()
+            self._pickled = None
         return self._values[0]
 
     def __await__(self) -> Generator[Any, Any, Any]:

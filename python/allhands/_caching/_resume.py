@@ -109,7 +109,9 @@ class _ReferenceCollector(Key):
     """Collects the functions and classes that one value refers to."""
 
     def __init__(self, digests: CallHasher) -> None:
-        self.digests, self.uses, self.words = digests, list[Any](), set[str]()
+        self.digests = digests
+        self.uses = list[Any]()
+        self.words = set[str]()
 
     def refer(self, definition: object) -> list[object]:
         place = next((at for at, one in enumerate(self.uses) if one is definition), len(self.uses))
@@ -143,7 +145,8 @@ class _DefinitionHasher(_HashScope):
         modules = {home} if _script.namespace(home) is None else set()
         if isinstance(definition, type):
             return [*parts, self._members(definition), self.key.digests.sources(modules)]
-        code, module = definition.__code__, definition.__globals__.get("__name__") or ""
+        code = definition.__code__
+        module = definition.__globals__.get("__name__") or ""
         values: dict[str, Any] = {"": (definition.__defaults__, definition.__kwdefaults__)}
         values |= {f"cell {name}": one for name, one in _script.cells(definition).items()}
         if not is_installed(code.co_filename):
@@ -177,8 +180,10 @@ class _DefinitionHasher(_HashScope):
 
 def _globals(function: FunctionType, modules: set[str]) -> dict[str, Any]:
     """The globals that a function uses. The names of modules among them are added to `modules`."""
-    code, found = function.__code__, function.__globals__
-    names, attributes = _script.global_names(code), _script.attribute_names(code)
+    code = function.__code__
+    found = function.__globals__
+    names = _script.global_names(code)
+    attributes = _script.attribute_names(code)
     if "__subclasses__" in attributes and (script := _script.script_of(function)):
         names += tuple(_script.subclass_names(script))
     values: dict[str, Any] = {name: found[name] for name in names if name in found}
@@ -263,7 +268,8 @@ def _read_package(name: str) -> tuple[str, set[str]]:
         for other, module in list(sys.modules.items())
         if other.partition(".")[0] == name and type(module) is ModuleType
     }
-    digest, imports = hashlib.sha256(), set[str]()
+    digest = hashlib.sha256()
+    imports = set[str]()
     for path in paths:
         if not is_installed(str(path)):
             with suppress(OSError, SyntaxError, ValueError):

@@ -38,7 +38,8 @@ UNHASHED_ARGUMENT_BYTES_MIN = 1 << 20
 #: The stored copies of recently sent arrays, keyed by the original's `id()`. A copy is dropped with
 #: its original, or when the limits on disk use below are exceeded.
 recent_copies: dict[int, tuple[weakref.ref[Any], Array]] = {}
-RECENT_MAX, RECENT_BYTES_MAX = 16, 2 << 30
+RECENT_MAX = 16
+RECENT_BYTES_MAX = 2 << 30
 
 #: The stored copies of other buffers that calls still use, keyed by length and a sample of the
 #: bytes.
@@ -203,7 +204,8 @@ class Arrays:
         layout = (array.shape, array.dtype, before, array.strides)
         start = _address(array) - before
         if isinstance(root.base, Map):
-            whole, start = root.base.array, start - root.base.address
+            whole = root.base.array
+            start = start - root.base.address
         else:
             start += root.offset - _address(root)
             if root.mode in ("r+", "w+") and self.same_machine and self._open(root):
@@ -221,7 +223,8 @@ class Arrays:
         return self._opened[root.base]
 
     def _store(self, owner: object, content: Callable[[], bytes | memoryview]) -> Array:
-        key, stored = id(owner), self._stored
+        key = id(owner)
+        stored = self._stored
         if key not in stored:
             # A weak reference, so that the stored copy is dropped when the caller drops the array.
             reference = weakref.ref(owner, lambda _: stored.pop(key, None))
@@ -273,7 +276,9 @@ def contiguous_layout(value: Any) -> tuple[type, tuple[int, ...], str, str] | No
     kind = type(value)
     if kind.__name__ != "ndarray" or kind.__module__ != "numpy":
         return None
-    dtype, flags, base = value.dtype, value.flags, value.base
+    dtype = value.dtype
+    flags = value.flags
+    base = value.base
     # Memory maps and read-only arrays need the full pickler, so they are excluded here.
     is_own = flags.writeable and (base is None or (type(base) is kind and base.base is None))
     if (

@@ -38,5 +38,6 @@ _state_of = FunctionType(
 
 
 def reduce(pickler: Any, function: FunctionType) -> Any:
-    args, state = pickler._function_getnewargs(function), _state_of(function)
+    args = pickler._function_getnewargs(function)
+    state = _state_of(function)
     return cloudpickle._make_function, args, state, None, None, cloudpickle._function_setstate

@@ -61,7 +61,9 @@ class CallSerializer:
     """Pickles the calls of one `Parallel`, `Executor` or `@task`, with the globals they use."""
 
     def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
-        self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
+        self.arrays = arrays
+        self.lifetime = lifetime
+        self.is_program = is_program
         self.round = os.urandom(8) if lifetime in (Lifetime.ROUND, Lifetime.CALL) else b""
         self.is_pool = lifetime is Lifetime.PROCESS and is_program
         #: `prepared` lists the globals that the initializer uses. For those that it assigns,
@@ -136,7 +138,9 @@ class _Packer:
         groups: dict[Key, tuple[Key, ...]],
         is_initializer: bool,
     ) -> None:
-        self.serializer, self._call, self._groups = serializer, call, groups
+        self.serializer = serializer
+        self._call = call
+        self._groups = groups
         self._is_initializer = is_initializer
         #: The globals that an initializer's functions assign.
         self.assigned: set[Key] = set()
@@ -252,10 +256,11 @@ class _Packer:
         found: dict[int, Key] = {}
         prepared = self.serializer.prepared
         memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
-        for key in prepared if memo else ():
-            value = (_script.namespace(key[0]) or {}).get(key[1])
-            if id(value) in memo and type(value) not in _IMMUTABLE and has_identity(value):
-                found.setdefault(id(value), key)
+        if memo:
+            for key in prepared:
+                value = (_script.namespace(key[0]) or {}).get(key[1])
+                if id(value) in memo and type(value) not in _IMMUTABLE and has_identity(value):
+                    found.setdefault(id(value), key)
         return list(found.values())
 
     def _record_owner(self, key: Key, memo: dict[int, tuple[int, object]], first: int) -> None:
@@ -318,9 +323,11 @@ class _CallPickler(ArgumentPickler):
 
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.serializer.arrays)
-        self._packer, self._keys = packer, keys
+        self._packer = packer
+        self._keys = keys
         self.uses: list[Key] = []
-        self.has_lru_cache, self._preserved_numbers = False, itertools.count()
+        self.has_lru_cache = False
+        self._preserved_numbers = itertools.count()
         self.held: list[Key] = []
 
     def refer_by_name(self, held: list[Key]) -> None:

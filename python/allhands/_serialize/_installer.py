@@ -94,8 +94,9 @@ def install(
             _invalidate_dependents(deleted.union(shared, _installed_versions.keys() & changed))
         for keys, version, parcel, inputs in parts:
             _install_part(keys, version, parcel, renewed.issuperset(keys), lazy is not None)
-            for key in keys if inputs else ():
-                _dependencies.setdefault(key, set()).update(inputs or ())
+            if inputs:
+                for key in keys:
+                    _dependencies.setdefault(key, set()).update(inputs)
         loaded = _unpack(call, lazy is not None, {})
         if shared:
             _assign(shared, loaded[1:], _OUTDATED)
@@ -128,15 +129,18 @@ def _enter_round(round: bytes, used: list[Key], lazy: list[Key] | None) -> set[K
 def _install_part(
     keys: tuple[Key, ...], version: Version, parcel: Parcel, is_renewed: bool, is_exclusive: bool
 ) -> None:
-    first, is_current = keys[0], all(_has_version(key, version) for key in keys)
+    first = keys[0]
+    is_current = all(_has_version(key, version) for key in keys)
     if is_current and is_renewed and type(_original_values.get(first, [])) in _IMMUTABLE_TYPES:
         _assign(keys, [_original_values[first]], version)
     elif is_renewed or not is_current:
-        for key in keys if is_exclusive else ():
-            if key in _set_by_initializer and version[1] is None:
-                _displaced[key] = _namespace(key).get(key[1]), _installed_versions.get(key)
-            # Drop the old value before unpickling, so that a large value is never in memory twice.
-            _remove([key])
+        if is_exclusive:
+            for key in keys:
+                if key in _set_by_initializer and version[1] is None:
+                    _displaced[key] = _namespace(key).get(key[1]), _installed_versions.get(key)
+                # Drop the old value before unpickling, so that a large value is never in memory
+                # twice.
+                _remove([key])
         preserved = _preserved[first] = _preserved.get(first, {}) if is_current else {}
         _assign(keys, _unpack(parcel, is_renewed, preserved), version)
 
@@ -211,7 +215,8 @@ def _assign(keys: tuple[Key, ...], values: list[Any], version: Version) -> None:
     assignments += 1
     for key, value in zip(keys, values, strict=True):
         _namespace(key)[key[1]] = _original_values[key] = value
-        _installed_versions[key], _lengths[key] = version, _length(value)
+        _installed_versions[key] = version
+        _lengths[key] = _length(value)
 
 
 def _remove(keys: Iterable[Key]) -> None:
@@ -248,7 +253,8 @@ def refill(cls: type, how: tuple[Any, Any]) -> None:
     fill, (attributes, rest) = how
     skeleton_classes.discard(cls)
     is_renewed = _current.get((False, None))[0] and cls not in _set_by_initializer
-    before, builtin = _attributes.get(cls, {}), _builtin_attributes.setdefault(cls, {*vars(cls)})
+    before = _attributes.get(cls, {})
+    builtin = _builtin_attributes.setdefault(cls, {*vars(cls)})
     now = _attributes[cls] = {
         name: _serialize_plain_data(value) for name, value in attributes.items()
     }
@@ -256,9 +262,10 @@ def refill(cls: type, how: tuple[Any, Any]) -> None:
     for name in vars(cls).keys() - now.keys() - {"__module__", "__doc__"}:
         if name in before or (is_renewed and name not in builtin and not name.endswith("__")):
             type.__delattr__(cls, name)
-    for name, pickled in () if is_renewed else now.items():
-        if pickled is not None and pickled == before.get(name):
-            del attributes[name]
+    if not is_renewed:
+        for name, pickled in now.items():
+            if pickled is not None and pickled == before.get(name):
+                del attributes[name]
     fill(cls, (attributes, rest))
 
 

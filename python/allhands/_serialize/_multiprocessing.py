@@ -82,7 +82,8 @@ def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
     `workers` is the `Executor`'s `max_workers`. If `barrier.parties` is larger, the extra parties
     are assumed to be threads of the program, not tasks.
     """
-    needed, slots = min(barrier.parties, workers), _native.slots() if workers else 0
+    needed = min(barrier.parties, workers)
+    slots = _native.slots() if workers else 0
     if needed > slots:
         # Wake any thread of the program that is already waiting at the barrier.
         barrier.abort()
@@ -163,7 +164,8 @@ _connections = _Connections()
 
 class _Proxy:
     def __init__(self, address: str, identity: int) -> None:
-        self._address, self._identity = address, identity
+        self._address = address
+        self._identity = identity
 
     def __reduce__(self) -> Any:
         return type(self), (self._address, self._identity)

@@ -58,7 +58,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Extends cloudpickle with out-of-band arrays and better support for scripts."""
 
     def __init__(self, arrays: Arrays, file: io.BytesIO | None = None) -> None:
-        self.arrays, self._file = arrays, file or io.BytesIO()
+        self.arrays = arrays
+        self._file = file or io.BytesIO()
         self._named: tuple[list[Array], list[Execution]] = [], []
         self._buffers: list[Array] = []
         # A bound method as callback would form a reference cycle, and delay freeing the pickled
@@ -67,7 +68,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def pack(self, value: object, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
         self.dump(value)
-        data, (named, executions) = self._file.getvalue(), self._named
+        data = self._file.getvalue()
+        named, executions = self._named
         self.length = len(data)
         is_large = len(data) > inline_bytes_max
         if self._buffers or is_large:
@@ -102,7 +104,8 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 PICKLED_BY_NAME[id(value)] = value
             return reduced
         if kind is FunctionType and value.__code__ is _SINGLEDISPATCH_CODE:
-            default, registry = value.__wrapped__, dict(value.registry)
+            default = value.__wrapped__
+            registry = dict(value.registry)
             return functools.singledispatch, (default,), registry, None, None, _register
         if isinstance(value, type) and len(reduced) > 2:
             return self.reduce_class(value, *reduced)

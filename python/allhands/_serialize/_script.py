@@ -67,7 +67,8 @@ def qualified_name(value: Any) -> QualifiedName | None:
 
     Returns None if it is defined elsewhere, or cannot be looked up by that name.
     """
-    script, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
+    script = getattr(value, "__module__", None)
+    name = getattr(value, "__qualname__", None)
     if not isinstance(name, str) or namespace(script) is None:
         return None
     place = _canonical(script), tuple(name.split("."))

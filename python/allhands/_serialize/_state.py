@@ -64,7 +64,8 @@ def digest_of(value: object, is_own: Callable[[Any], bool], is_portable: bool = 
     hashed with its defaults, attributes and closure. `is_portable` makes the digest comparable
     between processes, which is slower.
     """
-    digest, kind = hashlib.sha256(), _PortablePickler if is_portable else _StatePickler
+    digest = hashlib.sha256()
+    kind = _PortablePickler if is_portable else _StatePickler
     with suppress(Exception):
         kind(lambda data: digest.update(pickle.PickleBuffer(data).raw()), is_own).dump(value)
         return digest.digest()

@@ -177,7 +177,8 @@ def _register_environment(packages: list[str], editable: list[str]) -> str:
 
 def _conda_activation() -> str:
     """Encode the environment variables that `conda activate` has set, if any, as JSON."""
-    prefix, names = Path(sys.base_prefix), {"CONDA_DEFAULT_ENV"}
+    prefix = Path(sys.base_prefix)
+    names = {"CONDA_DEFAULT_ENV"}
     for script in prefix.glob("etc/conda/activate.d/*.sh"):
         with suppress(OSError):
             names.update(re.findall(r"\bexport\s+[\"']?(\w+)", script.read_text(errors="replace")))
@@ -210,11 +211,14 @@ def _editable(directory: str, names: set[str]) -> Iterator[str]:
             for line in lines:
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
                     yield from _packages_in(os.path.join(directory, line.rstrip()))
-            for path in _path_literals(text) if is_hook else ():
-                # setuptools lists a single-file module without its `.py` suffix.
-                path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
-                is_module = path.endswith((".py", ".so")) or _is_package(path)
-                yield from [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
+            if is_hook:
+                for path in _path_literals(text):
+                    # setuptools lists a single-file module without its `.py` suffix.
+                    path += ".py" if not _is_package(path) and os.path.isfile(f"{path}.py") else ""
+                    is_module = path.endswith((".py", ".so")) or _is_package(path)
+                    yield from (
+                        [path.removesuffix("/__init__.py")] if is_module else _packages_in(path)
+                    )
 
 
 def _path_literals(source: str) -> Iterator[str]:
@@ -226,22 +230,27 @@ def _path_literals(source: str) -> Iterator[str]:
 
 def _packages_in(directory: str, namespaces: int = 0) -> Iterator[str]:
     """Yield the paths of the Python packages and modules in `directory`, skipping all other files."""
-    for name in () if is_installed(f"{directory}/") else _list_directory(directory):
-        path = os.path.join(directory, name)
-        if name.endswith((".py", ".so")):
-            stem = name.partition(".")[0]
-            if not namespaces and stem.isidentifier() and not SECRET_MODULE_PATTERN.search(stem):
-                yield path
-        elif name.isidentifier() and os.path.isdir(path):
-            # Without `__init__.py`, only a directory under `src` counts. Others may just hold
-            # scripts.
-            has_modules = "src" in Path(path).parts[-2 - namespaces : -1] and any(
-                one.endswith((".py", ".so")) for one in _list_directory(path)
-            )
-            if has_modules or _is_package(path):
-                yield path
-            elif namespaces < NAMESPACE_DEPTH_MAX:
-                yield from _packages_in(path, namespaces + 1)
+    if not is_installed(f"{directory}/"):
+        for name in _list_directory(directory):
+            path = os.path.join(directory, name)
+            if name.endswith((".py", ".so")):
+                stem = name.partition(".")[0]
+                if (
+                    not namespaces
+                    and stem.isidentifier()
+                    and not SECRET_MODULE_PATTERN.search(stem)
+                ):
+                    yield path
+            elif name.isidentifier() and os.path.isdir(path):
+                # Without `__init__.py`, only a directory under `src` counts. Others may just hold
+                # scripts.
+                has_modules = "src" in Path(path).parts[-2 - namespaces : -1] and any(
+                    one.endswith((".py", ".so")) for one in _list_directory(path)
+                )
+                if has_modules or _is_package(path):
+                    yield path
+                elif namespaces < NAMESPACE_DEPTH_MAX:
+                    yield from _packages_in(path, namespaces + 1)
 
 
 def _is_package(directory: str) -> bool:

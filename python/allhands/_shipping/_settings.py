@@ -118,10 +118,11 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
         _unordered_modules.add(spec.name)
         # Names bound by `from … import` keep their old values here, while an executor would import
         # the new ones. Treat them as assigned, so that they are sent.
-        for name, baseline in [] if is_patched else list(_baselines.items()):
-            for key, value in list(vars(module).items()):
-                if _globals(name).get(key, baseline) is value:
-                    baseline.pop((name, key), None)
+        if not is_patched:
+            for name, baseline in list(_baselines.items()):
+                for key, value in list(vars(module).items()):
+                    if _globals(name).get(key, baseline) is value:
+                        baseline.pop((name, key), None)
         try:
             loader.exec_module(module)
         finally:
@@ -132,11 +133,18 @@ def watch_reload(spec: ModuleSpec, is_patched: bool) -> None:
 
 def _on_import_event(spec: ModuleSpec) -> None:
     """Handle the start or end of an import: record the module's values, or apply settings."""
-    name, is_outermost = spec.name, _importing <= {spec.name}
-    begins, ends = getattr(spec, "_initializing", False), name in _importing
-    (_importing.add if begins else _importing.discard)(name)
+    name = spec.name
+    is_outermost = _importing <= {spec.name}
+    begins = getattr(spec, "_initializing", False)
+    ends = name in _importing
+    if begins:
+        _importing.add(name)
+    else:
+        _importing.discard(name)
     if not is_program:
-        return None if _importing else _apply_pending()
+        if not _importing:
+            _apply_pending()
+        return
     if name not in _baselines and _is_import_of_script():
         _script_imports[name] = (
             _pickle_values(_take_assignments()) if begins and is_outermost else {}
@@ -153,14 +161,14 @@ def _on_import_event(spec: ModuleSpec) -> None:
     if ends and is_outermost and name in _script_imports:
         # Discard the assignments that the import itself made: it will repeat them in executors.
         _take_assignments()
-    return None
 
 
 def _is_import_of_script() -> bool:
     """Whether the current import comes from the script, and not from a library that it called."""
     is_direct = True
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        name, code = str(frame.f_globals.get("__name__")), frame.f_code
+        name = str(frame.f_globals.get("__name__"))
+        code = frame.f_code
         if name == "__main__" or name in _script_imports:
             return is_direct or code.co_code[frame.f_lasti] == dis.opmap["IMPORT_NAME"]
         is_direct &= "-packages/" not in code.co_filename or name.partition(".")[0] == "allhands"
@@ -172,10 +180,11 @@ def _take_assignments() -> list[Path]:
     global _checks_left
     _checks_left -= len(_ids)
     paths: list[Path] = []
-    for container, before in list(_ids.items()) if _checks_left >= 0 else ():
-        now = _ids[container] = _ids_in(container)
-        if now != before:
-            paths += [(*container, key) for key in now if now[key] != before.get(key)]
+    if _checks_left >= 0:
+        for container, before in list(_ids.items()):
+            now = _ids[container] = _ids_in(container)
+            if now != before:
+                paths += [(*container, key) for key in now if now[key] != before.get(key)]
     return [path for path in paths if str(path[-1])[:2] != "__"]
 
 
@@ -190,7 +199,8 @@ def _ids_in(container: Path) -> dict[str, int]:
 
 def _pickle_values(paths: list[Path]) -> dict[Path, bytes]:
     """Pickle the values at `paths`. A pickle is empty on failure, or beyond the size limit."""
-    pickles, file = dict.fromkeys(paths, b""), BoundedBuffer()
+    pickles = dict.fromkeys(paths, b"")
+    file = BoundedBuffer()
     for path in paths:
         start = file.tell()
         with suppress(Exception):
@@ -224,7 +234,8 @@ def _module_values(module: str, is_portable: bool = False) -> Iterator[tuple[Pat
     containers: list[tuple[Path, Any]] = [((module,), _globals(module))]
     for outer, namespace in containers:
         for name, value in list(namespace.items()):
-            path, kind = (*outer, name), type(value)
+            path = (*outer, name)
+            kind = type(value)
             # pytest's assertion rewriting adds globals whose names start with "@".
             if str(name).startswith(("__", "@")) or kind is ModuleType:
                 continue
@@ -280,16 +291,18 @@ def _digests_to_verify(modules: list[str], settings: list[Setting]) -> dict[str,
     """Return digests of the modules whose import may depend on a change that cannot be replayed."""
     sent = {path for one in settings for path in one.paths}
     changed = {at[0] for one in settings if one.is_in_place or not one.pickled for at in one.paths}
-    digests, is_late = {}, bool(_importing)
-    for name in list(_baselines) if settings or any(_script_imports.values()) else ():
-        # An object that was assigned may have been changed before the next import.
-        is_late |= bool(_script_imports.get(name))
-        if name in modules and (
-            is_late or name in _unordered_modules or name not in _script_imports
-        ):
-            items = _module_values(name, is_portable=True)
-            digests[name] = {at: one for at, _, one in items if sent.isdisjoint((at, at[:2]))}
-        is_late |= name in changed or name in _unordered_modules
+    digests = {}
+    is_late = bool(_importing)
+    if settings or any(_script_imports.values()):
+        for name in list(_baselines):
+            # An object that was assigned may have been changed before the next import.
+            is_late |= bool(_script_imports.get(name))
+            if name in modules and (
+                is_late or name in _unordered_modules or name not in _script_imports
+            ):
+                items = _module_values(name, is_portable=True)
+                digests[name] = {at: one for at, _, one in items if sent.isdisjoint((at, at[:2]))}
+            is_late |= name in changed or name in _unordered_modules
     return digests
 
 
@@ -311,7 +324,8 @@ def _changes(modules: list[str]) -> list[Setting]:
             changed.setdefault((id(value), is_in_place), []).append(path)
         elif has_identity(value):
             known.setdefault(id(value), path)
-        whole.update([] if is_in_place else [path])
+        if not is_in_place:
+            whole.add(path)
     settings = [Setting([one], None, b"", False) for one in deleted if one[:-1] not in whole]
     # Apply inner values first and functions last. That may already bring the containing object, or
     # a function's defaults, up to date.
@@ -329,7 +343,8 @@ def _changes(modules: list[str]) -> list[Setting]:
         except Exception as error:
             pickled = repr(error)
         settings.append(Setting(paths, pickled, digest, is_in_place))
-        known |= {identity: paths[0]} if has_identity(value) else {}
+        if has_identity(value):
+            known[identity] = paths[0]
     return settings
 
 
@@ -357,7 +372,8 @@ def import_modules(parcel: Parcel) -> Modules:
 
 def apply(modules: Modules) -> None:
     global _is_changed
-    _pending_settings[:], _is_changed = modules.settings, any(modules.imports.values())
+    _pending_settings[:] = modules.settings
+    _is_changed = any(modules.imports.values())
     _expected_digests.update(modules.digests)
     _apply_pending()
     for action, text, category, module, row in reversed(modules.filters):
@@ -375,7 +391,8 @@ def _apply_pending() -> None:
     _importing.add(__name__)
     try:
         while ready := next((one for one in _pending_settings if _imported(one.paths)), None):
-            paths, at = _imported(ready.paths), _pending_settings.index(ready)
+            paths = _imported(ready.paths)
+            at = _pending_settings.index(ready)
             # A mutation is applied only once: modules imported later get the same object.
             rest = [path for path in ready.paths if path not in paths and not ready.is_in_place]
             _pending_settings[at : at + 1] = [ready._replace(paths=rest)] if rest else []
@@ -386,15 +403,18 @@ def _apply_pending() -> None:
                 _warn(f"{text}. Set it in an initializer")
     finally:
         _importing.discard(__name__)
-    for name in list(filter(_globals, _expected_digests)) if _is_changed else ():
-        here = {path: digest for path, _, digest in _module_values(name, is_portable=True)}
-        if others := [
-            ".".join(at) for at, one in _expected_digests.pop(name).items() if here.get(at) != one
-        ]:
-            _warn(
-                f"tasks have other values of {', '.join(others)} than the program, perhaps because "
-                f"it had changed a module before it imported {name}. Set them in an initializer"
-            )
+    if _is_changed:
+        for name in list(filter(_globals, _expected_digests)):
+            here = {path: digest for path, _, digest in _module_values(name, is_portable=True)}
+            if others := [
+                ".".join(at)
+                for at, one in _expected_digests.pop(name).items()
+                if here.get(at) != one
+            ]:
+                _warn(
+                    f"tasks have other values of {', '.join(others)} than the program, perhaps because "
+                    f"it had changed a module before it imported {name}. Set them in an initializer"
+                )
 
 
 def _imported(paths: list[Path]) -> list[Path]:
@@ -420,11 +440,15 @@ def _set_or_delete(container: Any, name: str, value: object) -> object:
     own = container if type(container) is dict else vars(container)
     earlier = own.get(name, _ABSENT)
     if value is not _ABSENT:
-        setattr(container, name, value) if isinstance(container, type) else own.update(
-            {name: value}
-        )
+        if isinstance(container, type):
+            setattr(container, name, value)
+        else:
+            own.update({name: value})
     elif earlier is not _ABSENT:
-        delattr(container, name) if isinstance(container, type) else own.pop(name)
+        if isinstance(container, type):
+            delattr(container, name)
+        else:
+            own.pop(name)
     return earlier
 
 
@@ -447,7 +471,10 @@ def _apply_setting(setting: Setting) -> None:
         raise pickle.PicklingError("its closure, defaults or attributes have changed")
     if is_in_place and type(own) is type(value) and isinstance(own, dict | list | set | deque):
         own.clear()
-        own.extend(value) if isinstance(own, list | deque) else own.update(value)
+        if isinstance(own, list | deque):
+            own.extend(value)
+        else:
+            own.update(value)
         getattr(own, "__dict__", {}).update(getattr(value, "__dict__", {}))
         value = own
     for path in paths:

@@ -93,7 +93,8 @@ def may_import(package: str) -> bool:
 
     True if the package is already imported, or if its name appears in the program's source.
     """
-    word, script = os.fsencode(os.path.basename(package)), _script_text()
+    word = os.fsencode(os.path.basename(package))
+    script = _script_text()
     if script is None or word in script:
         return True
     return any(
@@ -145,7 +146,8 @@ def _matches_file(name: str, spec: ModuleSpec) -> bool:
     """Whether a loaded module appears to match the current contents of its file."""
     path = spec.origin or ""
     with suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
-        head, stat = cached.read(16), os.stat(path)
+        head = cached.read(16)
+        stat = os.stat(path)
         stamp = int(stat.st_mtime).to_bytes(4, "little") + stat.st_size.to_bytes(4, "little")
         is_other = head[4:5] == b"\0" and head[8:] != stamp and not sys.dont_write_bytecode
         if is_other and not _autoreloaded([name]):
@@ -159,7 +161,8 @@ def _matches_file(name: str, spec: ModuleSpec) -> bool:
 def _reload_failed(name: str, text: bytes, path: str) -> bool:
     """Whether a reload failed, so that the loaded functions do not match the source `text`."""
     code_objects = _compile_code_objects(text, path)
-    names, texts = {one.co_qualname for one in code_objects}, {*map(bytecode_digest, code_objects)}
+    names = {one.co_qualname for one in code_objects}
+    texts = {*map(bytecode_digest, code_objects)}
     # Ignore functions that were removed from the source: a reload does not delete them.
     loaded = [one for one in _loaded_codes(name, path) if one.co_qualname in names]
     return not code_objects or any(bytecode_digest(one) not in texts for one in loaded)
@@ -215,7 +218,8 @@ class Sources:
         #: The unimported modules that may hold credentials: their paths, and the word that matched
         #: `SECRET_MODULE_PATTERN`.
         self._secrets: dict[str, tuple[str, bytes]] = {}
-        self._bytes_left, self._entries_left = UNIMPORTED_BYTES_MAX, SCANNED_ENTRIES_MAX
+        self._bytes_left = UNIMPORTED_BYTES_MAX
+        self._entries_left = SCANNED_ENTRIES_MAX
 
     def is_stale(self) -> bool:
         """Whether a module was reloaded. This is quick enough for each call."""
@@ -239,13 +243,15 @@ class Sources:
 
     def update(self) -> bool:
         """Pick up new imports and reloads. Returns whether `files` changed."""
-        before, modules = dict(self.files), dict(sys.modules)
+        before = dict(self.files)
+        modules = dict(sys.modules)
         names = self._reloaded()
         names += sorted(name for name, one in modules.items() if self._seen.get(name) != id(one))
         self._seen = {name: id(one) for name, one in modules.items()}
-        for directory in map(os.path.realpath, sys.path) if self._is_remote else ():
-            if directory not in self._scanned_directories and not is_installed(f"{directory}/"):
-                self._add_unimported(directory, "")
+        if self._is_remote:
+            for directory in map(os.path.realpath, sys.path):
+                if directory not in self._scanned_directories and not is_installed(f"{directory}/"):
+                    self._add_unimported(directory, "")
         for name in names:
             self._add_imported(name)
         if self._secrets:
@@ -285,7 +291,8 @@ class Sources:
                 _EDITED_MODULE_STUB.format(path=ascii(path)[1:-1]).encode() if was_edited else None
             )
         if text is not None:
-            self.generation += self.files.get(name, (path, text)) != (path, text)
+            if self.files.get(name, (path, text)) != (path, text):
+                self.generation += 1
             self.files[name] = path, text
             directory = os.path.dirname(path)
             if (
@@ -367,7 +374,8 @@ class Sources:
             for entry in listing:
                 if not is_package and (self._entries_left <= 0 or len(entries) >= 1000):
                     break
-                self._entries_left -= not is_package
+                if not is_package:
+                    self._entries_left -= 1
                 entries.append(entry)
         return sorted(entries, key=lambda entry: entry.name)
 

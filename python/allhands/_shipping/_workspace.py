@@ -169,7 +169,8 @@ def _make_copies_writable() -> None:
 
         return wrapper
 
-    shutil.copymode, shutil.copystat = wrap(shutil.copymode), wrap(shutil.copystat)
+    shutil.copymode = wrap(shutil.copymode)
+    shutil.copystat = wrap(shutil.copystat)
 
 
 def warn_of_own_python() -> None:
@@ -187,10 +188,8 @@ def _hide_libraries() -> None:
     This removes those from `LD_LIBRARY_PATH`, which the loader has read at the start. Where the
     worker relocates, `sys.executable` becomes a script that adds them back.
     """
-    ours, both = (
-        os.environ.get(f"{PYTHON_TREE_VARIABLE}_LIBRARIES"),
-        os.environ.get("LD_LIBRARY_PATH", ""),
-    )
+    ours = os.environ.get(f"{PYTHON_TREE_VARIABLE}_LIBRARIES")
+    both = os.environ.get("LD_LIBRARY_PATH", "")
     if not ours or not both.startswith(ours):
         return
     with suppress(OSError):

@@ -125,7 +125,9 @@ class Caller:
         self.group: str | None = options.get("group")
         self.deadline: float | None = options.get("deadline")
         self.is_idempotent: bool = options.get("idempotent", True)
-        self._given_options, self._may_share, self.retry_when = options, may_share, retry_when
+        self._given_options = options
+        self._may_share = may_share
+        self.retry_when = retry_when
         self._inherited_options = {
             name: options[name] for name in INHERITED_OPTIONS if name in options
         }
@@ -148,7 +150,9 @@ class Caller:
         #: The program's pickled changes to its modules. `_reload_count` is the reload count when
         #: they were taken.
         self._settings: list[Parcel] = []
-        self._reload_count, self._is_like_fork, self._has_modules = "", is_like_fork, False
+        self._reload_count = ""
+        self._is_like_fork = is_like_fork
+        self._has_modules = False
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
         # Set after pickling the initializer, so that the modules' state is captured at the first
@@ -158,7 +162,8 @@ class Caller:
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
             raise TypeError("initializer must be a callable")
-        name, call = name_of(initializer), (initializer, args, dict[str, Any]())
+        name = name_of(initializer)
+        call = (initializer, args, dict[str, Any]())
         parcel = self.pack(name, call, REPEATED_BYTES_MAX, is_initializer=True).parcel
         self.arrays.forget()
         digest = hashlib.sha256(parcel[0])
@@ -166,7 +171,8 @@ class Caller:
             digest.update(array.map(False))
         # Calls with another initializer get other processes.
         self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
-        self._initializer, self._setup = [parcel], None
+        self._initializer = [parcel]
+        self._setup = None
 
     def ancestry(self) -> _nesting.Ancestry | None:
         return _nesting.ancestry(self._inherited_options)
@@ -190,7 +196,8 @@ class Caller:
                 self._reload_count = now.env[RELOAD_COUNT_VARIABLE]
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
             parcels = [now.parcel, *initializer, *self._settings]
-            self._call_environment, self._setup = now, Setup(options, env, parcels)
+            self._call_environment = now
+            self._setup = Setup(options, env, parcels)
         return self._setup
 
     def pack(
@@ -201,7 +208,8 @@ class Caller:
         retry_when: object = None,
         is_initializer: bool = False,
     ) -> "PackedCall":
-        setup, ancestry = self.current_setup(), self.ancestry()
+        setup = self.current_setup()
+        ancestry = self.ancestry()
         try:
             function, args, kwargs = call
             if (
@@ -239,7 +247,8 @@ class Caller:
         return self._options({})
 
     def _options(self, env: dict[str, str]) -> _native.Options:
-        given, cores = self._given_options, self._session and self._session.cores
+        given = self._given_options
+        cores = self._session and self._session.cores
         if self._cap and cores and given.get("n_jobs", -1) == -1 and _native.slots() > cores:
             # Slots beyond the number of cores were added for another `Parallel` or `Executor`.
             given = given | {"n_jobs": cores, "cap": self._cap}
@@ -261,7 +270,8 @@ class Caller:
         def submit() -> _native.Execution:
             if self._session is not None and self._session.has_ended:
                 raise ClusterError(_session.SESSION_ENDED_MESSAGE)
-            options, is_link = call.setup.options, False
+            options = call.setup.options
+            is_link = False
             if self._inherited and _nesting.is_deep() and not self._may_share:
                 chain, is_link = _nesting.chain()
                 options = _native.Options(self._env | chain, **self._given_options)
@@ -300,7 +310,8 @@ def importable_name(function: Any) -> tuple[str, str] | None:
         or cloudpickle.list_registry_pickle_by_value()
     ):
         return None
-    module, name = function.__module__, function.__qualname__
+    module = function.__module__
+    name = function.__qualname__
     return (module, name) if getattr(sys.modules.get(module), name, None) is function else None
 
 
@@ -347,7 +358,9 @@ class SubmittedCall:
         resubmit: Callable[[], _native.Execution] | None = None,
         may_repeat: bool = False,
     ) -> None:
-        self.execution, self._resubmit, self._losses = execution, resubmit, 0
+        self.execution = execution
+        self._resubmit = resubmit
+        self._losses = 0
         self._may_repeat = may_repeat
 
     def wait(

@@ -24,7 +24,8 @@ class Chunk:
     """Runs several calls as one task. The job history shows the first call's arguments."""
 
     def __init__(self, first: Callable[..., Any], others: list[Call]) -> None:
-        self._first, self._others = first, others
+        self._first = first
+        self._others = others
 
     @property
     def func(self) -> object:

@@ -103,8 +103,10 @@ class ContextObserver:
         environment: Environment | None,
         files: Files,
     ) -> None:
-        self._env, self._is_embedded = dict(env), is_embedded
-        self._environment, self._files = environment, files
+        self._env = dict(env)
+        self._is_embedded = is_embedded
+        self._environment = environment
+        self._files = files
         self._sources = Sources(is_remote=not is_embedded)
         self._packed: tuple[bytes, list[_native.Array]] | None = None
         self._first_variables = dict(posix.environ) if is_embedded else _inherited_variables()
@@ -121,7 +123,8 @@ class ContextObserver:
         if any(self._files):
             named = dict(_native.name_files(self._files.read(), self._files.outputs))
             if not named.items() <= self._env.items():
-                self._env, self._last = self._env | named, None
+                self._env = self._env | named
+                self._last = None
 
     def snapshot(self) -> CallEnvironment:
         """Return the program's directory, path and variables. Runs per call, so must be cheap."""
@@ -135,8 +138,8 @@ class ContextObserver:
             tracker,
             _plugin.imports,
             len(sys.modules),
+            self._is_embedded or _native.assignments(),
         )
-        now += (self._is_embedded or _native.assignments(),)
         if (
             self._last is None
             or (now, sys.path, sys.argv, posix.environ) != self._seen
@@ -153,7 +156,8 @@ class ContextObserver:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
         env = self._env | {RELOAD_COUNT_VARIABLE: str(self._sources.generation)}
-        local, variables = None, self._changed_variables()
+        local = None
+        variables = self._changed_variables()
         later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
         if self._is_embedded:
             authkey = bytes(multiprocessing.current_process().authkey)
@@ -274,7 +278,8 @@ class ContextApplier:
         """
         context: Context = pickle.loads(parcel[0])
         last = self._last
-        _launcher.program, _output.run = context.program, context.run
+        _launcher.program = context.program
+        _output.run = context.run
         for name, level in (dict.fromkeys(last.levels, logging.NOTSET) | context.levels).items():
             if level != last.levels.get(name):
                 logging.getLogger(name).setLevel(level)

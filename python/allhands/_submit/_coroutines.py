@@ -58,7 +58,8 @@ class _Watcher:
     """Wakes the coroutines of one event loop when the tasks that they await finish."""
 
     def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
-        self._loop, self._watch = loop, _native.Watch()
+        self._loop = loop
+        self._watch = _native.Watch()
         self._numbers = itertools.count(1)
         self._futures: dict[int, asyncio.Future[None]] = {}
         self._is_open = True

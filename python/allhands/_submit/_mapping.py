@@ -44,7 +44,8 @@ class ExecutorMap:
             may_queue=True,
             lock=lock,
         )
-        self._chunksize, self._changed = chunksize, changed
+        self._chunksize = chunksize
+        self._changed = changed
         #: Maps a call's index to its exception, or to the results of consecutive calls from there
         #: on.
         self._outcomes: dict[int, list[Any] | BaseException] = {}
@@ -63,7 +64,8 @@ class ExecutorMap:
 
     def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
         """Pickle and queue up to `chunks` chunks of calls, or all calls if `chunks` is None."""
-        count, failures = None if chunks is None else chunks * self._chunksize, []
+        count = None if chunks is None else chunks * self._chunksize
+        failures = []
 
         def guarded() -> Iterator[Call]:
             try:
@@ -71,7 +73,9 @@ class ExecutorMap:
             except Exception as error:
                 failures.append(error)
 
-        source, before, skipped = guarded(), self._appended(), 0
+        source = guarded()
+        before = self._appended()
+        skipped = 0
         while True:
             try:
                 self._encoder.feed(source)
@@ -83,8 +87,8 @@ class ExecutorMap:
         if count is None or failures or self._calls - before + skipped < count:
             self.is_complete = self._is_exhausted = True
             self.run.complete(False)
-        for failure in failures:
-            raise failure
+        if failures:
+            raise failures[0]
 
     def _appended(self) -> int:
         sent, _, queued = self.run.counts()
@@ -92,7 +96,8 @@ class ExecutorMap:
 
     def step(self) -> list[BaseException]:
         """Collect finished calls and send more. Returns the exceptions of those that failed."""
-        pieces, end = {}, None
+        pieces = {}
+        end = None
         try:
             if self._is_abandoned:
                 self.cancel(running=False)
@@ -126,7 +131,8 @@ class ExecutorMap:
         self, deadline: float | None, submit_more: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[Any, None, None]:
         """Yield the results in order. Calls `submit_more()` once per chunk, to submit further calls."""
-        index, values = 0, list[Any]()
+        index = 0
+        values = list[Any]()
         try:
             while piece := self._take(index, deadline, is_over):
                 index += len(piece)
@@ -134,7 +140,8 @@ class ExecutorMap:
                 del piece
                 whole = len(values) - len(values) % self._chunksize
                 # As in a process pool, an exception takes the place of its whole chunk.
-                ready, values = values[:whole][::-1], values[whole:]
+                ready = values[:whole][::-1]
+                values = values[whole:]
                 while ready:
                     if not self.is_complete and len(ready) % self._chunksize == 0:
                         submit_more()

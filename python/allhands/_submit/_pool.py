@@ -32,7 +32,8 @@ from allhands._submit._mapping import ExecutorMap
 #: How much work is queued per slot, in addition to one network round trip, to keep slots busy.
 AHEAD_SECONDS = 0.01
 #: Bounds on the calls sent ahead per slot. Such calls count as running, and cannot be cancelled.
-AHEAD_MIN, AHEAD_MAX = 2, 128
+AHEAD_MIN = 2
+AHEAD_MAX = 128
 
 #: Above this round-trip time, extra calls are kept in flight to hide the latency.
 HIGH_LATENCY_SECONDS = 0.005
@@ -59,7 +60,9 @@ def cancel_group(name: str) -> None:
 class Future(futures.Future[Any]):
     def __init__(self, pool: "Pool", number: int, name: str) -> None:
         super().__init__()
-        self._pool, self._number, self._name = pool, number, name
+        self._pool = pool
+        self._number = number
+        self._name = name
         self._work: _CallState = None
 
     def result(self, timeout: float | None = None) -> Any:
@@ -272,7 +275,8 @@ class Pool:
 
         That is faster than waiting for the pool's background thread to complete it.
         """
-        sent, outcome = future._work, None
+        sent = future._work
+        outcome = None
         if not isinstance(sent, SubmittedCall) or not self._watch.remove(future._number):
             return None
         try:
@@ -318,7 +322,8 @@ class Pool:
 
     def _resize(self, slots: int, ahead: int) -> None:
         useful = max(slots, 1) * ahead
-        self._slots, self._ahead = slots, ahead
+        self._slots = slots
+        self._ahead = ahead
         self._limit = min(useful, int((self._running_max or useful) * self._in_flight))
 
     def _adapt(self, seconds: float) -> None:
@@ -380,7 +385,8 @@ class Pool:
             self._changed.notify_all()
 
     def _complete(self, future: Future, outcome: Outcome) -> None:
-        error, seconds = outcome.error, outcome.seconds
+        error = outcome.error
+        seconds = outcome.seconds
         future._work = None
         if isinstance(error, InitializerError):
             self.broken = error

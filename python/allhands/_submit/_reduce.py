@@ -67,7 +67,8 @@ class _Tree:
     """
 
     def __init__(self, caller: Caller, function: Callable[[Any, Any], Any]) -> None:
-        self._caller, self._function = caller, function
+        self._caller = caller
+        self._function = function
         self._executions: list[_native.Execution] = []
         self._running: dict[int, _Node] = {}
         self._watch = _native.Watch()
@@ -165,11 +166,13 @@ class _Tree:
         if node.number >= 0:
             self._running.pop(node.number, None)
             self._executions[node.number].cancel()
-        packed, awaited = node.call, []
+        packed = node.call
+        awaited = []
         if packed is None:
             call: Call = _combine, (self._function, [*map(self._execution, node.children)]), {}
             packed = self._caller.pack(node.name, call, retry_when=_never)
-            node.text, awaited = self._caller.text(call), packed.parcel[2]
+            node.text = self._caller.text(call)
+            awaited = packed.parcel[2]
         execution = self._caller.send(
             native_function(node.name, None), packed, node.text, awaited
         ).execution

@@ -61,17 +61,20 @@ PRELUDE_BYTES_MAX = 16 << 10
 LARGE_PICKLE_BYTES = 4 << 10
 
 #: The maximum number of calls in a bundle, and the extra bytes allowed over a single call's pickle.
-BUNDLE_CALLS_MAX, BUNDLE_SLACK_BYTES = 1024, 16 << 10
+BUNDLE_CALLS_MAX = 1024
+BUNDLE_SLACK_BYTES = 16 << 10
 
 #: The cost of one array or execution handle, expressed as an equivalent number of pickled bytes.
 HANDLE_BYTES = 1 << 10
 
 #: Time limits for reading the input iterator: before checking for results, and to fill one bundle.
-FEED_SECONDS_MAX, BUNDLE_SECONDS = 0.05, 0.01
+FEED_SECONDS_MAX = 0.05
+BUNDLE_SECONDS = 0.01
 
 #: The time budgets for checking whether the function or its globals have changed, for slow and for
 #: quick calls. Each is (fraction of elapsed time, maximum seconds saved up).
-CHANGE_CHECK_BUDGET, QUICK_CHANGE_CHECK_BUDGET = (0.5, 1.0), (0.02, 0.002)
+CHANGE_CHECK_BUDGET = (0.5, 1.0)
+QUICK_CHANGE_CHECK_BUDGET = (0.02, 0.002)
 #: `Executor.map` queues calls before their duration is known. Each time it reads its input, this
 #: many calls are checked for changes regardless of the budget.
 QUEUED_CHANGE_CHECKS = 4
@@ -121,9 +124,12 @@ class CallEncoder:
         lock: AbstractContextManager[Any] | None = None,
         digests: "CallHasher | None" = None,
     ) -> None:
-        self._caller, self._run, self._bundle_size = caller, run, bundle_size
+        self._caller = caller
+        self._run = run
+        self._bundle_size = bundle_size
         self._digests = digests
-        self._is_sequence, self._may_queue = is_sequence, may_queue
+        self._is_sequence = is_sequence
+        self._may_queue = may_queue
         self._lock = lock or nullcontext()
         self._parts: dict[str, _Part] = {}
         self._part: _Part | None = None
@@ -134,7 +140,8 @@ class CallEncoder:
         #: The number of calls that the current `feed` has passed to `_append`.
         self._calls_read = 0
         #: The remaining time budget for change checks, in seconds, and when it was last updated.
-        self._credit, self._credit_updated = 0.0, time.monotonic()
+        self._credit = 0.0
+        self._credit_updated = time.monotonic()
         #: The stored arrays of unfinished calls, by call index. They are kept so later calls can
         #: reuse them.
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
@@ -145,7 +152,8 @@ class CallEncoder:
         If calls may be queued in this process, the whole iterator is consumed. Otherwise this
         returns once the maximum number of calls is in flight, or after `FEED_SECONDS_MAX`.
         """
-        run, until = self._run, time.monotonic() + FEED_SECONDS_MAX
+        run = self._run
+        until = time.monotonic() + FEED_SECONDS_MAX
         run.send()
         self.release()
         self._calls_read = 0
@@ -186,7 +194,9 @@ class CallEncoder:
                 and self._is_change_check_due(part)
                 and self._has_changed(part)
             ):
-                self._is_self_contained, self._parts, self._part = True, {}, None
+                self._is_self_contained = True
+                self._parts = {}
+                self._part = None
             self._calls_read += 1
             if self._is_self_contained:
                 size = min(self._bundle_calls_max(), BUNDLE_CALLS_MAX)
@@ -197,7 +207,8 @@ class CallEncoder:
                 size = 1 if size == 1 else min(size, self._bundle_calls_max())
                 if size == 1 and self._append_alone(part, has_function, call):
                     return
-        bundle, until = [call], time.monotonic() + BUNDLE_SECONDS
+        bundle = [call]
+        until = time.monotonic() + BUNDLE_SECONDS
         # The lock is not held here, because the input iterator may block or submit other calls.
         while len(bundle) < size and time.monotonic() < until:
             if (other := next(others, self)) is self:
@@ -210,12 +221,11 @@ class CallEncoder:
         """Whether it is time to check if the program has modified the function or its globals."""
         if part.digest is None or (self._is_sequence and self._calls_read):
             return False
-        is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
+        is_quick = self._may_queue or self._run.has_grown()
+        now = time.monotonic()
         share, most = QUICK_CHANGE_CHECK_BUDGET if is_quick else CHANGE_CHECK_BUDGET
-        self._credit, self._credit_updated = (
-            min(self._credit + share * (now - self._credit_updated), most),
-            now,
-        )
+        self._credit = min(self._credit + share * (now - self._credit_updated), most)
+        self._credit_updated = now
         if self._may_queue:
             return self._credit > 0 or self._calls_read < QUEUED_CHANGE_CHECKS
         sent, unread, _ = self._run.counts()
@@ -270,7 +280,8 @@ class CallEncoder:
         parcels = [parcel, *setup.parcels]
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
         digest = None if _is_constant(function, definitions) else digest_of(parcel)
-        identity, hashes = None, dict[int, Any]()
+        identity = None
+        hashes = dict[int, Any]()
         if self._digests:
             identity = self._digests.hash_value(function, hashes), hashes
             self._digests.hash_value(definitions, hashes)
@@ -309,7 +320,8 @@ class CallEncoder:
         for example, if an argument is a list that the function also uses as a global.
         """
         arrays = self._caller.arrays
-        before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
+        before = arrays.stored_bytes
+        pickler = _RowPickler(arrays, part.definitions)
         try:
             parcel = pickler.pack_row((None if has_function else call[0], call[1], call[2]))
         except _NeedsPickleByValue as missing:
@@ -338,7 +350,8 @@ class CallEncoder:
         parcel = self._caller.pack_calls(calls, REPEATED_BYTES_MAX if len(calls) > 1 else None)
         stored = (arrays.stored_bytes - before) // len(calls)
         number = self._bundle_sizer.record(len(calls), _cost_in_bytes(parcel))
-        digests, now = self._digests, dict[int, Any]()
+        digests = self._digests
+        now = dict[int, Any]()
         for place, call in enumerate(calls):
             part = self._refreshed(self._part_of(call[0])[0])
             key = (
@@ -371,7 +384,8 @@ class _BundleSizer:
         self._count = self._single_call_bytes = 0
         #: Backoff for bundling that saves no space: the number of calls to send singly before the
         #: next try, and the pause to use if that try fails too.
-        self._pause, self._next_pause = 0, 2
+        self._pause = 0
+        self._next_pause = 2
 
     def record(self, calls: int, length: int) -> int:
         """Adjust the number of calls per pickle, given that `calls` calls took `length` bytes.
@@ -379,10 +393,12 @@ class _BundleSizer:
         Returns a serial number for that pickle.
         """
         if calls == 1:
-            self._single_call_bytes, self._pause = length, self._pause - 1
+            self._single_call_bytes = length
+            self._pause = self._pause - 1
             self.size = max(self.size, 1 if self._pause > 0 else 2)
         elif length > 0.75 * calls * self._single_call_bytes:
-            self.size, self._pause = 1, self._next_pause
+            self.size = 1
+            self._pause = self._next_pause
             self._next_pause *= 4
         elif length < 1.5 * self._single_call_bytes + BUNDLE_SLACK_BYTES:
             self.size = min(max(self.size, 4 * calls), BUNDLE_CALLS_MAX)

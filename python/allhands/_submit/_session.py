@@ -51,7 +51,8 @@ class Session:
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
         is_portable = bool(metadata) or os.environ.get("ALLHANDS_SEND_ENVIRONMENT") == "0"
-        script, arguments = _launcher.script(metadata, is_portable), _launcher.arguments()
+        script = _launcher.script(metadata, is_portable)
+        arguments = _launcher.arguments()
         slots = slots if self.is_embedded else None
         _script.register_spawned_main()
         lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
@@ -249,9 +250,10 @@ def _exit() -> None:
 
 def _end(leave: Callable[[], None]) -> None:
     global _session
-    for execution, _ in list(_session.uploads().values()) if _session and slots_now() else ():
-        with suppress(ClusterError):
-            execution.wait(UPLOAD_SECONDS_MAX)
+    if _session and slots_now():
+        for execution, _ in list(_session.uploads().values()):
+            with suppress(ClusterError):
+                execution.wait(UPLOAD_SECONDS_MAX)
     with _lock:
         ended, _session = _session, None
         if ended is not None:
@@ -272,7 +274,9 @@ def _forked() -> None:
     if _session is not None:
         _session.has_ended = True
         parent_opened_cache |= _session.is_embedded and _session.has_cached
-    _lock, _session, thread.inherited = threading.RLock(), None, None
+    _lock = threading.RLock()
+    _session = None
+    thread.inherited = None
 
 
 # Hold the lock across a fork, so that the child never inherits a half-started session.

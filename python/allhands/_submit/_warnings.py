@@ -25,11 +25,13 @@ def warn() -> None:
 
 def warn_once(text: str, about: str = "", also_for_libraries: bool = True) -> None:
     """Warn once per subject `about`, at the line that called allhands or joblib."""
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     while (
         frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _SKIPPED_PACKAGES
     ):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     is_wanted = also_for_libraries or not is_installed(frame.f_code.co_filename)
     if is_wanted and is_new(about or text):
         warnings.warn(text, RuntimeWarning, stacklevel=level)

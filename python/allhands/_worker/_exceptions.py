@@ -100,9 +100,11 @@ def _parts(error: BaseException) -> Parts:
                         attributes[name] = value
     if isinstance(error, BlockingIOError) and hasattr(error, "characters_written"):
         attributes["characters_written"] = error.characters_written
-    members, args = None, error.args
+    members = None
+    args = error.args
     if isinstance(error, BaseExceptionGroup):
-        members, args = (error.message, list(map(_parts, error.exceptions))), ()
+        members = (error.message, list(map(_parts, error.exceptions)))
+        args = ()
         del attributes["message"], attributes["exceptions"]
     reduces = any(
         base.__module__ != "builtins" and {"__reduce__", "__reduce_ex__"} & vars(base).keys()

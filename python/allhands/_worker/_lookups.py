@@ -35,8 +35,10 @@ _SPAWN_MODULES = "multiprocessing.popen_spawn_posix", "multiprocessing.popen_for
 
 def watch() -> None:
     """Install the hooks, if this process runs tasks for a remote cluster."""
-    get, names = os._Environ.__getitem__, os._Environ.__iter__
-    execute, stat = _imp.exec_dynamic, os.stat
+    get = os._Environ.__getitem__
+    names = os._Environ.__iter__
+    execute = _imp.exec_dynamic
+    stat = os.stat
 
     def get_item(self: Any, name: Any) -> Any:
         try:
@@ -74,7 +76,8 @@ def watch() -> None:
         _imp.exec_dynamic = exec_dynamic
         sys.addaudithook(_audit)
     if _workspace.directory and "ALLHANDS_OUTPUT_PATHS" in os.environ:
-        os.stat, watched_stat.__module__ = watched_stat, "os"
+        os.stat = watched_stat
+        watched_stat.__module__ = "os"
         for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
             functions.add(watched_stat)
 

@@ -20,7 +20,8 @@ OWN_PROCESS_DEPTH_MAX = 32
 #: The maximum number of chains between the program and a nested call. Each occupies one process.
 CHAINS_MAX = 200
 
-ISOLATION_VARIABLE, _CHAIN_VARIABLE = "ALLHANDS_ISOLATION", "ALLHANDS_PYTHON_CHAIN"
+ISOLATION_VARIABLE = "ALLHANDS_ISOLATION"
+_CHAIN_VARIABLE = "ALLHANDS_PYTHON_CHAIN"
 
 #: The environment variable that carries `max_tasks_per_child` to an executor process.
 TASKS_MAX_VARIABLE = "ALLHANDS_PYTHON_TASKS_MAX"

@@ -34,7 +34,8 @@ LINE_BYTES_MAX = 3800
 
 #: A rate limit for sending log records immediately. The cluster drops lines above roughly this
 #: rate.
-BURST_LINES, BURST_SECONDS = 30, 0.2
+BURST_LINES = 30
+BURST_SECONDS = 0.2
 #: Records above the rate limit are sent with the task's result instead, up to this many.
 HELD_RECORDS_MAX = 100_000
 #: How many already sent records are repeated with the result, in case they are still in transit.
@@ -89,7 +90,9 @@ class Said:
         if self.is_empty():
             return None
         copy = Said()
-        copy.warned, copy.run, copy.process = dict(self.warned), run, self.process
+        copy.warned = dict(self.warned)
+        copy.run = run
+        copy.process = self.process
         copy.held = sorted([*self.held, *(self.sent or ())], key=lambda record: record.id)
         return copy
 
@@ -97,12 +100,13 @@ class Said:
         """Emit the task's log records and warnings in this process."""
         if self.process and _first_processes.setdefault(*self.process) != self.process[1]:
             warnings.warn(_PROCESS_REPLACED_MESSAGE, RuntimeWarning, stacklevel=1)
-        for record in self.held if self.run == run else ():
-            if thread.captured is None:
-                _handle(record)
-            elif len(thread.captured.held) < HELD_RECORDS_MAX:
-                thread.captured.held.append(record)
-                _native.note_output()
+        if self.run == run:
+            for record in self.held:
+                if thread.captured is None:
+                    _handle(record)
+                elif len(thread.captured.held) < HELD_RECORDS_MAX:
+                    thread.captured.held.append(record)
+                    _native.note_output()
         for text, category, file, row in self.warned:
             message = Warning.__new__(_with_plain_str(category), text)
             warnings.warn_explicit(
@@ -158,15 +162,18 @@ _STANDARD_RECORD_FIELDS = {*vars(logging.makeLogRecord({})), "message", "asctime
 
 
 class _ForwardingHandler(logging.Handler):
-    _burst_began, _burst_lines = 0.0, 0
+    _burst_began = 0.0
+    _burst_lines = 0
 
     def __init__(self) -> None:
         super().__init__()
-        self._process, self._numbers = os.urandom(6).hex(), itertools.count()
+        self._process = os.urandom(6).hex()
+        self._numbers = itertools.count()
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text, captured = self.format(record), thread.captured or _process_output
+            text = self.format(record)
+            captured = thread.captured or _process_output
             if captured is None:
                 if not _handlers(record.name):
                     print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
@@ -199,7 +206,8 @@ class _ForwardingHandler(logging.Handler):
 
     def _may_send(self) -> bool:
         if time.monotonic() - self._burst_began > BURST_SECONDS:
-            self._burst_began, self._burst_lines = time.monotonic(), 0
+            self._burst_began = time.monotonic()
+            self._burst_lines = 0
         self._burst_lines += 1
         return self._burst_lines <= BURST_LINES
 
@@ -236,7 +244,8 @@ def _handler_id(logger: str, handler: logging.Handler) -> str:
 
 #: Special entries in `Record.handled`: a `QueueHandler` already delivers the record to the program,
 #: or the record's logger does not propagate to the root.
-_QUEUED, _NOT_FOR_ROOT = "queued", "unpropagated"
+_QUEUED = "queued"
+_NOT_FOR_ROOT = "unpropagated"
 
 
 def process_name(process: int) -> str:
@@ -277,11 +286,9 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
 def capture(is_importing: Callable[[], bool]) -> None:
     """Make this executor process forward the log records and warnings of its tasks."""
     os.register_at_fork(after_in_child=end)
-    forwarder, call, configure = (
-        _ForwardingHandler(),
-        logging.Logger.callHandlers,
-        logging.basicConfig,
-    )
+    forwarder = _ForwardingHandler()
+    call = logging.Logger.callHandlers
+    configure = logging.basicConfig
 
     # Patch `callHandlers` instead of adding a root handler, which would disable `basicConfig` in
     # tasks and miss records that do not propagate.
@@ -322,7 +329,8 @@ def capture(is_importing: Callable[[], bool]) -> None:
 def receive_logs(lines: _native.Lines) -> None:
     """Pass the log records of tasks to the program's loggers, until the session ends."""
     while line := lines.next():
-        text, fields = line[0], dict(line[1])
+        text = line[0]
+        fields = dict(line[1])
         if "record" in fields:
             source, number, process, created, length = fields["record"].split(":")
             file, row, function = fields["at"].rsplit(":", 2)
@@ -356,10 +364,14 @@ def _handle(record: Record) -> None:
         if len(_seen_records) > SEEN_RECORDS_MAX:
             _seen_records.popitem(last=False)
         if logger.isEnabledFor(level) and _QUEUED not in record.handled:
-            text, trace = record.text[: record.length], record.text[record.length :].lstrip("\n")
+            text = record.text[: record.length]
+            trace = record.text[record.length :].lstrip("\n")
             made = logger.makeRecord(logger.name, level, file, row, text, (), None, function)
-            made.exc_text, made.processName = trace or None, process_name(process)
-            made.process, made.created, made.msecs = process, created, created % 1 * 1000 // 1
+            made.exc_text = trace or None
+            made.processName = process_name(process)
+            made.process = process
+            made.created = created
+            made.msecs = created % 1 * 1000 // 1
             for field, (pickled, text) in record.extra.items():
                 setattr(made, field, text)
                 with suppress(Exception):

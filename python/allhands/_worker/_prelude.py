@@ -29,7 +29,8 @@ BUNDLE_POSITION = struct.Struct("<QI")
 SHARED_SECONDS_MAX = 0.2
 #: The time budget for unpickling fresh copies for short calls: an initial allowance in seconds,
 #: plus a fraction of the elapsed time.
-INITIAL_BUDGET_SECONDS, BUDGET_TIME_FRACTION = 0.02, 0.02
+INITIAL_BUDGET_SECONDS = 0.02
+BUDGET_TIME_FRACTION = 0.02
 #: The allowance covers at most this many copies, so that copying cannot dominate a short
 #: `Parallel`.
 INITIAL_COPIES_MAX = 32
@@ -65,7 +66,9 @@ class LoadedBatch:
     def __init__(
         self, parcels: list[Parcel], load: Callable[[Parcel], Any], is_exclusive: bool
     ) -> None:
-        self.parcels, self._load, self._is_exclusive = parcels, load, is_exclusive
+        self.parcels = parcels
+        self._load = load
+        self._is_exclusive = is_exclusive
         self._credit = INITIAL_BUDGET_SECONDS
         #: Three times: when the last copy was made, when the budget allows the next copy, and when
         #: the last call began.
@@ -76,7 +79,8 @@ class LoadedBatch:
         #: calls).
         self._bundle: tuple[object, list[Any]] = None, []
         self._load_prelude()
-        function, is_renewed = self.prelude.function, self.prelude.is_renewed
+        function = self.prelude.function
+        is_renewed = self.prelude.is_renewed
         self._has_state = is_exclusive and (
             is_renewed or (function is not None and has_state(function))
         )
@@ -84,7 +88,8 @@ class LoadedBatch:
 
     def _load_prelude(self) -> None:
         self.prelude = Prelude(*self._load(self.parcels[0]))
-        self._assignments, self._is_used = _installer.assignments, False
+        self._assignments = _installer.assignments
+        self._is_used = False
 
     def _call(self, /, *args: Any, **kwargs: Any) -> Any:
         """Run a call. The Rust extension calls this directly for calls with simple arguments."""
@@ -94,30 +99,33 @@ class LoadedBatch:
 
     def _needs_fresh_copy(self) -> bool:
         """Record the start of a call, and return whether it needs a fresh copy of the function."""
-        now, last, is_used = perf_counter(), self._last_call_at, self._is_used
-        self._last_call_at, self._is_used = now, True
+        now = perf_counter()
+        last = self._last_call_at
+        is_used = self._is_used
+        self._last_call_at = now
+        self._is_used = True
         return is_used and (now >= self._next_copy_at or now - last > SHARED_SECONDS_MAX)
 
     def _renew(self) -> None:
         if self._state is None or _state_of(self.prelude.function) != self._state:
             self._load_prelude()
             # A function that has changed once is not compared again.
-            self._state, self._is_used = None, True
+            self._state = None
+            self._is_used = True
         self._charge_budget()
 
     def _charge_budget(self) -> None:
         """Charge the last copy to the time budget, and compute when the next copy is allowed."""
-        begun, now = self._last_call_at, perf_counter()
+        begun = self._last_call_at
+        now = perf_counter()
         most = min(INITIAL_BUDGET_SECONDS, INITIAL_COPIES_MAX * (now - begun))
         credit = min(self._credit + BUDGET_TIME_FRACTION * (begun - self._last_copy_at), most)
         # Charge the fastest recent copy, so that a busy machine or a garbage collection cannot
         # change which calls share objects.
         self._copy_durations.append(now - begun)
-        self._credit, self._last_copy_at, self._last_call_at = (
-            credit - min(self._copy_durations),
-            now,
-            now,
-        )
+        self._credit = credit - min(self._copy_durations)
+        self._last_copy_at = now
+        self._last_call_at = now
         self._next_copy_at = (
             now if self.prelude.is_exact else now - self._credit / BUDGET_TIME_FRACTION
         )
@@ -141,7 +149,8 @@ class LoadedBatch:
         return self.prelude.function if function is None else function, args, kwargs
 
     def _call_from_bundle(self, parcel: Parcel, number: int, index: int) -> Any:
-        (version, calls), is_due = self._bundle, self._is_exclusive and self._needs_fresh_copy()
+        version, calls = self._bundle
+        is_due = self._is_exclusive and self._needs_fresh_copy()
         if is_due or version != (number, _installer.assignments) or calls[index] is None:
             calls = self._load(parcel)
         if is_due:

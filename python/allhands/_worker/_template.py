@@ -25,7 +25,8 @@ def serve() -> None:
     if os.environ.get(TEMPLATE_VARIABLE) != "serve":
         return
     os.environ[TEMPLATE_VARIABLE] = CHILD_ONLY_VARIABLES
-    worker, parent = socket.socket(fileno=os.dup(0)), os.getpid()
+    worker = socket.socket(fileno=os.dup(0))
+    parent = os.getpid()
     _move_descriptor(os.open(os.devnull, os.O_RDONLY), 0)
     # Without this, a garbage collection in a child would touch, and so copy, every shared page.
     gc.freeze()
