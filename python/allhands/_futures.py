@@ -17,10 +17,10 @@ from allhands._serialize._globals import Lifetime
 from allhands._submit import _session
 from allhands._submit._calls import Call, Caller, name_of
 from allhands._submit._chunking import chunked
-from allhands._submit._mapping import ExecutorMap
+from allhands._submit._executor_map import ExecutorMap
 from allhands._submit._pool import Pool, concurrency_limit, executor_pools
 from allhands._worker import _nesting
-from allhands._worker._ending import PIPES_VARIABLE, ShutdownPipes
+from allhands._worker._shutdown import PIPES_VARIABLE, ShutdownPipes
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -23,7 +23,7 @@ from joblib.parallel import (
     ThreadingBackend,
 )
 
-from allhands import _backends, _policy
+from allhands import _joblib_config, _policy
 from allhands._errors import TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
@@ -50,7 +50,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         effective = self.effective_n_jobs(n_jobs)
         if effective == 1:
-            _warnings.warn_ignored(_backends.INLINE_REASON, False, **self.backend_kwargs)
+            _warnings.warn_ignored(_joblib_config.INLINE_REASON, False, **self.backend_kwargs)
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         if not self._is_own and parallel is not None:
             # Every `Parallel` in a `with` block gets the same backend object. Give each a private
@@ -62,13 +62,13 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
             )
             own._is_own = True
             raise FallbackToBackend(own)
-        options = _backends.options_of(self, options)
+        options = _joblib_config.options_of(self, options)
         supported = ("max_nbytes", "mmap_mode", "initializer", "initargs")
         self._settings = {name: options[name] for name in supported if name in options}
         self._settings["directory"] = ArrayDirectory.from_temp_folder(options.get("temp_folder"))
         self._policy = _policy.read_known("allhands.joblib", options)
         needs_processes = self._policy or options.get("initializer")
-        if options.get("prefer") == "threads" and _backends.may_use_threads(needs_processes):
+        if options.get("prefer") == "threads" and _joblib_config.may_use_threads(needs_processes):
             raise FallbackToBackend(ThreadingBackend(nesting_level=self.nesting_level))
         self._settings["workers"] = max(n_jobs, 0)
         self._running_max = None if n_jobs == -1 else effective
@@ -155,7 +155,7 @@ class Delegate(Parallel):  # type: ignore[misc]
         self._owner = owner
         if getattr(self._backend, "uses_threads", False):
             calls = ((_awaited, validate_call(call), {}) for call in calls)
-        elif _backends.kind_of(self._backend) == "multiprocessing":
+        elif _joblib_config.kind_of(self._backend) == "multiprocessing":
             calls = ((_forked, (_picklable(validate_call(call)),), {}) for call in calls)
         try:
             return self(calls)

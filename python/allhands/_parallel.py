@@ -15,16 +15,16 @@ from datetime import timedelta
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack
 
-from allhands import _backends, _native, _policy
+from allhands import _joblib_config, _native, _policy
 from allhands._caching._cache import is_usable
 from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._serialize._arrays import ArrayDirectory
 from allhands._serialize._globals import Lifetime
 from allhands._submit import _coroutines, _reduce, _session, _warnings
+from allhands._submit._call_encoding import CallEncoder
 from allhands._submit._calls import Call, Caller, decode_outcome, name_of, native_function
 from allhands._submit._chunking import chunked
 from allhands._submit._context import own_variables
-from allhands._submit._rows import CallEncoder
 from allhands._units import seconds, size_in_bytes
 from allhands._worker import _nesting
 
@@ -178,7 +178,7 @@ class Parallel:
         keep: float | timedelta | None = None,
         **policy: Unpack[_policy.SharedPolicy],
     ) -> None:
-        config = _backends.configured()
+        config = _joblib_config.configured()
         requires_threads = backend == "threading" or require == "sharedmem"
         n_jobs = config.get("n_jobs") if n_jobs is None else n_jobs
         verbose = config.get("verbose", 0) if verbose is _UNSET else verbose
@@ -187,9 +187,9 @@ class Parallel:
         prefer = prefer or config.get("prefer")
         require = require or config.get("require")
         backend = backend or config.get("backend")
-        if require and _backends.kind_of(backend) != "sequential":
+        if require and _joblib_config.kind_of(backend) != "sequential":
             backend = backend if getattr(backend, "supports_sharedmem", False) else "threading"
-        kind = _backends.kind_of(backend)
+        kind = _joblib_config.kind_of(backend)
         if kind not in ("allhands", "sequential", "threading") and (kind != "loky" or prefer):
             self._backend = backend
         _check_choice("return_as", return_as, "list", "generator", "generator_unordered")
@@ -229,7 +229,7 @@ class Parallel:
         _warnings.warn_ignored(
             "workers end idle processes", idle_worker_timeout=idle_worker_timeout
         )
-        given = _backends.options_of(backend, {**policy})
+        given = _joblib_config.options_of(backend, {**policy})
         self._policy = _policy.read_known("Parallel", given)
         if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
             self._policy["timeout"] = timeout
@@ -384,11 +384,11 @@ class Parallel:
     def _joblib_backend(self) -> Any:
         """Return the backend with which joblib is to run the calls, if any."""
         backend = "threading" if self._shares_memory else self._backend
-        kind = _backends.kind_of(backend)
+        kind = _joblib_config.kind_of(backend)
         if kind in ("allhands", "loky"):
             needs = self._needs_tasks() or self._settings["initializer"] or kind == "loky"
             is_wanted = self._prefers_threads and (self.n_jobs != 1 or not self._is_inline())
-            return is_wanted and _backends.may_use_threads(needs) and "threading"
+            return is_wanted and _joblib_config.may_use_threads(needs) and "threading"
         conflict = self._needs_tasks() and "name, on_error, fail_after or options such as retries"
         # joblib would reject these combinations, but earlier releases of allhands accepted them.
         if kind == "multiprocessing" and (
@@ -495,7 +495,9 @@ class Parallel:
         return TaskTimeoutError(f"no result arrived within the timeout of {self.timeout} s")
 
     def _prepare_inline(self) -> None:
-        _warnings.warn_ignored(_backends.INLINE_REASON, **self._policy | {"timeout": self.timeout})
+        _warnings.warn_ignored(
+            _joblib_config.INLINE_REASON, **self._policy | {"timeout": self.timeout}
+        )
         if self._settings["initializer"]:
             self._settings["initializer"](*self._settings["initargs"])
 

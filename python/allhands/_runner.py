@@ -19,6 +19,7 @@ from typing import Any, TypeAlias
 
 from allhands import _native
 from allhands._errors import InitializerError
+from allhands._formatting import error_text
 from allhands._serialize import _installer, _script
 from allhands._serialize._arrays import Arrays, AttachedArrays, contiguous_layout
 from allhands._serialize._globals import CallSerializer, Lifetime
@@ -34,8 +35,7 @@ from allhands._shipping import _settings, _workspace
 from allhands._submit import _coroutines, _session
 from allhands._submit._calls import DURATION_FORMAT, name_of, unpack_call
 from allhands._submit._context import ContextApplier
-from allhands._text import error_text
-from allhands._worker import _ending, _exceptions, _lookups, _nesting, _output, _template
+from allhands._worker import _exceptions, _lookup_hooks, _nesting, _output, _shutdown, _template
 from allhands._worker._prelude import LoadedBatch
 from allhands._wrapper import as_scheduled
 
@@ -58,17 +58,17 @@ def main() -> None:
     _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
     _settings.is_program = False
-    _ending.prepare()
+    _shutdown.prepare()
     _become_child()
     reduce = partial(_reduce_for_child, os.getpid())
     ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
-    _lookups.watch()
+    _lookup_hooks.watch()
     if not _native.enter(_Runner()):
         sys.exit(
             f"cannot run tasks: {sys.executable} is a wrapper that starts Python as a child "
             "process. Make the wrapper `exec` Python"
         )
-    _ending.mark_stopped()
+    _shutdown.mark_stopped()
 
 
 def _become_child() -> None:

@@ -232,7 +232,7 @@ fn flush(py: Python<'_>) {
 pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
     let plain = |arguments| {
         Python::attach(|py| {
-            let text = py.import("allhands._text")?.getattr("arguments_text")?;
+            let text = py.import("allhands._formatting")?.getattr("arguments_text")?;
             text.call1(plain::read_call(py, arguments)?)?.extract::<String>()
         })
     };

@@ -8,7 +8,7 @@ random row of scenes. These share the names of `PRELUDE`, so each meets what the
 Without allhands a call runs in the program. So a scene must not print what only tells processes
 apart, such as a global that a task has set.
 
-With `--peer joblib` the programs are those of `changing.py`, and the other run uses real joblib.
+With `--peer joblib` the programs are those of `mutating_programs.py`, and the other run uses real joblib.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-import changing
+import mutating_programs
 
 SCENES_IN_A_PROGRAM = 14
 #: A program that runs for longer than this is assumed to hang.
@@ -815,7 +815,10 @@ def generate(seed):
     return FILES | {"main.py": p.text}
 
 
-PEERS = {"inline": (generate, FAKE_MODULE), "joblib": (changing.generate, changing.FAKE_MODULE)}
+PEERS = {
+    "inline": (generate, FAKE_MODULE),
+    "joblib": (mutating_programs.generate, mutating_programs.FAKE_MODULE),
+}
 
 
 def run(directory, files):
@@ -876,7 +879,7 @@ def main():
     options = parser.parse_args()
     count = 0
     compare = partial(difference, peer=options.peer)
-    size = changing.SEEDS_IN_A_SCRIPT if options.peer == "joblib" else 1
+    size = mutating_programs.SEEDS_IN_A_SCRIPT if options.peer == "joblib" else 1
     scripts = [options.seeds[at : at + size] for at in range(0, len(options.seeds), size)]
     with ThreadPoolExecutor(options.jobs) as threads:
         for report in filter(None, threads.map(compare, scripts)):

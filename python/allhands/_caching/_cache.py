@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from allhands import _native
 from allhands._shipping import _launcher
-from allhands._shipping._code import bytecode_digest, code_metadata_digest
+from allhands._shipping._bytecode import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_edited
 from allhands._submit import _session
 from allhands._submit._calls import name_of, native_function

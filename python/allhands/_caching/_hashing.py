@@ -24,7 +24,7 @@ import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
 from allhands._serialize import _script
-from allhands._shipping._code import bytecode_digest, code_metadata_digest
+from allhands._shipping._bytecode import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_installed
 from allhands._wrapper import Wrapper
 

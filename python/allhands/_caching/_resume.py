@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from allhands._caching._hashing import Key, _HashScope, _module_attributes
 from allhands._serialize import _script
 from allhands._shipping import _launcher
-from allhands._shipping._code import bytecode_digest, code_metadata_digest
+from allhands._shipping._bytecode import bytecode_digest, code_metadata_digest
 from allhands._shipping._sources import is_installed, loaded_text
 
 #: Names which suggest that code imports modules dynamically, or reads environment variables.

@@ -17,7 +17,7 @@ from collections import deque
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from allhands._serialize import _functions, _script
+from allhands._serialize import _script, _submodules
 from allhands._serialize._arrays import Arrays
 from allhands._serialize._installer import Key, Version, as_arrived, install, outlasting, refill
 from allhands._serialize._pickling import (
@@ -319,7 +319,7 @@ class ArgumentPickler(Pickler):
 
 
 class _CallPickler(ArgumentPickler):
-    _dynamic_function_reduce = _functions.reduce
+    _dynamic_function_reduce = _submodules.reduce
 
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.serializer.arrays)

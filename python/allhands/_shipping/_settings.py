@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, TypeAlias
 from allhands._serialize import _script
 from allhands._serialize._globals import has_identity
 from allhands._serialize._pickling import BoundedBuffer, Parcel, dumps, unpack
-from allhands._serialize._state import OPAQUE_PACKAGES, digest_of
+from allhands._serialize._state_digest import OPAQUE_PACKAGES, digest_of
 
 #: The path to a value, such as `("config", "Limits", "size")`: a module, a global, then attributes.
 Path: TypeAlias = tuple[str, ...]

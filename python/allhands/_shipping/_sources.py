@@ -21,7 +21,7 @@ import cloudpickle
 
 from allhands._serialize import _script
 from allhands._shipping import _settings
-from allhands._shipping._code import bytecode_digest
+from allhands._shipping._bytecode import bytecode_digest
 
 #: Maps the name of a module to its file's path and its source.
 Files: TypeAlias = dict[str, tuple[str, bytes]]

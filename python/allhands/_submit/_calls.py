@@ -18,6 +18,7 @@ import cloudpickle
 
 from allhands import _native
 from allhands._errors import ClusterError, LeaseExpiredError, ResultLostError, UnreadableResultError
+from allhands._formatting import arguments_text
 from allhands._serialize import _script
 from allhands._serialize._arrays import INLINE_BYTES_MAX, ArrayDirectory, Arrays
 from allhands._serialize._globals import CallSerializer, Lifetime
@@ -25,7 +26,6 @@ from allhands._serialize._pickling import SCALAR_TYPES, Parcel, pack, pickling_e
 from allhands._shipping import _settings
 from allhands._submit import _session, _slots, _warnings
 from allhands._submit._context import RELOAD_COUNT_VARIABLE, REPEATED_BYTES_MAX, CallEnvironment
-from allhands._text import arguments_text
 from allhands._worker import _exceptions, _nesting
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]

@@ -10,10 +10,10 @@ from itertools import chain, islice
 from typing import Any
 
 from allhands import _native
+from allhands._formatting import arguments_text
 from allhands._submit import _coroutines
 from allhands._submit._calls import Call, name_of, unwrapped, validate_call
 from allhands._task_context import track_current_call
-from allhands._text import arguments_text
 from allhands._worker._prelude import has_state
 from allhands._wrapper import as_scheduled
 

@@ -27,7 +27,7 @@ from allhands._submit._calls import (
     SubmittedCall,
     native_function,
 )
-from allhands._submit._mapping import ExecutorMap
+from allhands._submit._executor_map import ExecutorMap
 
 #: How much work is queued per slot, in addition to one network round trip, to keep slots busy.
 AHEAD_SECONDS = 0.01

@@ -18,6 +18,7 @@ from typing import Any, TypeVar, overload
 
 from allhands import _native
 from allhands._errors import ClusterError
+from allhands._formatting import error_text
 from allhands._serialize import _script
 from allhands._serialize._arrays import Arrays, in_flight, recent_copies
 from allhands._serialize._pickling import Parcel, pack, unpack
@@ -25,7 +26,6 @@ from allhands._shipping import _launcher, _workspace
 from allhands._shipping._environment import Environment
 from allhands._submit import _warnings
 from allhands._submit._context import CallEnvironment, Context, ContextObserver, Files, tracker_pipe
-from allhands._text import error_text
 from allhands._worker import _output, _template
 
 T = TypeVar("T")

@@ -11,8 +11,8 @@ from typing import Any
 from allhands import _native
 from allhands._errors import TaskCancelledError
 from allhands._submit import _warnings
+from allhands._submit._call_encoding import CallEncoder
 from allhands._submit._calls import Call, Caller, decode_outcome
-from allhands._submit._rows import CallEncoder
 
 #: The limit on calls in flight, for `_native.Run`: two per slot at first, raised automatically.
 #: Calls in flight cannot be cancelled.

@@ -14,7 +14,7 @@ from support import until
 import allhands
 from allhands import delayed
 from allhands._serialize._arrays import Arrays
-from allhands._submit._rows import FEED_SECONDS_MAX
+from allhands._submit._call_encoding import FEED_SECONDS_MAX
 
 pytestmark = pytest.mark.usefixtures("cluster")
 

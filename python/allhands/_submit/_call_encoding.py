@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from cloudpickle.cloudpickle import _get_cell_contents
 
 from allhands import _native
+from allhands._formatting import arguments_text
 from allhands._serialize import _script
 from allhands._serialize._arrays import UNHASHED_ARGUMENT_BYTES_MIN, UNHASHED_BYTES_MIN, Arrays
 from allhands._serialize._globals import ArgumentPickler
@@ -41,7 +42,6 @@ from allhands._submit._calls import (
     validate_call,
 )
 from allhands._submit._context import REPEATED_BYTES_MAX
-from allhands._text import arguments_text
 from allhands._worker import _prelude
 
 if TYPE_CHECKING:
