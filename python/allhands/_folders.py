@@ -1,6 +1,6 @@
 """Manages the directory given to `Memory(location)`.
 
-The results are in the cluster's cache. The directory holds only a random marker that is part of every
+The results are in the cluster's cache. The directory holds only a random marker, part of every
 cache key, so removing the directory invalidates the results, as in joblib.
 """
 

@@ -571,7 +571,7 @@ class Memory:
     Parameters
     ----------
     location : str, path or None
-        A directory that names this cache. The results are stored elsewhere, but deleting the directory
+        A directory that names this cache. Results are stored elsewhere, but deleting the directory
         clears them. `None` turns caching off.
     backend, mmap_mode, compress, backend_options
         Ignored, with a warning. They exist for compatibility with joblib.

@@ -398,8 +398,8 @@ class Parallel:
         if conflict:
             _warnings.warn_once(
                 f"the backend {kind!r}, from backend= or parallel_config, does not work with "
-                f"{conflict}. So these calls run in processes of allhands, which import modules anew "
-                "and change copies of the program's objects"
+                f"{conflict}. So these calls run in processes of allhands, which import modules "
+                "anew and change copies of the program's objects"
             )
         return not conflict and backend
 

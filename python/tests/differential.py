@@ -3,12 +3,12 @@
     differential.py --seeds 0..2000 --jobs 2 [--peer joblib]
 
 They run on the cluster that `ALLHANDS_CLUSTER` names, or else on this machine. A program is a
-random row of scenes. These share the names of `PRELUDE`, so each meets what the others have left.
+random sequence of scenes. They share the globals of `PRELUDE`, so each sees the others' effects.
 
 Without allhands a call runs in the program. So a scene must not print what only tells processes
 apart, such as a global that a task has set.
 
-With `--peer joblib` the programs are those of `mutating_programs.py`, and the other run uses real joblib.
+With `--peer joblib` the programs come from `mutating_programs.py`, and are compared with joblib.
 """
 
 import argparse

@@ -42,7 +42,7 @@ class Key:
     """The cache key of a call: a hash of its function and arguments.
 
     `by_code`: hash the function's bytecode. False if the user gave `Cache(version=...)`.
-    `is_source_hashed`: the function's source text is hashed elsewhere, so this key need not cover the
+    `is_source_hashed`: the function's source is hashed elsewhere, so this key need not cover the
     bytecode's flags and exception table.
     """
 

@@ -21,7 +21,7 @@ def bytecode_digest(code: CodeType) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def code_metadata_digest(code: CodeType) -> str:
-    """Hash the exception table, flags and parameter kinds of code, which `bytecode_digest` omits."""
+    """Hash the exception table, flags and parameter kinds, which `bytecode_digest` omits."""
     parts = (
         code.co_exceptiontable,
         (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount),

@@ -229,7 +229,7 @@ def _path_literals(source: str) -> Iterator[str]:
 
 
 def _packages_in(directory: str, namespaces: int = 0) -> Iterator[str]:
-    """Yield the paths of the Python packages and modules in `directory`, skipping all other files."""
+    """Yield the paths of the Python packages and modules in `directory`, skipping other files."""
     if not is_installed(f"{directory}/"):
         for name in _list_directory(directory):
             path = os.path.join(directory, name)

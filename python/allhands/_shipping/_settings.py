@@ -412,8 +412,9 @@ def _apply_pending() -> None:
                 if here.get(at) != one
             ]:
                 _warn(
-                    f"tasks have other values of {', '.join(others)} than the program, perhaps because "
-                    f"it had changed a module before it imported {name}. Set them in an initializer"
+                    f"tasks have other values of {', '.join(others)} than the program, perhaps "
+                    f"because it had changed a module before it imported {name}. "
+                    "Set them in an initializer"
                 )
 
 

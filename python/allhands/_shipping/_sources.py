@@ -343,7 +343,7 @@ class Sources:
                     self._add_file(name, path)
 
     def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
-        """Yield (name, path) for each module under `root`. Packages come before plain directories."""
+        """Yield (name, path) for each module under `root`. Regular packages come first."""
         directories = deque([(root, prefix, True)])
         while directories:
             directory, prefix, is_package = directories.popleft()

@@ -129,8 +129,8 @@ def is_relocated(path: str) -> bool:
 def relocation_hint() -> str:
     """Explain why an absolute path of the program does not work."""
     return (
-        f"the worker gives the program's files other paths, because {relocation_reason}. Use a path "
-        "relative to the working directory, or to a module's __file__ in the task"
+        f"the worker gives the program's files other paths, because {relocation_reason}. Use a "
+        "path relative to the working directory, or to a module's __file__ in the task"
     )
 
 
@@ -143,7 +143,7 @@ def explain(error: BaseException) -> None:
 
 
 def _guard_searches(event: str, args: tuple[Any, ...]) -> None:
-    """Raise `FileNotFoundError` if a task searches a directory that has another path on this worker.
+    """Raise `FileNotFoundError` if a task searches a directory that this worker has relocated.
 
     `glob` or `os.walk` would silently find nothing. This is a hook for `sys.addaudithook`.
     """

@@ -229,7 +229,7 @@ class Caller:
     def pack_shared(
         self, name: str, value: object, inline_bytes_max: int
     ) -> tuple[Parcel, dict[int, object], "Setup"]:
-        """Pickle the function and globals that many calls share. See `CallSerializer.pack_shared`."""
+        """Pickle the function and globals that calls share. See `CallSerializer.pack_shared`."""
         try:
             return *self._serializer.pack_shared(value, inline_bytes_max), self.current_setup()
         except Exception as error:
@@ -346,7 +346,7 @@ class Outcome:
 class SubmittedCall:
     """A submitted call, which is submitted again if the worker that holds its result is lost.
 
-    `resubmit`: a function that resubmits the call, or None to forbid that. A second run may return a
+    `resubmit`: a function that resubmits the call, or None to forbid it. A second run may return a
     different value, so pass `resubmit` only if nobody else can have read the first result.
     `may_repeat`: also resubmit if the cluster cancelled the call because the program was
     disconnected for too long.

@@ -130,7 +130,7 @@ class ExecutorMap:
     def results(
         self, deadline: float | None, submit_more: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[Any, None, None]:
-        """Yield the results in order. Calls `submit_more()` once per chunk, to submit further calls."""
+        """Yield the results in order. Calls `submit_more()` once per chunk."""
         index = 0
         values = list[Any]()
         try:

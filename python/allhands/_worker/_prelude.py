@@ -60,7 +60,7 @@ def definition(place: int) -> object:
 class LoadedBatch:
     """The unpickled function and globals that the calls of one `Parallel` or `map` share.
 
-    `load` is the function that unpickles. `is_exclusive`: this process runs only one call at a time.
+    `load` is the function that unpickles. `is_exclusive`: this process runs one call at a time.
     """
 
     def __init__(
