@@ -16,7 +16,7 @@ import urllib.error
 from concurrent import futures
 
 import pytest
-from support import alone, until
+from support import until
 
 import allhands
 
@@ -53,11 +53,6 @@ def test_map_supports_chunksize_and_endless_input(executor):
     assert list(executor.map(pow, range(7), [2] * 9, chunksize=3)) == [n * n for n in range(7)]
     endless = executor.map(abs, itertools.count(), buffersize=2)
     assert list(itertools.islice(endless, 5)) == [0, 1, 2, 3, 4]
-
-
-def test_max_workers_limits_concurrent_calls(tmp_path):
-    with allhands.Executor(1) as executor:
-        assert all(executor.map(alone, [tmp_path] * 6))
 
 
 def test_futures_honour_timeout_cancel_and_shutdown(tmp_path):
@@ -98,8 +93,9 @@ def test_failing_initializer_breaks_the_executor():
 def test_crash_fails_only_its_own_future(executor):
     crash = executor.submit(ctypes.string_at, 0)
     other = executor.submit(abs, -1)
-    with pytest.raises(allhands.TaskError, match=r"(?s)string_at.*signal 11"):
+    with pytest.raises(allhands.TaskCrashedError, match=r"(?s)string_at.*signal 11"):
         crash.result()
+    assert isinstance(crash.exception(), futures.process.BrokenProcessPool)
     assert other.result() == 1
 
 

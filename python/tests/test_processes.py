@@ -7,7 +7,6 @@ import queue
 import random
 import tempfile
 import time
-from concurrent import futures
 from pathlib import Path
 
 import pytest
@@ -127,13 +126,6 @@ def test_process_is_replaced_after_max_tasks_per_child():
     with Executor(1, max_tasks_per_child=2) as executor:
         processes = list(executor.map(lambda _: os.getpid(), range(6)))
     assert max(map(processes.count, processes)) <= 2
-
-
-def test_crash_raises_broken_process_pool():
-    with Executor(1) as executor:
-        error = executor.submit(os._exit, 1).exception()
-    assert isinstance(error, futures.process.BrokenProcessPool)
-    assert isinstance(error, allhands.TaskCrashedError)
 
 
 def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitted(

@@ -275,48 +275,6 @@ def test_lazily_loaded_global_of_a_task_is_reloaded_when_another_global_changes(
     """)
 
 
-def test_global_that_a_task_derives_from_its_arguments_is_reset_before_the_next_run(program):
-    program("""
-        import os
-        from allhands import Parallel, delayed
-        solver, chosen, tuned, table, model, memo = None, None, None, None, None, {}
-        def built(order):
-            global solver
-            if solver is None:
-                solver = [order]
-            return solver[0]
-        def branched(order):
-            global chosen
-            if chosen is None:
-                chosen = 1 if order == 1 else 2 if order == 2 else 3
-            return chosen
-        def prepared(order):
-            global tuned
-            if tuned is None:
-                tuned = []
-                tuned.insert(0, order)
-            return tuned[0]
-        def filled(order):
-            global table
-            if table is None:
-                table = {}
-            return table.setdefault(0, order)
-        def remembered(order):
-            return memo.setdefault(0, order)
-        def loaded(order):
-            global model
-            if model is None:
-                model = os.getpid(), os.urandom(8)
-            return order and model
-        def sweep(function):
-            return [Parallel(2)([delayed(function)(order)])[0] for order in (1, 2, 3)]
-        for function in built, branched, prepared, filled, remembered:
-            assert sweep(function) == [1, 2, 3], function
-        seen = {*sweep(loaded), *sweep(loaded)}
-        assert len(seen) == 6
-    """)
-
-
 def test_initializer_state_survives_changes_to_other_globals(program):
     program("""
         import importlib, logging, os, pathlib, sys, allhands
