@@ -171,7 +171,7 @@ class Run:
     def fail(self) -> None:
         """Cancel the remaining calls after a failure. A `Parallel(name=...)` stays resumable."""
     def read(self) -> list[tuple[int, Any]]:
-        """Return the outcomes that have arrived, with their indices. See `_calls.decode_outcome`."""
+        """Return the new outcomes, with their indices. See `_calls.decode_outcome`."""
     def wait(self, timeout: float | None) -> bool:
         """Wait up to `timeout` for outcomes, and return whether any can be read."""
     def notify(self, watch: Watch, number: int) -> None:

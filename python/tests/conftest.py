@@ -18,21 +18,73 @@ from support import DevCluster, HiddenCluster, has_user_namespaces, remove_tree
 
 import allhands
 
-#: The variable that names the directory of `_fetched_python`.
+#: The environment variable that tells all pytest processes where `fetched_python` keeps its copy.
 FETCHED_PYTHON_VARIABLE = "PYTEST_FETCHED_PYTHON"
+
+#: The cores that one pytest process and its children may use. This also limits the slots of the
+#: embedded clusters that scripts start.
+CORES_MAX = 4
+
+#: A test that uses one of these fixtures counts as `remote`.
+REMOTE_FIXTURES = {"dev", "relocating", "sharing", "with_gpu"}
 
 
 def pytest_configure(config):
-    # The processes of xdist inherit it.
-    if not hasattr(config, "workerinput"):
-        directory = os.environ[FETCHED_PYTHON_VARIABLE] = tempfile.mkdtemp(prefix="pytest-python-")
-        config.add_cleanup(lambda: remove_tree(directory))
+    if hasattr(config, "workerinput"):
+        _limit_cores(int(config.workerinput["workerid"].removeprefix("gw")))
+        return
+    directory = os.environ[FETCHED_PYTHON_VARIABLE] = tempfile.mkdtemp(prefix="pytest-python-")
+    config.add_cleanup(lambda: remove_tree(directory))
+    if not config.getoption("numprocesses"):
+        _limit_cores(0)
+
+
+def _limit_cores(process_number):
+    """Pins this process to `CORES_MAX` cores, which other processes share only if cores are few."""
+    cores = sorted(os.sched_getaffinity(0))
+    first = process_number * CORES_MAX
+    os.sched_setaffinity(0, {cores[(first + n) % len(cores)] for n in range(CORES_MAX)})
+
+
+# This must run before pytest evaluates `-m`.
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    """Drops variants for the wrong kind of cluster. Remote tests without `gate` become nightly."""
+    selected = []
+    for item in items:
+        parameters = item.callspec.params if hasattr(item, "callspec") else {}
+        cluster = parameters.get("cluster")
+        if cluster and item.get_closest_marker("remote" if cluster == "embedded" else "embedded"):
+            config.hook.pytest_deselected(items=[item])
+            continue
+        selected.append(item)
+        if cluster == "remote" or REMOTE_FIXTURES.intersection(item.fixturenames):
+            item.add_marker("remote")
+        is_in_gate = any(
+            mark.kwargs.items() <= parameters.items() for mark in item.iter_markers("gate")
+        )
+        if item.get_closest_marker("remote") and not is_in_gate:
+            item.add_marker("nightly")
+    items[:] = selected
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    """Appends each skipped test to `TEST_SKIPS_FILE`, which the gate checks."""
+    path = os.environ.get("TEST_SKIPS_FILE")
+    if not path or hasattr(config, "workerinput"):
+        return
+    with open(path, "a") as file:
+        for report in terminalreporter.stats.get("skipped", []):
+            reason = " ".join(report.longrepr[2].removeprefix("Skipped: ").split())
+            file.write(f"{report.nodeid}\t{reason}\n")
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _isolated_environment(tmp_path_factory):
-    os.environ.pop("ALLHANDS_CLUSTER", None)
-    os.environ.pop("ALLHANDS_IDENTITY", None)
+    """Keeps the tests away from the developer's cluster, settings, cache and history."""
+    for name in list(os.environ):
+        if name.startswith("ALLHANDS_"):
+            del os.environ[name]
     os.environ["ALLHANDS_CACHE"] = str(tmp_path_factory.mktemp("cache"))
 
 
@@ -49,8 +101,15 @@ def project(projects):
     return Path(tempfile.mkdtemp(dir=projects))
 
 
-def _fetched_python(projects):
-    """A worker's copy of this Python. It is large, so it travels once for all pytest processes."""
+@pytest.fixture(scope="session")
+def _user_namespaces():
+    if not has_user_namespaces():
+        pytest.skip("this system allows no user namespaces")
+
+
+@pytest.fixture(scope="session")
+def fetched_python(projects, _user_namespaces):
+    """A worker's copy of this Python. It is large, so it is sent once for all pytest processes."""
     directory = Path(os.environ[FETCHED_PYTHON_VARIABLE])
     with open(directory / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -63,28 +122,28 @@ def _fetched_python(projects):
 
 
 @pytest.fixture(scope="session")
-def dev(tmp_path_factory, projects):
-    """Workers as on other machines."""
-    directory = tmp_path_factory.mktemp("dev")
-    trees = has_user_namespaces() and _fetched_python(projects)
-    with HiddenCluster(directory, projects, trees=trees) as cluster:
+def dev(tmp_path_factory, projects, fetched_python):
+    """A cluster whose workers lack the program's files, as if they were on other machines."""
+    with HiddenCluster(tmp_path_factory.mktemp("dev"), projects, trees=fetched_python) as cluster:
         yield cluster
     remove_tree(cluster.directory / "data")
 
 
 @pytest.fixture(scope="session")
-def relocating(tmp_path_factory, projects):
-    """Likewise, but they cannot give the program's files their own paths. It is for `Laptop`."""
+def relocating(tmp_path_factory, projects, _user_namespaces):
+    """Like `dev`, but the workers put the program's files at other paths. Use it with `Laptop`."""
     with HiddenCluster(tmp_path_factory.mktemp("relocating"), projects, "--relocate") as cluster:
         yield cluster
     remove_tree(cluster.directory / "data")
 
 
-@pytest.fixture
-def with_gpu(tmp_path, projects):
-    """A worker as on another machine, which offers a GPU without having one."""
-    trees = has_user_namespaces() and _fetched_python(projects)
-    with HiddenCluster(tmp_path, projects, "--resource=gpu=1", workers=1, trees=trees) as cluster:
+@pytest.fixture(scope="module")
+def with_gpu(tmp_path_factory, projects, fetched_python):
+    """Like `dev`, but with one worker, which claims to have a GPU."""
+    directory = tmp_path_factory.mktemp("gpu")
+    with HiddenCluster(
+        directory, projects, "--resource=gpu=1", workers=1, trees=fetched_python
+    ) as cluster:
         yield cluster
     remove_tree(cluster.directory / "data")
 
@@ -94,13 +153,6 @@ def sharing(tmp_path_factory):
     """Workers that see the whole disk, and have this Python as their own."""
     with DevCluster(tmp_path_factory.mktemp("sharing"), 1, "--apart") as cluster:
         yield cluster
-
-
-@pytest.fixture(scope="session")
-def _hiding():
-    """For tests that make no sense if workers see everything."""
-    if not has_user_namespaces():
-        pytest.skip("this system allows no user namespaces")
 
 
 @pytest.fixture(scope="session", params=["embedded", "remote"])
@@ -116,9 +168,9 @@ def cluster(request):
 
 @pytest.fixture
 def _shared_disk(request, cluster):
-    """Puts `sharing` in the place of the remote cluster, for a test of named runs or detached jobs.
+    """Uses `sharing` as the remote cluster, for a test of named runs or detached jobs.
 
-    Each of those would pack this whole environment for other workers. Tests with a `Laptop` do so.
+    On `dev`, each such job would pack the whole environment. Tests with a `Laptop` cover that case.
     """
 
     def connect():

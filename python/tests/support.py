@@ -1,6 +1,5 @@
 """Test clusters, and helper functions for tests and their tasks."""
 
-import functools
 import json
 import os
 import re
@@ -16,7 +15,9 @@ from pathlib import Path
 #: The `allhands` command that was installed from the wheel.
 COMMAND = Path(sys.executable).with_name("allhands")
 
-UNSHARE = ["unshare", "--map-root-user", "--mount"]
+#: Where `python/check` installs pip, uv and maturin. They stay out of the environment under test,
+#: which is sent to workers.
+TOOLS = Path(__file__).parents[2] / "target/python/tools/bin"
 
 #: A shell script that hides the directories before `--`, and runs the rest as an ordinary user.
 HIDE_DIRECTORIES = """
@@ -25,10 +26,25 @@ HIDE_DIRECTORIES = """
 """
 
 
-@functools.cache
+def hiding(directories):
+    """The prefix that runs a command in namespaces where `directories` are empty."""
+    return [
+        "unshare",
+        "--map-root-user",
+        "--mount",
+        "sh",
+        "-c",
+        HIDE_DIRECTORIES,
+        "sh",
+        *directories,
+        "--",
+    ]
+
+
 def has_user_namespaces():
-    """Whether this system allows the user namespaces in which workers miss some directories."""
-    return subprocess.run([*UNSHARE, "true"], check=False).returncode == 0
+    """Whether this system allows the user namespaces that hide directories from workers."""
+    command = [*hiding([Path(__file__).parent]), "true"]
+    return bool(shutil.which("unshare")) and subprocess.run(command, check=False).returncode == 0
 
 
 class DevCluster:
@@ -66,20 +82,18 @@ class DevCluster:
 
 
 class HiddenCluster(DevCluster):
-    """Its workers see neither `projects`, the tests nor this Python, if `has_user_namespaces()`.
+    """A cluster whose workers cannot see `projects`, the tests or this Python.
 
-    Each starts with hard links to `trees`: the copies that an earlier worker has fetched.
+    Each worker starts with hard links to `trees`: the copies that an earlier worker has fetched.
     """
 
     def __init__(self, directory, projects, *flags, workers=2, trees=None):
         super().__init__(directory, 1, workers=0)
         python = os.path.dirname(os.__file__) if sys.base_prefix == "/usr" else sys.base_prefix
-        hidden = projects, sys.prefix, python, Path(__file__).parents[1], Path.cwd()
-        hidden = [one for one in hidden if not directory.is_relative_to(one)]
-        hide = [*UNSHARE, "sh", "-c", HIDE_DIRECTORIES, "sh", *hidden, "--"]
-        self._command = (
-            [*hide, shutil.copy(COMMAND, directory)] if has_user_namespaces() else [COMMAND]
-        )
+        hidden = [projects, sys.prefix, python, Path(__file__).parents[1]]
+        if not directory.is_relative_to(Path.cwd()):
+            hidden.append(Path.cwd())
+        self._command = [*hiding(hidden), shutil.copy(COMMAND, directory)]
         self._workers = []
         try:
             for number in range(1, workers + 1):

@@ -43,6 +43,7 @@ def stored(monkeypatch):
     return lengths
 
 
+@pytest.mark.gate
 def test_large_array_is_stored_once_until_it_changes(matrix, stored):
     with Parallel(batch_size=1) as run:
         assert run([delayed(lambda a: a.flags.writeable)(matrix)] * 8) == [False] * 8
@@ -136,6 +137,7 @@ def test_arrays_can_be_mapped_copy_on_write(matrix):
     assert call(np.min, matrix) == 0
 
 
+@pytest.mark.gate
 def test_read_only_memmap_reaches_tasks_without_storing_a_copy(matrix, tmp_path, stored, cluster):
     np.save(tmp_path / "m.npy", matrix)
     mapped = np.load(tmp_path / "m.npy", mmap_mode="r")
@@ -150,6 +152,7 @@ def test_read_only_memmap_reaches_tasks_without_storing_a_copy(matrix, tmp_path,
     assert call(np.sum, mapped) == matrix.sum()
 
 
+@pytest.mark.gate
 def test_tasks_can_write_to_a_memmap_locally_but_not_on_a_cluster(tmp_path, cluster):
     output = np.memmap(tmp_path / "out", "i4", "w+", shape=4)
     calls = [delayed(np.copyto)(output[n : n + 1], n) for n in range(4)]
@@ -164,6 +167,7 @@ def test_tasks_can_write_to_a_memmap_locally_but_not_on_a_cluster(tmp_path, clus
         assert "outputs=" in shown
 
 
+@pytest.mark.gate
 def test_task_can_pass_arrays_to_nested_calls(matrix):
     def outer(given):
         own = allhands.put(given + 1)
@@ -187,6 +191,7 @@ def test_read_only_memmap_shows_writes_made_through_another_memmap(tmp_path):
         assert allhands.task(np.mean)(reader) == value
 
 
+@pytest.mark.nightly
 def test_arrow_table_passed_to_concurrent_calls_is_stored_once():
     import pyarrow
 

@@ -54,6 +54,7 @@ def test_cache_key_includes_the_values_that_a_function_captures(memory):
     assert [memory.eval(text.upper) for text in "ab"] == ["A", "B"]
 
 
+@pytest.mark.gate
 def test_tasks_share_the_cache(memory):
     run = memory.cache(lambda x: uuid4())
     assert set(Parallel()([delayed(run)(1)] * 6)) == {run(1)}
@@ -144,6 +145,7 @@ def test_results_stay_cached_until_the_source_code_of_the_function_is_edited(pro
     )
 
 
+@pytest.mark.gate
 def test_task_with_cache_option_reuses_results(tmp_path):
     cache = allhands.Cache(params="x", namespace=str(tmp_path), version=1)
     one = allhands.task(lambda x, y: uuid4(), cache=cache)
@@ -168,6 +170,7 @@ def test_cache_miss_is_computed_even_if_all_workers_are_busy(memory, tmp_path):
     assert all(one.result() for one in busy)
 
 
+@pytest.mark.gate(length=3 << 20)
 @pytest.mark.parametrize("length", [1, 3 << 20])
 def test_equal_cached_calls_run_the_function_once(memory, tmp_path, length):
     @memory.cache
@@ -272,6 +275,7 @@ def test_removing_the_cache_directory_invalidates_its_results(memory):
     assert len(seen) == 3
 
 
+@pytest.mark.gate
 def test_cluster_worker_gets_cache_hits_even_without_the_cache_directory(memory, cluster):
     draw = memory.cache(lambda: uuid4())
     first = draw()

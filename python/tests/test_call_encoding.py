@@ -35,6 +35,7 @@ def mapped(function, items):
 each_interface = pytest.mark.parametrize("run", [parallel, listed, mapped])
 
 
+@pytest.mark.gate(run=parallel)
 @each_interface
 def test_values_round_trip_unchanged(run):
     shared = [1]
@@ -51,6 +52,7 @@ def test_values_round_trip_unchanged(run):
     assert back[-1][0] is back[-1]
 
 
+@pytest.mark.gate(run=mapped, length=1_000_000)
 @each_interface
 @pytest.mark.parametrize("length", [10, 10_000, 1_000_000])
 def test_arrays_come_back_writable(run, length):

@@ -4,10 +4,18 @@ import differential
 import pytest
 
 PROGRAMS = 12
+PROGRAMS_IN_GATE = 3
 FIRST_SEED = {"embedded": 0, "remote": PROGRAMS}
 
 
-@pytest.mark.parametrize("number", range(PROGRAMS))
+@pytest.mark.gate(number=0)
+@pytest.mark.parametrize(
+    "number",
+    [
+        pytest.param(n, marks=[] if n < PROGRAMS_IN_GATE else pytest.mark.nightly)
+        for n in range(PROGRAMS)
+    ],
+)
 def test_random_program_prints_the_same_output_with_and_without_allhands(cluster, number, project):
     if report := differential.difference([FIRST_SEED[cluster] + number], project):
         pytest.fail(report, pytrace=False)

@@ -19,10 +19,11 @@ SHOW_ERROR = """
 
 
 @pytest.fixture
-def laptop(project, dev, _hiding):
+def laptop(project, dev):
     return Laptop(project, dev.directory)
 
 
+@pytest.mark.gate
 def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
     laptop.write(laptop.packages / "plain/__init__.py", "")
     laptop.write(laptop.packages / "plain/word.txt", "installed")
@@ -49,6 +50,7 @@ def test_a_worker_gets_the_interpreter_and_its_packages(laptop):
     assert printed == "installed False False 0 editable\nedited\n"
 
 
+@pytest.mark.gate
 def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
     laptop.write(laptop.packages / "changing.py", "NUMBER = 1")
     begin = f"""
@@ -74,6 +76,7 @@ def test_a_worker_never_runs_an_earlier_version_of_a_package(laptop):
     assert laptop.run(begin) == "4\n"
 
 
+@pytest.mark.gate
 def test_tasks_see_the_current_contents_of_files_passed_to_init(laptop):
     laptop.write("data/table.txt", "first")
     laptop.write("other.txt", "")
@@ -205,6 +208,7 @@ def test_scan_of_an_editable_install_finds_namespace_packages_but_no_other_direc
     assert list(_packages_in(f"{tmp_path}/src")) == [f"{tmp_path}/src/loose"]
 
 
+@pytest.mark.gate
 def test_a_detached_job_keeps_its_environment_and_files(laptop):
     laptop.write(laptop.packages / "kept.py", "WORD = 'package'")
     laptop.write("word.txt", "file")
@@ -249,6 +253,7 @@ def test_sending_the_environment_can_be_disabled(laptop):
     assert "install" in printed
 
 
+@pytest.mark.gate
 def test_files_are_not_sent_to_a_worker_that_has_them(program, sharing, project):
     text = """
         import os, sys, allhands

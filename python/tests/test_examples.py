@@ -54,6 +54,7 @@ def server(monkeypatch):
         server.shutdown()
 
 
+@pytest.mark.nightly
 def test_factorials_example_prints_the_expected_output():
     assert run("factorials.py") == "10000 factorials, the first are [1, 1, 2, 6, 24]\n"
 
@@ -86,10 +87,8 @@ def test_tasks_can_be_submitted_from_daemonic_processes(project):
     assert "Warning" not in ended.stderr
 
 
-@pytest.mark.usefixtures("_hiding")
-def test_airflow_example_warns_of_the_files_that_workers_lack(cluster, project):
-    if cluster == "embedded":
-        pytest.skip("the files are there")
+@pytest.mark.remote
+def test_airflow_example_warns_of_the_files_that_workers_lack(project):
     warned = run_tasks_of_the_dag(project).stderr
     assert re.search("looked for inbox/[a-d], .* ALLHANDS_FILES=inbox\n", warned)
 
@@ -113,15 +112,19 @@ def programs_of_the_manual():
     for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]:
         blocks = re.findall(r"^```python\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
         for number, block in enumerate(blocks, 1):
-            yield pytest.param(page.stem, block, id=f"{page.relative_to(ROOT)}-{number}")
+            marks = []
+            if page.stem in CLUSTER_FIXTURE_BY_PAGE:
+                marks.append(pytest.mark.remote)
+            if "sklearn" in block:
+                marks.append(pytest.mark.nightly)
+            name = f"{page.relative_to(ROOT)}-{number}"
+            yield pytest.param(page.stem, block, id=name, marks=marks)
 
 
 @pytest.mark.parametrize(("page", "block"), list(programs_of_the_manual()))
-def test_manual_examples_print_their_stated_output(request, cluster, program, page, block):
+def test_manual_examples_print_their_stated_output(request, program, page, block):
     env = {}
     if page in CLUSTER_FIXTURE_BY_PAGE:
-        if cluster == "embedded":
-            pytest.skip("the page says that it needs a cluster")
         env["ALLHANDS_CLUSTER"] = str(
             request.getfixturevalue(CLUSTER_FIXTURE_BY_PAGE[page]).directory
         )

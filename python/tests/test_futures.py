@@ -29,6 +29,7 @@ def executor():
         yield executor
 
 
+@pytest.mark.gate
 def test_futures_work_with_standard_library_functions(executor):
     submitted = [executor.submit(pow, n, exp=2) for n in range(200)]
     told = queue.Queue()
@@ -90,6 +91,7 @@ def test_failing_initializer_breaks_the_executor():
         assert isinstance(executor.submit(abs, 1).exception(), futures.BrokenExecutor)
 
 
+@pytest.mark.gate
 def test_crash_fails_only_its_own_future(executor):
     crash = executor.submit(ctypes.string_at, 0)
     other = executor.submit(abs, -1)
@@ -99,6 +101,7 @@ def test_crash_fails_only_its_own_future(executor):
     assert other.result() == 1
 
 
+@pytest.mark.gate
 def test_exceptions_keep_their_types(executor):
     class Picky(Exception):
         def __init__(self, code, *, held):
@@ -131,9 +134,9 @@ def test_executor_inside_a_task_raises_and_names_alternatives(executor):
         executor.submit(allhands.Executor).result()
 
 
-def test_max_workers_still_limits_calls_after_more_workers_join(tmp_path, cluster):
-    if cluster == "embedded":
-        pytest.skip("no worker can join")
+@pytest.mark.gate
+@pytest.mark.remote
+def test_max_workers_still_limits_calls_after_more_workers_join(tmp_path):
     with allhands.Executor(max_workers=2) as executor:
         sent = [executor.submit(until, (tmp_path / "go").exists) for _ in range(6)]
         running = sum(future.running() for future in sent)

@@ -59,6 +59,7 @@ def job(command, request):
     return find
 
 
+@pytest.mark.gate(end="1 / 0")
 @pytest.mark.parametrize(
     ("end", "state"), [("pass", "done"), ("1 / 0", "failed"), ("sys.exit(3)", "failed")]
 )
@@ -68,6 +69,7 @@ def test_job_state_records_how_the_program_ended(start, job, end, state):
     assert (ended["state"], ended["tasks"], ended["failed"]) == (state, 2, 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "text",
     [
@@ -95,6 +97,7 @@ def test_job_listing_shows_no_total_for_a_generator_and_detects_a_killed_program
     command("cancel", job("jobs", lambda one: one["state"] == "disconnected")["job"])
 
 
+@pytest.mark.gate
 def test_job_error_list_shows_the_arguments_of_each_failed_call(start, job, command):
     text = "def parse(n):\n    if n % 50 == 49:\n        raise ValueError('bad\\nheader')\n"
     start(text + "Parallel(on_error='collect')(map(delayed(parse), range(1000)))").wait()
@@ -123,6 +126,7 @@ def test_local_job_is_recorded_as_done_if_the_program_handles_a_task_error(
     assert b"int('typo')" in subprocess.check_output([COMMAND, "job", str(ended["job"])])
 
 
+@pytest.mark.nightly
 def test_reduction_is_restarted_if_its_job_expired_while_the_program_was_suspended(
     start, job, tmp_path
 ):

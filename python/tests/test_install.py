@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from support import COMMAND, DevCluster
+from support import COMMAND, TOOLS, DevCluster
 
 import allhands
 
@@ -35,6 +35,7 @@ def clone(tmp_path):
     return clone
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("address", ["{}/python", "git+file://{}#subdirectory=python"])
 def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, address):
     # An optimised build takes ten minutes, so a fake cargo copies the binaries under test.
@@ -44,11 +45,11 @@ def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, 
         install -D {COMMAND} target/release/allhands
         install {allhands._native.__file__} target/release/liballhands_python.so""",
     )
-    env = os.environ | {"PATH": f"{tmp_path}:{COMMAND.parent}:{os.environ['PATH']}"}
+    env = os.environ | {"PATH": f"{tmp_path}:{TOOLS}:{os.environ['PATH']}"}
     env.pop("CARGO_TARGET_DIR", None)
     site = tmp_path / "site"
     flags = ["--no-index", "--no-deps", "--no-build-isolation", "--check-build-dependencies"]
-    pip = [sys.executable, "-m", "pip", "install", "--no-cache-dir", "--target", site, *flags]
+    pip = [TOOLS / "pip", "install", "--no-cache-dir", "--target", site, *flags]
     subprocess.run([*pip, address.format(clone)], env=env, check=True)
 
     version = subprocess.check_output([site / "bin/allhands", "--version"], text=True)
@@ -57,6 +58,7 @@ def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, 
     assert subprocess.check_output(where, cwd=site, text=True).startswith(str(site))
 
 
+@pytest.mark.remote
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can start tasks as another user")
 def test_python_next_to_the_worker_binary_is_found_when_tasks_run_as_another_user(
     program, tmp_path

@@ -12,7 +12,6 @@ import sqlite3
 import types
 
 import numpy as np
-import pandas as pd
 import pytest
 
 from allhands._caching._hashing import Key
@@ -76,7 +75,6 @@ LEAVES = [
     *(lambda m=m: np.ma.array([1, 2], mask=m) for m in ([0, 1], [1, 0], [0, 0])),
     *(lambda t=t: np.dtype(t) for t in ("i4", "f4")),
     *(lambda t=t: tagged(t) for t in "ab"),
-    *(lambda c=c: pd.DataFrame({c: [1]}) for c in "ab"),
     *(lambda o=o: collections.OrderedDict.fromkeys(o) for o in ("ab", "ba")),
     *(lambda f=f: collections.namedtuple("Row", f)(1, 2) for f in ("a b", "b a")),
     *(lambda n=n: enum.Enum("Kind", n)(1) for n in ("A B", "B A")),
@@ -148,6 +146,15 @@ def test_only_equal_values_share_a_cache_key(seed):
             assert recipes.setdefault(digest, recipe) == recipe
             assert key(build(recipe)).digest == digest, recipe
     assert len(recipes) > 200
+
+
+@pytest.mark.nightly
+def test_cache_key_of_a_data_frame_covers_its_column_names():
+    import pandas as pd
+
+    for wrap in CONTAINERS:
+        first, other, again = (key(wrap(pd.DataFrame({name: [1]}))).digest for name in "aba")
+        assert first == again != other
 
 
 def test_closures_over_unpicklable_values_have_different_cache_keys():

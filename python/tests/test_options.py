@@ -27,6 +27,7 @@ def runs_in_this_process(parallel):
     return parallel([delayed(os.getpid)()]) == [os.getpid()]
 
 
+@pytest.mark.gate(kind=Parallel, policy={})
 @pytest.mark.parametrize("policy", [{}, {"retries": 1}])
 @pytest.mark.parametrize("kind", [Parallel, joblib.Parallel])
 def test_preferred_threads_are_the_programs_or_one_warning_says_so(cluster, kind, policy):
@@ -159,11 +160,8 @@ def test_program_is_told_once_that_n_jobs_exceeds_the_slots(capsys):
     assert output.count("is more than the 2 slots") == 1
 
 
-def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(
-    cluster, program, tmp_path
-):
-    if cluster == "remote":
-        pytest.skip("a cluster has the slots that it has")
+@pytest.mark.embedded
+def test_more_workers_than_cores_run_at_once_and_other_calls_keep_their_limit(program, tmp_path):
     text = """
         import os, pathlib, sys, tempfile, allhands, joblib
         from support import alone, meet, until

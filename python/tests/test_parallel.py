@@ -31,6 +31,7 @@ def parallel(request):
     return functools.partial(joblib.Parallel, n_jobs=-1, backend="allhands")
 
 
+@pytest.mark.gate(return_as="list", count=3000)
 @pytest.mark.parametrize("return_as", ["list", "generator", "generator_unordered"])
 @pytest.mark.parametrize("count", [0, 1, 3000])
 def test_parallel_returns_the_results_of_its_calls(parallel, return_as, count):
@@ -57,6 +58,7 @@ def test_a_slow_call_does_not_hold_up_unordered_results(parallel, tmp_path):
     assert list(results) == [True]
 
 
+@pytest.mark.gate(parallel="allhands")
 def test_an_exception_cancels_the_other_calls(parallel, tmp_path):
     with pytest.raises(KeyError, match="gone") as raised:
         parallel()([delayed(fail_if_first)(tmp_path)] * 4)
@@ -97,6 +99,7 @@ def test_exception_from_a_nested_call_propagates(parallel):
         parallel()([delayed(lambda: parallel()(delayed(int)(x) for x in "123x456"))()])
 
 
+@pytest.mark.gate(parallel="allhands")
 def test_initializer_runs_before_the_calls(parallel):
     for word in ("one", "two"):
         run = parallel(initializer=lambda x: os.environ.update(WORD=x), initargs=(word,))
@@ -168,6 +171,7 @@ def test_stop_iteration_raised_by_a_task_becomes_a_runtime_error():
         allhands.Parallel()([delayed(next)(iter(()))])
 
 
+@pytest.mark.gate(jobs=7)
 @pytest.mark.parametrize("jobs", [6, 7])
 def test_concurrent_calls_can_outnumber_cores_when_threads_are_preferred(tmp_path, jobs):
     run = allhands.Parallel(n_jobs=jobs, prefer="threads")

@@ -146,7 +146,7 @@ def cpythons_suite():
         patterns = "test_concurrent_futures.py", "test_concurrent_futures/*.py"
         if files := [file for pattern in patterns for file in directory.glob(pattern)]:
             return {file.relative_to(directory): file.read_text() for file in files}
-    return pytest.fail(f"this Python has no test_concurrent_futures: install lib{python}-testsuite")
+    return pytest.skip(f"this Python has no test_concurrent_futures: install lib{python}-testsuite")
 
 
 FUTURES_CONFTEST = """

@@ -46,6 +46,7 @@ def tasks(function, items, **policy):
 each_interface = pytest.mark.parametrize("run", [parallel, mapped, submitted, backend, tasks])
 
 
+@pytest.mark.gate(run=parallel)
 @each_interface
 def test_only_the_call_that_failed_is_retried(run, tmp_path):
     def flaky(n):
@@ -60,6 +61,7 @@ def test_only_the_call_that_failed_is_retried(run, tmp_path):
     assert [path.name for path in tmp_path.iterdir() if path.read_text() != "x"] == ["37"]
 
 
+@pytest.mark.gate(run=tasks, limit="timeout")
 @each_interface
 @pytest.mark.parametrize("limit", ["timeout", "deadline"])
 def test_time_limit_ends_a_call(run, limit):
@@ -77,13 +79,12 @@ def test_timeout_error_shows_the_stack_trace_of_the_task():
     assert any(" in stuck" in str(error) for error in errors)
 
 
+@pytest.mark.embedded
 @each_interface
-def test_resources_and_env_options_apply_to_tasks(run, tmp_path, cluster):
+def test_resources_and_env_options_apply_to_tasks(run, tmp_path):
     def probe(_):
         return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]
 
-    if cluster == "remote":
-        pytest.skip("its workers have one slot each")
     policy = {"resources": {"cpus": 2}, "env": {"COLOUR": "red"}, "priority": 3}
     assert run(probe, range(3), idempotent=False, **policy) == [(True, "red", "2")] * 3
 
@@ -195,6 +196,7 @@ def test_env_option_applies_even_with_n_jobs_1():
     assert parallel(os.getenv, ["COLOUR"], n_jobs=1, env={"COLOUR": "red"}) == ["red"]
 
 
+@pytest.mark.gate(jobs=-1)
 @pytest.mark.parametrize("jobs", [1, -1])
 def test_reduce_combines_results_in_input_order(jobs):
     run = allhands.Parallel(jobs)
@@ -319,10 +321,10 @@ def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
     until(lambda: job.progress().ended == 5)
 
 
+@pytest.mark.gate
+@pytest.mark.remote
 @pytest.mark.usefixtures("_shared_disk")
-def test_program_can_read_the_results_of_its_own_detached_job(cluster):
-    if cluster == "embedded":
-        pytest.skip("an embedded cluster has no detached jobs")
+def test_program_can_read_the_results_of_its_own_detached_job():
     with allhands.detached("nightly") as nightly:
         submitted = nightly.submit(abs, -1)
     # As in a notebook, the first execution still exists when the job is read again.

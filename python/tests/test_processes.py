@@ -18,12 +18,6 @@ from allhands import Executor, Parallel, _nesting, delayed, task
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
-@pytest.fixture
-def embedded(cluster):
-    if cluster != "embedded":
-        pytest.skip("workers are not on the program's machine")
-
-
 @pytest.mark.parametrize("wait", ["task", "Parallel"])
 def test_a_waiting_task_keeps_its_random_state(wait):
     def simulate(seed):
@@ -38,6 +32,7 @@ def test_a_waiting_task_keeps_its_random_state(wait):
     assert got == [random.Random(seed).random() for seed in range(8)]
 
 
+@pytest.mark.nightly
 def test_many_waiting_tasks_use_a_bounded_number_of_processes():
     gate = task(abs, delay=1.5).submit(-1)
     wait = task(lambda gate: (gate.result(), os.getpid()))
@@ -46,6 +41,7 @@ def test_many_waiting_tasks_use_a_bounded_number_of_processes():
     assert len({process for _, process in seen}) < 40
 
 
+@pytest.mark.nightly
 def test_deeply_nested_tasks_run_in_the_processes_of_their_callers():
     @task
     def descend(levels):
@@ -109,6 +105,7 @@ def test_two_executor_objects_never_share_a_process():
             assert executor.submit(lambda x: os.environ.setdefault("W", x), word).result() == word
 
 
+@pytest.mark.gate
 def test_executor_with_max_workers_1_runs_all_calls_in_one_process():
     with Executor(1) as executor, Executor(2) as other:
         processes = set()
@@ -128,6 +125,7 @@ def test_process_is_replaced_after_max_tasks_per_child():
     assert max(map(processes.count, processes)) <= 2
 
 
+@pytest.mark.gate
 def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitted(
     tmp_path, monkeypatch
 ):
@@ -148,6 +146,7 @@ def test_task_sees_env_variables_and_working_directory_as_they_were_when_submitt
         assert [one.result() for one in sent] == wanted
 
 
+@pytest.mark.gate
 def test_tasks_on_a_cluster_get_only_environment_variables_that_the_program_set(program, cluster):
     text = """
         import os
@@ -160,7 +159,8 @@ def test_tasks_on_a_cluster_get_only_environment_variables_that_the_program_set(
     assert (home == "/nowhere") == (token == "secret") == (cluster == "embedded")
 
 
-def test_multiprocessing_objects_reach_tasks(embedded):
+@pytest.mark.embedded
+def test_multiprocessing_objects_reach_tasks():
     lock = multiprocessing.Lock()
     told = multiprocessing.Queue()
     total = multiprocessing.Value("i")
@@ -180,7 +180,8 @@ def test_multiprocessing_objects_reach_tasks(embedded):
         task(lambda: told.get_nowait())()
 
 
-def test_barrier_for_more_tasks_than_can_run_at_once_is_refused(embedded):
+@pytest.mark.embedded
+def test_barrier_for_more_tasks_than_can_run_at_once_is_refused():
     barrier = multiprocessing.Barrier(3)
     with Executor(2) as executor:
         waiting = [executor.submit(lambda: barrier.wait()) for _ in range(2)]
@@ -189,13 +190,14 @@ def test_barrier_for_more_tasks_than_can_run_at_once_is_refused(embedded):
         Executor(3, initializer=id, initargs=(barrier,))
 
 
-def test_sending_a_lock_to_a_cluster_raises(cluster):
-    if cluster == "embedded":
-        pytest.skip("it can")
+@pytest.mark.gate
+@pytest.mark.remote
+def test_sending_a_lock_to_a_cluster_raises():
     with pytest.raises(Exception, match="cannot send a multiprocessing Lock"):
         Executor(1, initializer=id, initargs=(multiprocessing.Lock(),))
 
 
+@pytest.mark.gate
 def test_task_processes_exit_cleanly_when_their_job_ends(program, tmp_path, cluster):
     text = """
         import atexit, functools, os, pathlib, sys, tempfile, allhands
@@ -224,7 +226,8 @@ def test_task_processes_exit_cleanly_when_their_job_ends(program, tmp_path, clus
     until(lambda: not temporary.exists())
 
 
-def test_program_survives_deletion_of_its_temporary_files(embedded, program, project):
+@pytest.mark.embedded
+def test_program_survives_deletion_of_its_temporary_files(program, project):
     (project / "long.py").write_text("def f(): return 1\n" + "#" * 5000)
     text = """
         import os, pathlib, shutil, allhands, long
@@ -258,7 +261,8 @@ def test_numeric_libraries_in_tasks_default_to_one_thread():
     assert Parallel()(map(delayed(os.getenv), names)) == ["1"] * 3
 
 
-def test_the_processes_of_an_executor_end_with_its_shutdown(embedded, program):
+@pytest.mark.embedded
+def test_the_processes_of_an_executor_end_with_its_shutdown(program):
     program("""
         import atexit, gzip, pathlib, threading, allhands
         def prepare():
@@ -277,7 +281,8 @@ def test_the_processes_of_an_executor_end_with_its_shutdown(embedded, program):
     """)
 
 
-def test_task_can_use_a_multiprocessing_queue_and_condition_and_shared_array(embedded, program):
+@pytest.mark.embedded
+def test_task_can_use_a_multiprocessing_queue_and_condition_and_shared_array(program):
     program("""
         import logging.handlers, multiprocessing, numpy, allhands
         out = numpy.frombuffer(multiprocessing.RawArray("d", 3))[1:]
@@ -308,7 +313,8 @@ def test_map_does_not_deadlock_if_its_input_generator_submits_to_the_same_execut
     """)
 
 
-def test_shared_memory_outlives_the_task_processes_that_used_it(embedded, program):
+@pytest.mark.embedded
+def test_shared_memory_outlives_the_task_processes_that_used_it(program):
     program("""
         import allhands
         from multiprocessing import resource_tracker, shared_memory

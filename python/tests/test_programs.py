@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from jupyter_client.manager import KernelManager
 from support import until
 
 import allhands
@@ -17,6 +16,7 @@ import allhands
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
+@pytest.mark.gate
 def test_tasks_import_modules_next_to_the_script(program, project):
     files = {
         "near.py": "def f(): return 1",
@@ -82,6 +82,7 @@ def test_tasks_see_no_state_from_an_earlier_run_of_the_program(program):
     program(text)
 
 
+@pytest.mark.gate
 def test_prints_and_logs_reach_the_program(program):
     ended = program("""
         import logging, allhands
@@ -127,6 +128,7 @@ def test_log_records_arrive_once_with_their_fields_before_the_result(caplog):
     assert len(caplog.records) == 3
 
 
+@pytest.mark.gate
 def test_log_record_arrives_while_its_task_runs(caplog, tmp_path):
     running = allhands.task(lambda: logging.error("begun") or until((tmp_path / "go").exists))
     execution = running.submit()
@@ -177,6 +179,7 @@ def test_program_can_exit_while_a_daemon_thread_waits_for_a_task(program):
     """)
 
 
+@pytest.mark.gate
 def test_forked_child_gets_its_own_cluster_connection(program):
     ended = program("""
         import os, sys, allhands
@@ -196,7 +199,10 @@ def test_forked_child_gets_its_own_cluster_connection(program):
     assert ended.stdout == "2000000\nTrue\n0 2000000\n"
 
 
+@pytest.mark.nightly
 def test_calls_work_in_a_notebook(tmp_path, project, monkeypatch):
+    from jupyter_client.manager import KernelManager
+
     # If this variable is set, ipykernel does not capture output written to file descriptors.
     monkeypatch.delenv("PYTEST_CURRENT_TEST")
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))

@@ -40,6 +40,7 @@ def imported(): return LOCK and random() < 1 and deep()
 """
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("_shared_disk")
 def test_killed_run_is_resumed(cluster, program, project, tmp_path):
     name = uuid.uuid4().hex
@@ -129,6 +130,7 @@ def test_changed_call_is_rerun_on_resume(monkeypatch, program, project):
     assert changed[-1] == first[-1]
 
 
+@pytest.mark.nightly
 def test_resumed_run_recomputes_calls_whose_indirect_dependencies_changed(
     monkeypatch, program, project
 ):

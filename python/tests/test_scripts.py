@@ -138,6 +138,7 @@ def test_tasks_run_the_imported_version_of_a_module_whose_file_was_edited_since(
     """)
 
 
+@pytest.mark.nightly
 def test_tasks_run_the_new_code_after_ipython_autoreload(program, project):
     (project / "shop.py").write_text("RATE = 1\ndef price():\n    return RATE\n")
     text = """
@@ -173,11 +174,9 @@ def test_module_may_make_calls_during_import(program, project):
     """)
 
 
-def test_worker_without_the_project_directory_can_import_and_list_its_modules(
-    program, project, cluster
-):
-    if cluster == "embedded":
-        pytest.skip("the directory is there")
+@pytest.mark.gate
+@pytest.mark.remote
+def test_worker_without_the_project_directory_can_import_and_list_its_modules(program, project):
     files = {
         "plugins/__init__.py": "",
         "plugins/reader.py": "",
@@ -423,6 +422,7 @@ def test_change_to_a_global_by_the_initializer_is_visible_through_its_aliases(pr
     """)
 
 
+@pytest.mark.nightly
 def test_resetting_a_global_in_the_program_discards_the_value_that_tasks_gave_it(program, tmp_path):
     text = """
         import pathlib, sys
@@ -501,6 +501,7 @@ def test_cached_coroutine_supports_call_and_shelve_with_or_without_an_event_loop
     """)
 
 
+@pytest.mark.gate
 def test_executor_inherits_modified_module_globals_with_fork_but_not_with_spawn(program, project):
     files = {
         "config": "STEPS, RATES, KINDS, lock = 10, {'a': 1}, [], None\nclass Limits:\n    size = 1",
@@ -571,6 +572,7 @@ def test_executor_task_inherits_a_filter_that_turns_warnings_into_errors(program
     """)
 
 
+@pytest.mark.nightly
 def test_ipython_autoreload_updates_a_task_function_that_was_imported_by_name(program, project):
     (project / "shop.py").write_text(
         "import allhands\n@allhands.task\ndef price():\n    return 1\n"

@@ -18,6 +18,7 @@ RUN = """
 """
 
 
+@pytest.mark.gate
 def test_lazy_global_lasts_for_one_parallel_and_a_cache_for_longer(program):
     ended = program(f"""{RUN}
         model, memo, MISSING = None, {{}}, object()

@@ -35,6 +35,7 @@ def test_task_can_submit_other_tasks_and_use_their_results():
     assert (fibonacci(8), double(n=4), task(asyncio.sleep)(0, "awake")) == (21, 8, "awake")
 
 
+@pytest.mark.gate
 def test_tasks_can_receive_and_return_handles_of_other_tasks():
     @task
     def again(given):

@@ -8,7 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support import COMMAND, DevCluster, until
+from support import COMMAND, TOOLS, DevCluster, until
+
+pytestmark = pytest.mark.remote
 
 #: `python/check` puts the allhands wheel and its dependencies in this directory.
 WHEELS = Path(__file__).parents[2] / "target/python/wheels"
@@ -28,7 +30,7 @@ def remote(program, dev):
 
 @pytest.fixture
 def installed(program, sharing):
-    """Like `remote`, on workers that have Python and uv."""
+    """Like `remote`, but the workers have this Python installed."""
     return lambda text: program(text, ALLHANDS_CLUSTER=str(sharing.directory)).stdout
 
 
@@ -43,6 +45,7 @@ def uv(tmp_path):
         wheel.writestr("greeting-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
         wheel.writestr("greeting-1.dist-info/RECORD", "")
     return {
+        "PATH": f"{TOOLS}:/usr/bin:/bin",
         "UV_OFFLINE": "1",
         "UV_FIND_LINKS": f"{tmp_path},{WHEELS}",
         "ALLHANDS_ENVIRONMENTS": str(tmp_path / "environments"),
@@ -66,6 +69,7 @@ def test_each_executor_uses_its_own_initializer_and_max_tasks_per_child(remote):
     assert remote(text) == "1 False\n2 True\n3 False\n"
 
 
+@pytest.mark.gate
 def test_declared_dependencies_are_installed_once(installed, uv, tmp_path):
     text = f"""
         # /// script
@@ -99,6 +103,7 @@ def test_call_fails_if_a_required_package_cannot_be_installed(installed, uv):
     assert "greeting" in printed
 
 
+@pytest.mark.gate(name="VERSION")
 @pytest.mark.parametrize(("name", "what"), [("PYTHON", "Python"), ("VERSION", "allhands")])
 def test_call_fails_if_the_worker_has_another_python_or_allhands_version(installed, name, what):
     printed = installed(f"""
@@ -122,6 +127,7 @@ def test_task_runs_even_if_the_interpreter_and_a_module_file_of_its_program_are_
     assert printed == "1\n"
 
 
+@pytest.mark.nightly
 def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, project, tmp_path):
     text = """
         import pathlib, time, allhands
@@ -149,6 +155,7 @@ def test_grid_search_survives_loss_of_the_leader_and_a_worker(program, project, 
         assert ended.result().stdout == "True\n"
 
 
+@pytest.mark.gate
 def test_lost_nondeterministic_result_is_recomputed(program, tmp_path):
     text = """
         import os, signal, allhands

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support import Laptop
 
-pytestmark = pytest.mark.usefixtures("_hiding")
+pytestmark = pytest.mark.remote
 
 needs_compiler = pytest.mark.skipif(not shutil.which("cc"), reason="there is no C compiler")
 
@@ -38,6 +38,7 @@ def suggested_paths(laptop):
     return sorted(warning.rpartition("ALLHANDS_FILES=")[2] for warning in warnings(laptop))
 
 
+@pytest.mark.gate(each_laptop="dev")
 def test_outputs_are_there_before_the_results(each_laptop):
     printed = each_laptop.run("""
         import os, allhands
@@ -117,6 +118,7 @@ def test_different_contents_for_one_output_are_an_error_and_the_programs_file_st
     assert (each_laptop.project / "out/total").read_text() == "before"
 
 
+@pytest.mark.gate(each_laptop="dev")
 def test_file_left_outside_the_outputs_gives_one_warning(each_laptop):
     each_laptop.run("""
         import pathlib, allhands
@@ -130,6 +132,7 @@ def test_file_left_outside_the_outputs_gives_one_warning(each_laptop):
     assert not (each_laptop.project / "frames").exists()
 
 
+@pytest.mark.gate(each_laptop="dev")
 def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_handled(each_laptop):
     names = ["opened", "asked", "listed", "globbed", "searched", "walked", "copied"]
     for name in names:
@@ -151,6 +154,7 @@ def test_file_or_directory_that_only_the_program_has_gives_a_warning_even_if_han
     assert suggested_paths(each_laptop) == sorted(names)
 
 
+@pytest.mark.gate(each_laptop="dev")
 @needs_compiler
 def test_file_that_c_code_a_fork_or_a_command_misses_gives_a_warning(each_laptop):
     source = '#include <stdio.h>\nint has() { return !!fopen("in_c.ini", "r"); }'
@@ -285,6 +289,7 @@ def test_output_that_a_task_creates_only_if_it_is_new_gives_a_warning(laptop):
         assert suggested_paths(laptop) == advised
 
 
+@pytest.mark.gate(each_laptop="dev")
 def test_no_warning_for_what_libraries_check_or_for_searches_that_find_all(each_laptop):
     for name in "data/sub/a.csv", "data/other.csv", "out/copy", "out/sorted", "out/resolved":
         each_laptop.write(name, "old")
@@ -316,6 +321,7 @@ def test_no_warning_for_an_import_if_allhands_is_outside_the_directory_of_packag
     assert (laptop.run(text, PYTHONPATH=str(target)), laptop.stderr) == ("None\n", "")
 
 
+@pytest.mark.nightly
 def test_no_warning_for_a_search_of_scikit_learn(project, dev):
     (project / "unrelated.csv").touch()
     text = """
@@ -353,6 +359,7 @@ def test_no_warning_for_a_file_that_a_task_waits_for_or_a_directory_that_it_remo
     assert laptop.stderr == ""
 
 
+@pytest.mark.gate
 def test_withheld_variable_gives_a_warning_and_those_that_the_program_sets_travel(laptop):
     text = """
         import os, allhands
@@ -433,6 +440,7 @@ def test_tasks_have_the_programs_paths(laptop):
     assert (printed, laptop.stderr) == ("True\n", "")
 
 
+@pytest.mark.gate
 def test_errors_name_the_cause_if_the_worker_relocates(project, relocating):
     laptop = Laptop(project, relocating.directory)
     laptop.write("data/word.txt", "")
@@ -501,6 +509,7 @@ CALL_OUTER = """
 """
 
 
+@pytest.mark.gate(workers="dev")
 @needs_compiler
 @pytest.mark.parametrize("workers", ["dev", "relocating", "sharing"])
 def test_library_path_of_the_program_overrides_a_runpath(project, request, workers):
