@@ -55,7 +55,7 @@ impl Given {
 
     /// Whether a task of this program can make a cached call. Only the program itself has a `Memory`.
     pub(crate) fn is_needed_by_tasks() -> bool {
-        TASKS.iter().any(|task| task.policy.caching.is_some())
+        TASKS.iter().any(|task| task.caching.is_some())
     }
 
     /// The variable that gives this to the calls of tasks.
