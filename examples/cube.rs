@@ -44,8 +44,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             text.parse().map_err(|_| format!("{text} is no number of images; {USAGE}"))?
         }
     };
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("cube");
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("cube");
     write_cube(&path, images)?;
 
     let started = Instant::now();

@@ -4,7 +4,7 @@
 //! ```text
 //! cargo run --release --example files
 //! ```
-//! On a cluster of several machines the files have to lie where all of them find them: `files FOLDER` names such a place.
+//! On a cluster of several machines the files have to lie where all of them find them: `files DIRECTORY_FLAGS` names such a place.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,18 +20,18 @@ fn capitals(path: PathBuf) -> Result<String, Failure> {
 #[allhands::main]
 fn main() -> Result<(), Failure> {
     let shared = std::env::args().nth(1).map_or_else(std::env::temp_dir, PathBuf::from);
-    let folder = tempfile::tempdir_in(shared)?;
+    let directory = tempfile::tempdir_in(shared)?;
     let names = ["one", "two", "three", "four", "five"];
     for name in names.iter().filter(|name| **name != "four") {
-        fs::write(folder.path().join(name), format!("this is file {name}"))?;
+        fs::write(directory.path().join(name), format!("this is file {name}"))?;
     }
 
-    let paths = names.map(|name| folder.path().join(name));
+    let paths = names.map(|name| directory.path().join(name));
     let texts = Parallel::new().run(paths.map(delayed(capitals)))?;
     if texts.iter().all(Result::is_err) {
         println!(
             "the machines that ran this do not have {}: see `files FOLDER`",
-            folder.path().display()
+            directory.path().display()
         );
     }
     for (name, text) in names.iter().zip(texts) {

@@ -1,4 +1,4 @@
-//! Renders frames of 100 KB from a folder of palettes, one task a frame. The workers need not see either folder.
+//! Renders frames of 100 KB from a directory of palettes, one task a frame. The workers need not see either directory.
 //!
 //! ```text
 //! cargo run --release --example render -- /tmp/film 2000
@@ -38,10 +38,10 @@ fn render(frame: usize) -> std::io::Result<()> {
 #[allhands::main]
 fn main() -> anyhow::Result<()> {
     let mut words = std::env::args().skip(1);
-    let folder = words.next().filter(|word| !word.starts_with('-')).context(USAGE)?;
+    let directory = words.next().filter(|word| !word.starts_with('-')).context(USAGE)?;
     let frames: usize = words.next().map_or(Ok(2000), |word| word.parse()).context(USAGE)?;
-    fs::create_dir_all(&folder)?;
-    std::env::set_current_dir(&folder)?;
+    fs::create_dir_all(&directory)?;
+    std::env::set_current_dir(&directory)?;
     fs::create_dir_all("palettes")?;
     fs::create_dir_all("frames")?;
     for number in 0..PALETTES {
@@ -53,6 +53,6 @@ fn main() -> anyhow::Result<()> {
     let parallel = Parallel::new().files(["palettes"]).outputs(["frames"]);
     parallel.try_run((0..frames).map(delayed(render)))?;
     let count = fs::read_dir("frames")?.count();
-    println!("{count} frames are in {folder}/frames after {:.2?}", started.elapsed());
+    println!("{count} frames are in {directory}/frames after {:.2?}", started.elapsed());
     Ok(())
 }

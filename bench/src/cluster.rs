@@ -27,7 +27,7 @@ pub(crate) struct Measured {
 #[derive(Debug)]
 pub(crate) struct Dev {
     child: Child,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Measured {
@@ -43,17 +43,17 @@ impl Measured {
             return Ok(Self { cluster, dev: None, results: Some(results) });
         }
         let dev = Dev::start(arguments.coordinators, workers, &arguments.durability)?;
-        let addresses = std::fs::read_to_string(dev.folder().join("cluster"))
+        let addresses = std::fs::read_to_string(dev.directory().join("cluster"))
             .context("`allhands dev` left no list of addresses")?;
-        let cluster = Cluster::connect(addresses.trim(), dev.folder().join("client"))?;
+        let cluster = Cluster::connect(addresses.trim(), dev.directory().join("client"))?;
         Ok(Self { cluster, dev: Some(dev), results: None })
     }
 }
 
 impl Dev {
     fn start(coordinators: u32, workers: u32, durability: &str) -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let directory = folder.path().join("cluster");
+        let temporary = tempfile::tempdir()?;
+        let directory = temporary.path().join("cluster");
         let mut child = Command::new(std::env::current_exe()?)
             .args([AS_ALLHANDS, "dev", "--coordinators", &coordinators.to_string()])
             .args(["--workers", &workers.to_string(), "--slots", "1", "--durability", durability])
@@ -64,15 +64,15 @@ impl Dev {
         let out = child.stdout.take().context("`allhands dev` has no standard output")?;
         for line in BufReader::new(out).lines() {
             if line?.contains("ALLHANDS_CLUSTER") {
-                return Ok(Self { child, folder });
+                return Ok(Self { child, directory: temporary });
             }
         }
         bail!("`allhands dev` ended before the cluster was up: {}", child.wait()?)
     }
 
     /// The cluster's directory.
-    pub(crate) fn folder(&self) -> PathBuf {
-        self.folder.path().join("cluster")
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.directory.path().join("cluster")
     }
 
     /// The ids and command lines of the processes that `allhands dev` has started.

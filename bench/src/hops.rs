@@ -62,14 +62,14 @@ impl Way {
 
 /// The processes of the hops. They are killed when this is dropped.
 struct Hops {
-    folder: TempDir,
+    directory: TempDir,
     children: Vec<Child>,
 }
 
 impl Hops {
     fn start(&mut self, words: &[&str]) -> anyhow::Result<String> {
         let mut child = Command::new(std::env::current_exe()?)
-            .args([AS_HOP.as_ref(), self.folder.path().as_os_str()])
+            .args([AS_HOP.as_ref(), self.directory.path().as_os_str()])
             .args(words)
             .stdout(Stdio::piped())
             .spawn()
@@ -95,14 +95,14 @@ impl Drop for Hops {
 
 /// Measures `count` calls through the hops.
 pub(crate) fn bare_calls(count: u64) -> anyhow::Result<Vec<Duration>> {
-    let folder = tempfile::tempdir()?;
-    Authority::create(ClusterId([1; 16]))?.save(&folder.path().join("authority"))?;
-    let mut hops = Hops { folder, children: Vec::new() };
+    let directory = tempfile::tempdir()?;
+    Authority::create(ClusterId([1; 16]))?.save(&directory.path().join("authority"))?;
+    let mut hops = Hops { directory, children: Vec::new() };
     let one = hops.start(&["follower", "one"])?;
     let two = hops.start(&["follower", "two"])?;
     let worker = hops.start(&["worker", "three"])?;
     let leader: SocketAddr = hops.start(&["leader", "four", &one, &two, &worker])?.parse()?;
-    let path = hops.folder.path().to_owned();
+    let path = hops.directory.path().to_owned();
     local::run(async move {
         let endpoint = bind(&path, "client")?;
         let mut way = dial(&endpoint, leader).await?;
@@ -125,11 +125,11 @@ pub(crate) fn be_hop(words: &[String]) -> ExitCode {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let run = || -> anyhow::Result<()> {
         match words[..] {
-            [folder, "follower", name] => follow(folder.into(), name.into()),
-            [folder, "worker", name] => work(folder.into(), name.into()),
-            [folder, "leader", name, one, two, worker] => {
+            [directory, "follower", name] => follow(directory.into(), name.into()),
+            [directory, "worker", name] => work(directory.into(), name.into()),
+            [directory, "leader", name, one, two, worker] => {
                 let addresses = [one.parse()?, two.parse()?, worker.parse()?];
-                lead(folder.into(), name.into(), addresses)
+                lead(directory.into(), name.into(), addresses)
             }
             _ => bail!("{words:?} is no process on the way"),
         }
@@ -144,8 +144,8 @@ pub(crate) fn be_hop(words: &[String]) -> ExitCode {
 }
 
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-fn bind(folder: &Path, name: &str) -> anyhow::Result<Endpoint> {
-    let authority = Authority::load(&folder.join("authority"))?;
+fn bind(directory: &Path, name: &str) -> anyhow::Result<Endpoint> {
+    let authority = Authority::load(&directory.join("authority"))?;
     let now = SystemTime::now();
     let files = authority.issue(Role::Worker, name, Validity::days(now, 1), PathBuf::from(name))?;
     let identity = Identity::verify(&files, now)?;
@@ -171,10 +171,10 @@ async fn arrival(endpoint: &Endpoint) -> anyhow::Result<Way> {
 }
 
 /// A follower: appends each entry to a log, fsyncs it, and acknowledges it.
-fn follow(folder: PathBuf, name: String) -> anyhow::Result<()> {
-    let mut log = File::create_new(folder.join(&name))?;
+fn follow(directory: PathBuf, name: String) -> anyhow::Result<()> {
+    let mut log = File::create_new(directory.join(&name))?;
     local::run(async move {
-        let endpoint = bind(&folder, &name)?;
+        let endpoint = bind(&directory, &name)?;
         let mut leader = arrival(&endpoint).await?;
         loop {
             let entry = leader.hear().await?;
@@ -190,8 +190,8 @@ fn append(log: &mut File) -> anyhow::Result<()> {
 }
 
 /// A worker: passes each order to an executor that does nothing, and reports back.
-fn work(folder: PathBuf, name: String) -> anyhow::Result<()> {
-    let path = folder.join("executor");
+fn work(directory: PathBuf, name: String) -> anyhow::Result<()> {
+    let path = directory.join("executor");
     let listener = UnixListener::bind(&path)?;
     let mut executor = Command::new(std::env::current_exe()?)
         .args([AS_PEER.as_ref(), path.as_os_str()])
@@ -200,7 +200,7 @@ fn work(folder: PathBuf, name: String) -> anyhow::Result<()> {
     let (stream, _) = listener.accept()?;
     stream.set_nonblocking(true)?;
     let worked = local::run(async move {
-        let endpoint = bind(&folder, &name)?;
+        let endpoint = bind(&directory, &name)?;
         let mut socket = tokio::net::UnixStream::from_std(stream)?;
         let mut leader = arrival(&endpoint).await?;
         loop {
@@ -216,10 +216,10 @@ fn work(folder: PathBuf, name: String) -> anyhow::Result<()> {
 }
 
 /// The leader: commits each call, sends it to the worker, commits the report, and answers the client.
-fn lead(folder: PathBuf, name: String, addresses: [SocketAddr; 3]) -> anyhow::Result<()> {
-    let mut disk = File::create_new(folder.join(&name))?;
+fn lead(directory: PathBuf, name: String, addresses: [SocketAddr; 3]) -> anyhow::Result<()> {
+    let mut disk = File::create_new(directory.join(&name))?;
     local::run(async move {
-        let endpoint = bind(&folder, &name)?;
+        let endpoint = bind(&directory, &name)?;
         let [one, two, worker] = addresses;
         // These channels stay short: one entry is in flight at a time, and three disks write it.
         let (acknowledge, acknowledged) = mpsc::unbounded_channel();

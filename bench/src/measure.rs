@@ -127,20 +127,20 @@ pub(crate) fn complain(error: &anyhow::Error) {
 struct Peer {
     process: Child,
     /// The directory of its socket.
-    _folder: TempDir,
+    _directory: TempDir,
 }
 
 impl Peer {
     /// Starts the process, and returns the listener that it connects to.
     fn spawn() -> anyhow::Result<(Self, UnixListener)> {
-        let folder = tempfile::tempdir()?;
-        let path = folder.path().join("socket");
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("socket");
         let listener = UnixListener::bind(&path)?;
         let process = Command::new(std::env::current_exe()?)
             .args([AS_PEER.as_ref(), path.as_os_str()])
             .spawn()
             .context("cannot start the other end")?;
-        Ok((Self { process, _folder: folder }, listener))
+        Ok((Self { process, _directory: directory }, listener))
     }
 }
 

@@ -84,18 +84,18 @@ pub(crate) struct Traffic {
     pub(crate) received_bytes: u64,
 }
 
-/// The nodes of one measurement, and the folder in which they have their stores.
+/// The nodes of one measurement, and the directory in which they have their stores.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    folder: TempDir,
+    directory: TempDir,
     started: u8,
 }
 
 impl Nodes {
     pub(crate) fn new() -> anyhow::Result<Self> {
-        let folder = tempfile::tempdir()?;
-        Authority::create(ClusterId([1; 16]))?.save(&folder.path().join("authority"))?;
-        Ok(Self { folder, started: 0 })
+        let directory = tempfile::tempdir()?;
+        Authority::create(ClusterId([1; 16]))?.save(&directory.path().join("authority"))?;
+        Ok(Self { directory, started: 0 })
     }
 
     /// Starts another node, on an address of its own.
@@ -103,13 +103,13 @@ impl Nodes {
         self.started += 1;
         let (number, name) = (self.started, format!("node-{}", self.started));
         let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 1, number));
-        Node::start(self.folder.path(), name, ip)
+        Node::start(self.directory.path(), name, ip)
     }
 
     /// Touches as much memory as a blob will need, and frees it. A virtual machine gets memory from its host on first touch, and
     /// soon loses it again. Without this, the next measurement would include that cost.
     pub(crate) fn touch_memory(&self, blob_bytes: u64) -> anyhow::Result<()> {
-        let mut file = tempfile::tempfile_in(&self.folder)?;
+        let mut file = tempfile::tempfile_in(&self.directory)?;
         let bytes = blob_bytes / 4 * 5;
         fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
         let chunk = vec![1; CHUNK_BYTES as usize];
@@ -128,9 +128,9 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    fn start(folder: &Path, name: String, ip: IpAddr) -> anyhow::Result<Self> {
+    fn start(directory: &Path, name: String, ip: IpAddr) -> anyhow::Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
-            .args([AS_NODE.as_ref(), folder.as_os_str()])
+            .args([AS_NODE.as_ref(), directory.as_os_str()])
             .args([name.clone(), ip.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

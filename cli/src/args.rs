@@ -148,7 +148,7 @@ pub(crate) enum Cache {
 #[command(mut_arg("cluster", optional))]
 pub(crate) struct QueryCache {
     /// The directory in which programs cache results when they run without a cluster [default, if no cluster is named:
-    /// ALLHANDS_CACHE, else `allhands` in the user's cache folder]
+    /// ALLHANDS_CACHE, else `allhands` in the user's cache directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
@@ -219,7 +219,7 @@ pub(crate) struct Coordinator {
     /// This coordinator's number; its identity must be `coordinator-ID`
     #[arg(long, value_name = "ID", value_parser = coordinator_id)]
     pub(crate) id: CoordinatorId,
-    /// The identity folder, created by `allhands init`
+    /// The identity directory, created by `allhands init`
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
     /// The UDP address to listen on
@@ -289,7 +289,7 @@ pub(crate) struct Worker {
         value_parser = addresses
     )]
     pub(crate) coordinators: Vec<String>,
-    /// The identity folder, created by `allhands init` [default: `identity` in --dir]
+    /// The identity directory, created by `allhands init` [default: `identity` in --dir]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// A token from `allhands token create`, used to get the identity if there is none yet
@@ -400,7 +400,7 @@ pub(crate) struct Query {
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
-    /// The folder with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs. By
+    /// The directory with the certificate and key to connect with; an admin can access all jobs, a client only its own jobs. By
     /// default, admin identities are tried first: CLUSTER_DIR/admin, $ALLHANDS_IDENTITY, $ALLHANDS_IDENTITY/../admin. Without
     /// one, $ALLHANDS_IDENTITY is used if set, else CLUSTER_DIR/client
     #[arg(long, value_name = "DIR")]

@@ -30,7 +30,7 @@ struct InitReport {
     dir: PathBuf,
     addresses: Vec<String>,
     identities: Vec<IdentityView>,
-    /// The folder with an issuer that coordinators do not have yet.
+    /// The directory with a newly created issuer, which must still be copied to the coordinators.
     issuer: Option<PathBuf>,
     #[serde(skip)]
     is_new: bool,
@@ -188,7 +188,7 @@ impl<'a> Issuer<'a> {
         directory::write_private(&files.place.join("cert.pem"), &files.cert_pem)
     }
 
-    /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator folders here.
+    /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator directories here.
     fn delegate(&self) -> anyhow::Result<()> {
         self.authority.delegate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
@@ -200,7 +200,7 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Copies the issuer's files, if the cluster has them, into a coordinator's folder.
+    /// Copies the issuer's files, if the cluster has them, into a coordinator's directory.
     fn install_issuer(&self, coordinator: &Path) -> anyhow::Result<()> {
         for file in issuing::FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
@@ -253,12 +253,12 @@ impl InitReport {
 impl Display for InitReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let dir = self.dir.display();
-        if let Some(folder) = &self.issuer {
+        if let Some(directory) = &self.issuer {
             writeln!(
                 f,
                 "{}/issuer.pem, issuer.key  copy both into the folder of each coordinator's \
                  identity, and restart the coordinators",
-                folder.display()
+                directory.display()
             )?;
         }
         if !self.is_new {

@@ -1,6 +1,6 @@
 //! Exchanges a token for an identity: at a worker's first start, and in `allhands join` for programs.
 //!
-//! The identity's folder is created atomically. Once it exists, the token is not used again.
+//! The identity's directory is created atomically. Once it exists, the token is not used again.
 
 use std::fmt::{self, Display};
 use std::fs;
@@ -30,24 +30,24 @@ const METADATA: &str = "http://169.254.169.254";
 /// How long to look for a leader: at boot the network may take a while.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Returns the folder of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
+/// Returns the directory of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
 pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Result<PathBuf> {
-    let folder = command.identity.clone().unwrap_or_else(|| command.dir.join("identity"));
-    if folder.exists() {
-        return Ok(folder);
+    let directory = command.identity.clone().unwrap_or_else(|| command.dir.join("identity"));
+    if directory.exists() {
+        return Ok(directory);
     }
     let token = command.token.with_context(|| {
         format!(
             "there is no identity in {}: pass an identity's folder as --identity, or a token \
              from `allhands token create` as --token",
-            folder.display()
+            directory.display()
         )
     })?;
     let named = identity_name(command.name.as_deref().unwrap_or(host));
     let newcomer = Newcomer { token, role: Role::Worker, name: named };
-    obtain_identity(&newcomer, &command.coordinators.join(","), &folder, mode)?;
-    tracing::info!(identity = %folder.display(), "obtained an identity with the token");
-    Ok(folder)
+    obtain_identity(&newcomer, &command.coordinators.join(","), &directory, mode)?;
+    tracing::info!(identity = %directory.display(), "obtained an identity with the token");
+    Ok(directory)
 }
 
 /// Turns a host name into a valid identity name.
@@ -83,33 +83,33 @@ impl Display for Joined {
     }
 }
 
-/// Gets an identity and saves it in `folder`. The parent directory is created first, because a failure after joining would
+/// Gets an identity and saves it in `directory`. The parent directory is created first, because a failure after joining would
 /// waste the token. A newly created parent is removed again on failure.
 fn obtain_identity(
     newcomer: &Newcomer,
     coordinators: &str,
-    folder: &Path,
+    directory: &Path,
     mode: u32,
 ) -> anyhow::Result<()> {
     let places = place::parse(coordinators)?;
-    let above = folder.parent().context("cannot use the root directory as an identity's folder")?;
+    let above = directory.parent().context("cannot use the root directory as an identity's folder")?;
     let is_new = !above.exists();
     directory::make(above, mode)?;
-    let new = folder.with_added_extension("new");
+    let new = directory.with_added_extension("new");
     let saved = || -> anyhow::Result<()> {
         // Left over from an interrupted run.
         if new.exists() {
             fs::remove_dir_all(&new).with_context(|| cannot("removed", &new))?;
         }
-        // Check that the folder can be written before the token is used.
+        // Check that the directory can be written before the token is used.
         fs::create_dir(&new)
             .and_then(|()| fs::remove_dir(&new))
             .with_context(|| cannot("made", &new))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let files = runtime.block_on(newcomer.join(&places, folder.to_owned(), PATIENCE))?;
+        let files = runtime.block_on(newcomer.join(&places, directory.to_owned(), PATIENCE))?;
         let files = IdentityFiles { place: new.clone(), ..files };
         files.save().with_context(|| cannot("written", &new))?;
-        fs::rename(&new, folder).with_context(|| cannot("made", folder))
+        fs::rename(&new, directory).with_context(|| cannot("made", directory))
     };
     saved().inspect_err(|_| {
         if is_new {

@@ -49,21 +49,21 @@ impl Query {
             );
             text.into_owned()
         };
-        let folder =
+        let identity_dir =
             self.identity.clone().or_else(|| usual_identity(in_directory.then_some(directory)));
-        let folder = folder.context(
+        let identity_dir = identity_dir.context(
             "no identity is given: use --identity DIR with an identity's folder (certificate and \
              key), or name the cluster's directory as --cluster or ALLHANDS_CLUSTER",
         )?;
         let identity =
-            Identity::load(&folder).context("cannot load the identity (certificate and key)")?;
+            Identity::load(&identity_dir).context("cannot load the identity (certificate and key)")?;
         let own = identity.own();
         ensure!(
             [Role::Admin, role].contains(&own.role),
             "{} is the identity of {own}, and only an admin may run this command: give the \
              folder `admin` that `allhands init` made as --identity. A client may use `jobs`, \
              `job`, `stack`, `explain`, `cancel` and `dashboard`",
-            folder.display()
+            identity_dir.display()
         );
         // A gateway may know names that this machine does not.
         let gateways = Gateway::of(&identity, |warning| tracing::warn!("{warning}"));
@@ -98,9 +98,9 @@ fn usual_identity(directory: Option<&Path>) -> Option<PathBuf> {
     let named =
         std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
     let beside_named = || {
-        let folder = named.as_ref()?.canonicalize().ok()?;
-        let is_admin = Identity::load(&folder).ok()?.own().role == Role::Admin;
-        admin_in(folder.parent()?).filter(|_| !is_admin)
+        let identity_dir = named.as_ref()?.canonicalize().ok()?;
+        let is_admin = Identity::load(&identity_dir).ok()?.own().role == Role::Admin;
+        admin_in(identity_dir.parent()?).filter(|_| !is_admin)
     };
     let admin = directory.and_then(admin_in).or_else(beside_named);
     admin.or(named).or_else(|| directory.map(client_in))

@@ -77,14 +77,14 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     }
     // An executor that runs as another user must reach its program and its socket.
     let mode = if changes_user(command) { PASSABLE } else { PRIVATE };
-    let folder = join::identity(command, mode, &host_name())?;
+    let identity_dir = join::identity(command, mode, &host_name())?;
     let identity =
-        Identity::load(&folder).context("cannot load the identity (certificate and key)")?;
+        Identity::load(&identity_dir).context("cannot load the identity (certificate and key)")?;
     let own = identity.own();
     ensure!(
         own.role == Role::Worker,
         "{} is the identity of {own}, not of a worker: `allhands init DIR --add worker:NAME` issues one",
-        folder.display()
+        identity_dir.display()
     );
     directory::make(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;

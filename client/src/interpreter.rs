@@ -307,7 +307,7 @@ pub struct Hooks {
     pub forget: fn([u8; 16]),
     /// Calls its argument with the interpreter's lock.
     pub locked: fn(&mut dyn FnMut()),
-    /// The folders of the interpreter and its packages.
+    /// The directories of the interpreter and its packages.
     pub installation: fn() -> Vec<PathBuf>,
 }
 

@@ -31,7 +31,7 @@ pub struct BatchOptions {
     pub trees: Trees,
     /// Whether a task that takes far longer than its peers starts again on an idle worker.
     pub speculates: bool,
-    /// The files and folders that come back from its tasks: a list of absolute paths, in hexadecimal.
+    /// The files and directories that come back from its tasks: a list of absolute paths, in hexadecimal.
     pub outputs: Option<String>,
 }
 

@@ -25,12 +25,12 @@ pub enum Outputs<'a> {
     Stored(BlobRef),
 }
 
-/// A file or folder in an archive.
+/// A file or directory in an archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Absolute, as on the program's machine.
     pub path: Vec<u8>,
-    /// `None` for a folder.
+    /// `None` for a directory.
     pub file: Option<Contents>,
 }
 

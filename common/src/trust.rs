@@ -128,7 +128,7 @@ pub enum TrustError {
     Full { count: u32, what: String },
 }
 
-/// Longest name: it becomes a folder and part of a URI; 63 bytes is what a host name's label may have.
+/// Longest name: it becomes a directory and part of a URI; 63 bytes is what a host name's label may have.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Whether `name` is a valid name for an identity.

@@ -18,7 +18,7 @@ pub struct Config {
     pub id: CoordinatorId,
     /// Its certificate.
     pub identity: Identity,
-    /// The folder of the identity. It also records which data directory was used last.
+    /// The directory of the identity. It also records which data directory was used last.
     pub identity_dir: PathBuf,
     /// Where it listens.
     pub listen: SocketAddr,

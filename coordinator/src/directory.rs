@@ -14,7 +14,7 @@ use allhands_common::net::random;
 use allhands_os::disk::{Disk as _, RealDisk};
 
 const INCARNATION: &str = "incarnation";
-/// The file in the identity's folder that names the last directory.
+/// The file in the identity's directory that names the last directory.
 const MARK: &str = "data";
 
 /// How far the log in a directory may be relied on.
@@ -81,7 +81,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Opens `dir` if the mark in the folder `identity` names it, or if there is no mark. `is_lost` also allows an empty `dir`.
+    /// Opens `dir` if the marker file in the directory `identity` names it, or if there is no marker file. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
         let (path, mark) = (dir.join(INCARNATION), identity.join(MARK));
         let recorded = read(&path)?.and_then(|text| parse(&text));
@@ -188,7 +188,7 @@ fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
 mod tests {
     use super::*;
 
-    /// Two data directories and an identity's folder.
+    /// Two data directories and an identity's directory.
     fn directories() -> (tempfile::TempDir, [PathBuf; 3]) {
         let root = tempfile::tempdir().unwrap();
         let all = ["first", "second", "identity"].map(|name| root.path().join(name));

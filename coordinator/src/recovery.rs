@@ -80,7 +80,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the data in `dir` of the coordinator `identity`, whose folder is `identity_dir`.
+    /// Opens the data in `dir` of the coordinator `identity`, whose directory is `identity_dir`.
     ///
     /// # Errors
     /// The coordinator has no data there, or has used another directory since.

@@ -35,8 +35,8 @@ fn count(path: PathBuf, row: u32) -> Result<(), Failure> {
 
 #[allhands::main]
 fn main() -> Result<(), Failure> {
-    let folder = tempfile::tempdir()?;
-    let path = folder.path().join("counters.sqlite");
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("counters.sqlite");
     let connection = open(&path)?;
     connection
         .execute_batch("CREATE TABLE counters (id INTEGER PRIMARY KEY, value INTEGER NOT NULL)")?;

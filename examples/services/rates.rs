@@ -1,5 +1,4 @@
-//! An exchange rate is asked for once, whoever wants it: what `#[task(cache)]` returns is kept by the cluster, or, where
-//! there is none, in this user's cache folder.
+//! An exchange rate is fetched only once, however many callers want it. The result of a `#[task(cache)]` is kept by the cluster or, without one, in this user's cache directory.
 //!
 //! ```text
 //! cargo run --release --example rates --features services

@@ -1,4 +1,4 @@
-//! How examples are tested: as programs, with a folder and a cache of their own.
+//! How examples are tested: as programs, with a directory and a cache of their own.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::path::PathBuf;
@@ -16,24 +16,24 @@ pub fn run_to_its_end(name: &str) -> (String, String) {
 
 /// As [`run_to_its_end`], with a command line.
 pub fn run_with(name: &str, arguments: &[&str]) -> (String, String) {
-    let mut folder: PathBuf = std::env::current_exe().unwrap();
-    folder.pop();
-    if folder.ends_with("deps") {
-        folder.pop();
+    let mut directory: PathBuf = std::env::current_exe().unwrap();
+    directory.pop();
+    if directory.ends_with("deps") {
+        directory.pop();
     }
-    let program = folder.join("examples").join(name);
-    let (folder, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let program = directory.join("examples").join(name);
+    let (directory, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let output = Command::new(&program)
         .args(arguments)
         .env_remove("ALLHANDS_CLUSTER")
-        .env("TMPDIR", folder.path())
+        .env("TMPDIR", directory.path())
         .env("ALLHANDS_CACHE", cache.path())
         .output()
         .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
     let text = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{name}: {}\n{text}\n{errors}", output.status);
-    let left: Vec<_> = folder.path().read_dir().unwrap().collect();
+    let left: Vec<_> = directory.path().read_dir().unwrap().collect();
     assert!(left.is_empty(), "{name} leaves {left:?}");
     (text, errors)
 }

@@ -95,8 +95,8 @@ fn forget(batch: [u8; 16]) {
 }
 
 fn installation() -> Vec<PathBuf> {
-    let folder = |name| Python::attach(|py| py.import("sys")?.getattr(name)?.extract());
-    ["prefix", "base_prefix"].into_iter().flat_map(folder).collect()
+    let directory = |name| Python::attach(|py| py.import("sys")?.getattr(name)?.extract());
+    ["prefix", "base_prefix"].into_iter().flat_map(directory).collect()
 }
 
 /// Runs a single call.

@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(4);
 /// More than a file system stores in a file's inode.
 const PROBE: [u8; 4096] = [0; 4096];
 
-/// Probes the folder of `store` and `scratch`, and reports each change until the receiver is dropped.
+/// Probes the directory of `store` and `scratch`, and reports each change until the receiver is dropped.
 pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<DiskFault>> {
     let (changes, receiver) = mpsc::channel(1);
     let data = store.dir().parent().unwrap_or_else(|| store.dir()).to_owned();
@@ -45,25 +45,25 @@ struct Reporter {
 }
 
 impl Reporter {
-    /// Writes a file in `folder`, and reports it meanwhile if that hangs. On a full disk, `store` evicts what nobody needs.
-    async fn probe(&mut self, folder: &Path, store: Option<Store>) -> Option<DiskFault> {
+    /// Writes a file in `directory`, and reports it meanwhile if that hangs. On a full disk, `store` evicts what nobody needs.
+    async fn probe(&mut self, directory: &Path, store: Option<Store>) -> Option<DiskFault> {
         let (done, mut written) = oneshot::channel();
-        let file = folder.join("probe");
+        let file = directory.join("probe");
         let evicts = move || store.as_ref().is_some_and(Store::evict_one);
         // Not on a runtime's blocking pool: the process could not exit while it hangs.
         let thread = thread::Builder::new().name("allhands-probe".into());
         thread.spawn(move || _ = done.send(write(&file, evicts))).ok()?;
-        let folder = folder.display();
+        let directory = directory.display();
         let written = match timeout(PATIENCE, &mut written).await {
             Ok(written) => written,
             Err(_) => {
-                let what = format!("its disk hangs: a write in {folder} does not end");
+                let what = format!("its disk hangs: a write in {directory} does not end");
                 self.report(Some(DiskFault { what, hangs: true })).await;
                 written.await
             }
         };
         let error = written.ok()?.err()?;
-        Some(DiskFault { what: format!("its disk fails: {error}, in {folder}"), hangs: false })
+        Some(DiskFault { what: format!("its disk fails: {error}, in {directory}"), hangs: false })
     }
 
     async fn report(&mut self, fault: Option<DiskFault>) {

@@ -65,7 +65,7 @@ pub struct Bulk {
     pub addresses: Vec<SocketAddr>,
     /// Where chunks are kept.
     pub store: Store,
-    /// The folder of programs, whose chunks other workers fetch too.
+    /// The directory of programs, whose chunks other workers fetch too.
     pub programs: Option<PathBuf>,
     /// This process's temporary directory, through which other stores on this machine find this one. `None` disables that.
     pub scratch: Option<PathBuf>,

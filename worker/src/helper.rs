@@ -40,7 +40,7 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
 #[expect(clippy::print_stderr, reason = "the worker reads its last words there")]
 pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
     let mut args = args.into_iter().peekable();
-    let error = match std::env::var_os(VIEW).map(|folder| view::enter(folder.as_ref())) {
+    let error = match std::env::var_os(VIEW).map(|directory| view::enter(directory.as_ref())) {
         Some(Err(error)) => error.to_string(),
         Some(Ok(())) if args.peek().is_none() => std::process::exit(0),
         Some(Ok(())) | None => become_program(args),
@@ -69,12 +69,12 @@ fn become_program(mut args: impl Iterator<Item = OsString>) -> String {
     }
     let mut command = Command::new(&program);
     let ours = std::env::var_os(libraries_variable(LIBRARIES_TREE)).filter(|it| !it.is_empty());
-    if let Some(mut folders) = ours {
+    if let Some(mut directories) = ours {
         std::env::var_os("LD_LIBRARY_PATH").into_iter().for_each(|theirs| {
-            folders.push(":");
-            folders.push(theirs);
+            directories.push(":");
+            directories.push(theirs);
         });
-        command.env("LD_LIBRARY_PATH", folders);
+        command.env("LD_LIBRARY_PATH", directories);
     }
     let error = command.arg0(name).env_remove(VIEW).exec();
     format!("cannot execute {}: {error}", program.to_string_lossy())

@@ -140,9 +140,9 @@ pub async fn run(
     allow_files_for(agent.resources.cpus);
     let trees = match (&launch, &plane) {
         (Launch::Stored(stored), Some(plane)) => {
-            let folder = stored.programs.with_file_name("trees");
+            let directory = stored.programs.with_file_name("trees");
             let trees = Trees::open(
-                &folder,
+                &directory,
                 plane.fetcher(),
                 stored.users.clone(),
                 stored.paths.clone(),

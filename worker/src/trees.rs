@@ -127,16 +127,16 @@ impl From<io::Error> for TreeError {
 }
 
 impl Trees {
-    /// Opens the shelf in `folder`. Blocks.
+    /// Opens the shelf in `directory`. Blocks.
     pub(crate) fn open(
-        folder: &Path,
+        directory: &Path,
         fetcher: Fetcher,
         users: Users,
         paths: Paths,
         agent: &AgentConfig,
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
-        let shelf = Shelf::open(folder, &store)?;
+        let shelf = Shelf::open(directory, &store)?;
         let (worker, glibc) = (agent.name.clone(), agent.platform.glibc);
         let (answers, leases) = (broadcast::Sender::new(ANSWERS_MAX), RefCell::default());
         Ok(Self {
@@ -190,7 +190,7 @@ impl Trees {
                 Some(_) if is_laid_out => Style::Original,
                 Some(_) | None => Style::Relocated,
             };
-            // Equal folders for outputs would not be the program's.
+            // With outputs, an equal local copy will not do: what tasks write there would not reach the program.
             let may_be_equal = variable != FILES_TREE || spawn.options.outputs.is_none();
             let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
             let find = self.place(spawn, listing, stamp, style, may_be_equal);
@@ -340,7 +340,7 @@ fn variables(tree: &str, copied: Option<&Copied>, in_place: String) -> [(String,
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),
         Some(Copied { item, listing, style }) => {
-            let in_copy = |folder| within(&item.root(), folder).display().to_string();
+            let in_copy = |directory| within(&item.root(), directory).display().to_string();
             let copy = item.root().display().to_string();
             let root = if *style == Style::Relocated { copy.clone() } else { String::new() };
             (root, copy, listing.libraries.iter().map(in_copy).collect::<Vec<_>>().join(":"))

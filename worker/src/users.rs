@@ -114,9 +114,9 @@ mod tests {
 
     #[test]
     fn each_client_identity_gets_a_unique_and_stable_unix_user_id() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let open =
-            || Users::of_identities(7..=9, folder.path().join("users"), |id| id == 8).unwrap();
+            || Users::of_identities(7..=9, directory.path().join("users"), |id| id == 8).unwrap();
         let users = open();
         let [ann, bob] = ["ann", "bob"].map(|name| users.of(name).unwrap().unwrap());
         assert_eq!((ann.min(bob), ann.max(bob)), ((7, 7), (9, 9)));

@@ -1,4 +1,4 @@
-//! An executor's *workspace*: the private folder in which its tasks run if the worker lacks the program's directory, and the
+//! An executor's *workspace*: the private directory in which its tasks run if the worker lacks the program's directory, and the
 //! mounts that give the program's files their own paths. It ends with the executor.
 //!
 //! ```text
@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_agent::Spawn;
 use allhands_common::options::surroundings::{
-    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_FOLDERS, RELOCATES, VIEW, WORKSPACE,
+    COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_DIRECTORIES, RELOCATES, VIEW, WORKSPACE,
     WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
@@ -40,10 +40,10 @@ use crate::trees::{Copied, Provided, blocking};
 use layout::Layout;
 use wants::{Want, Wants};
 
-/// A workspace. The default has no folder: its executor uses the machine as it is.
+/// A workspace. The default has no directory: its executor uses the machine as it is.
 #[derive(Debug, Default)]
 pub(crate) struct Workspace {
-    folder: Option<Directory>,
+    directory: Option<Directory>,
     variables: Variables,
 }
 
@@ -53,16 +53,16 @@ struct Plan {
     private: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
     copies: Vec<Copied>,
-    /// Folders of the worker that the executor needs.
+    /// Directories of the worker that the executor needs.
     own: [PathBuf; 2],
     user: Option<User>,
     relocates: bool,
 }
 
 impl Workspace {
-    /// Makes the workspace of an executor in `folder`, if it needs one. `own` are folders of the worker that must stay visible.
+    /// Makes the workspace of an executor in `workspace_dir`, if it needs one. The `worker_directories` must stay visible.
     pub(crate) async fn make(
-        folder: PathBuf,
+        workspace_dir: PathBuf,
         spawn: &Spawn,
         Provided { directory, copies, .. }: &Provided,
         user: Option<User>,
@@ -84,7 +84,7 @@ impl Workspace {
         let plan = Plan {
             private: directory
                 .into_iter()
-                .chain(list(spawn.options.variable(MODULE_FOLDERS)))
+                .chain(list(spawn.options.variable(MODULE_DIRECTORIES)))
                 .collect(),
             outputs: list(spawn.options.outputs.as_deref()),
             copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
@@ -95,7 +95,7 @@ impl Workspace {
         if let Paths::Relocated(why) = paths {
             workspace.variables.push((RELOCATES.into(), why.clone()));
         }
-        let made = blocking(move || workspace.fill(folder, &plan).map(|()| workspace)).await;
+        let made = blocking(move || workspace.fill(workspace_dir, &plan).map(|()| workspace)).await;
         made.map_err(|error| {
             io::Error::new(error.kind(), format!("cannot set up the folder for its tasks: {error}"))
         })
@@ -111,11 +111,11 @@ impl Workspace {
         self.variables.push((name.into(), paths.join(":")));
     }
 
-    fn fill(&mut self, folder: PathBuf, plan: &Plan) -> io::Result<()> {
+    fn fill(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
         let Plan { private, outputs, copies, own, user, relocates } = plan;
-        prepare(&folder)?;
-        self.folder = Some(Directory::make(folder.clone())?);
-        let (root, mut wants) = (folder.join(WORKSPACE_ROOT), Wants::default());
+        prepare(&directory)?;
+        self.directory = Some(Directory::make(directory.clone())?);
+        let (root, mut wants) = (directory.join(WORKSPACE_ROOT), Wants::default());
         let laid_out = || copies.iter().filter(|copied| copied.style == Style::Original);
         laid_out().try_for_each(|copied| wants.add_tree(copied))?;
         private.iter().try_for_each(|path| wants.add_private(path))?;
@@ -133,31 +133,31 @@ impl Workspace {
         if binds.iter().any(|bind| bind.from != bind.to) {
             let covered =
                 laid_out().flat_map(covered_packages).enumerate().map(|(number, from)| {
-                    let to = folder.join(format!("covered/{number}"));
-                    make_folders(&to)?;
+                    let to = directory.join(format!("covered/{number}"));
+                    make_directories(&to)?;
                     binds.push(Bind { kind: Kind::IfThere, from, to: to.clone() });
                     Ok(to)
                 });
             let covered = covered.collect::<io::Result<Vec<_>>>()?;
             self.set(COVERED_PACKAGES, &covered);
-            view::describe(&folder, &binds)?;
-            self.set(VIEW, std::slice::from_ref(&folder));
+            view::describe(&directory, &binds)?;
+            self.set(VIEW, std::slice::from_ref(&directory));
         }
         if !private.is_empty() {
-            write_paths(&folder.join(WORKSPACE_PRIVATE), lost_in.iter())?;
-            write_paths(&folder.join(WORKSPACE_FOREIGN), foreign.iter())?;
-            write_paths(&folder.join(WORKSPACE_COPIES), wants.copies())?;
-            self.set(WORKSPACE, std::slice::from_ref(&folder));
+            write_paths(&directory.join(WORKSPACE_PRIVATE), lost_in.iter())?;
+            write_paths(&directory.join(WORKSPACE_FOREIGN), foreign.iter())?;
+            write_paths(&directory.join(WORKSPACE_COPIES), wants.copies())?;
+            self.set(WORKSPACE, std::slice::from_ref(&directory));
             self.set(&root_variable(FILES_TREE), relocates.then_some(root).as_slice());
         }
         if copies.iter().any(|copied| !copied.listing.libraries.is_empty()) {
-            let libraries = command_libraries(copies, &folder.join("libraries"))?;
+            let libraries = command_libraries(copies, &directory.join("libraries"))?;
             self.set(COMMAND_LIBRARIES, &libraries);
         }
         // Only now may the tasks' user come in: root has followed no link of theirs.
         if let Some((_, group)) = user {
-            chown(&folder, None, Some(*group))?;
-            fs::set_permissions(&folder, Permissions::from_mode(0o710))?;
+            chown(&directory, None, Some(*group))?;
+            fs::set_permissions(&directory, Permissions::from_mode(0o710))?;
         }
         Ok(())
     }
@@ -165,9 +165,9 @@ impl Workspace {
 
 impl Drop for Workspace {
     fn drop(&mut self) {
-        if let Some(folder) = self.folder.take() {
+        if let Some(directory) = self.directory.take() {
             // Removing it takes time, and the runtime may be shutting down.
-            _ = std::thread::Builder::new().name("allhands-remove".into()).spawn(|| drop(folder));
+            _ = std::thread::Builder::new().name("allhands-remove".into()).spawn(|| drop(directory));
         }
     }
 }
@@ -179,30 +179,30 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
 }
 
 /// Describes a view in which all stays as it is.
-pub(crate) fn describe_plain_view(folder: &Path) -> io::Result<()> {
-    prepare(folder)?;
-    make_folders(folder)?;
-    view::describe(folder, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
+pub(crate) fn describe_plain_view(directory: &Path) -> io::Result<()> {
+    prepare(directory)?;
+    make_directories(directory)?;
+    view::describe(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
 }
 
-/// Makes the folder above a workspace, which others may pass but not list.
-fn prepare(folder: &Path) -> io::Result<()> {
-    let all = folder.parent().unwrap_or(folder);
+/// Makes the directory above a workspace, which others may pass but not list.
+fn prepare(directory: &Path) -> io::Result<()> {
+    let all = directory.parent().unwrap_or(directory);
     DirBuilder::new().recursive(true).mode(0o711).create(all)?;
     fs::set_permissions(all, Permissions::from_mode(0o711))
 }
 
-/// Makes `path` and the folders above it, readable for all whatever the umask is.
-fn make_folders(path: &Path) -> io::Result<()> {
+/// Makes `path` and the directories above it, readable for all whatever the umask is.
+fn make_directories(path: &Path) -> io::Result<()> {
     let missing: Vec<_> =
         path.ancestors().take_while(|one| one.symlink_metadata().is_err()).collect();
-    missing.into_iter().rev().try_for_each(|folder| {
-        fs::create_dir(folder)?;
-        fs::set_permissions(folder, Permissions::from_mode(0o755))
+    missing.into_iter().rev().try_for_each(|directory| {
+        fs::create_dir(directory)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o755))
     })
 }
 
-/// The folders of Python packages that this machine has at the same paths as an environment.
+/// The directories of Python packages that this machine has at the same paths as an environment.
 fn covered_packages(copied: &Copied) -> impl Iterator<Item = PathBuf> + '_ {
     let roots = copied.listing.selection.roots.iter().map(|(path, _)| PathBuf::from(path));
     let is_environment = copied.listing.selection.library_path.is_some();
@@ -212,25 +212,25 @@ fn covered_packages(copied: &Copied) -> impl Iterator<Item = PathBuf> + '_ {
 }
 
 /// The library path of the commands that tasks start. They keep the system libraries of this machine, and get those that it
-/// lacks by links in the new folder `links`.
+/// lacks by links in the new directory `links`.
 fn command_libraries(copies: &[Copied], links: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut folders = Vec::new();
+    let mut directories = Vec::new();
     for Copied { item, listing, .. } in copies {
-        for folder in listing.libraries.iter().map(Path::new) {
-            let copy = within(&item.root(), folder);
-            if !is_of_system(folder) {
-                folders.push(copy);
+        for directory in listing.libraries.iter().map(Path::new) {
+            let copy = within(&item.root(), directory);
+            if !is_of_system(directory) {
+                directories.push(copy);
                 continue;
             }
             for entry in fs::read_dir(&copy).into_iter().flatten().flatten() {
                 let link = links.join(entry.file_name());
-                if !folder.join(entry.file_name()).exists() && link.symlink_metadata().is_err() {
-                    make_folders(links)?;
+                if !directory.join(entry.file_name()).exists() && link.symlink_metadata().is_err() {
+                    make_directories(links)?;
                     symlink(entry.path(), link)?;
                 }
             }
         }
     }
-    folders.extend(links.exists().then(|| links.to_owned()));
-    Ok(folders)
+    directories.extend(links.exists().then(|| links.to_owned()));
+    Ok(directories)
 }

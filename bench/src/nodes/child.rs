@@ -38,15 +38,15 @@ struct Inside {
     transfer: Transfer,
     files: IdentityFiles,
     ip: IpAddr,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 fn run(words: &[String]) -> anyhow::Result<()> {
-    let [folder, name, ip] = words else { bail!("a node needs a folder, a name, an address") };
-    let (folder, ip): (&Path, IpAddr) = (Path::new(folder), ip.parse()?);
-    let authority = Authority::load(&folder.join("authority"))?;
+    let [directory, name, ip] = words else { bail!("a node needs a folder, a name, an address") };
+    let (directory, ip): (&Path, IpAddr) = (Path::new(directory), ip.parse()?);
+    let authority = Authority::load(&directory.join("authority"))?;
     let files = issue(&authority, name)?;
-    let store = Store::open(&folder.join(name), authority.cluster(), u64::MAX / 2)?;
+    let store = Store::open(&directory.join(name), authority.cluster(), u64::MAX / 2)?;
     // The same runtime as a worker's.
     let runtime = node::runtime()?;
     let _inside = runtime.enter();
@@ -56,7 +56,7 @@ fn run(words: &[String]) -> anyhow::Result<()> {
     let config = Config { place, ..Config::default() };
     let options = Options { addresses: vec![address], config };
     let (transfer, _reports) = Transfer::start(endpoint, Arc::new(store.clone()), options);
-    let inside = Arc::new(Inside { store, transfer, files, ip, folder: folder.into() });
+    let inside = Arc::new(Inside { store, transfer, files, ip, directory: directory.into() });
     say(&Reply::Here { address })?;
     for line in std::io::stdin().lock().lines() {
         let order: Order = serde_json::from_str(&line?)?;
@@ -140,7 +140,7 @@ impl Inside {
                         let hashes = content(bytes, 0);
                         let hashes =
                             hashes.chunks(CHUNK_BYTES as usize).map(blake3::hash).collect();
-                        let keeper = raw::Keeper::start(&self.folder, bytes, hashes)?;
+                        let keeper = raw::Keeper::start(&self.directory, bytes, hashes)?;
                         raw::keep_quinn(bind(&self.files, self.ip)?, address, keeper).await?
                     }
                     super::Raw::Tls => {

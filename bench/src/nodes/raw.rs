@@ -112,11 +112,11 @@ type Arrived = (usize, Vec<Bytes>);
 impl Keeper {
     /// `hashes` are those of the chunks that are to come, which make up `bytes` bytes.
     pub(super) fn start(
-        folder: &Path,
+        directory: &Path,
         bytes: u64,
         hashes: Vec<blake3::Hash>,
     ) -> anyhow::Result<Self> {
-        let file = tempfile::tempfile_in(folder)?;
+        let file = tempfile::tempfile_in(directory)?;
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
         let (chunks, come) = sync_channel::<Arrived>(CHUNKS_WAITING);
         let shared = Arc::new((file, hashes, Mutex::new(come)));

@@ -56,10 +56,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     // Warm up the function `mean` too.
     let small = measured.cluster.put(&[1.0; SLICES])?;
     means(&measured, &small)?;
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     for rep in 0..arguments.repeats {
         let array = array(mib, rep);
-        let path = folder.path().join(format!("array-{rep}"));
+        let path = directory.path().join(format!("array-{rep}"));
         write(&path, &array)?;
         let print = |run: &str, took: Duration| {
             let system = if run == "plain" { "plain" } else { "allhands" };

@@ -84,7 +84,7 @@ fn worker(dev: &Dev) -> anyhow::Result<Pid> {
 
 /// The coordinator process that leads.
 fn leader(dev: &Dev) -> anyhow::Result<Pid> {
-    let Answer::Status(status) = allhands_cli::ask(&dev.folder(), Question::Status)? else {
+    let Answer::Status(status) = allhands_cli::ask(&dev.directory(), Question::Status)? else {
         anyhow::bail!("no leader says how the cluster is");
     };
     let flag = format!(" --id {} ", status.leader);

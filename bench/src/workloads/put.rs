@@ -26,8 +26,8 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let bytes = arguments.mib.unwrap_or(MIB) << 20;
     let content = content(bytes, 0);
     let id = Manifest::of(&content)?.id();
-    let folder = tempfile::tempdir()?;
-    let store = Store::open(&folder.path().join("store"), ClusterId([1; 16]), u64::MAX / 2)?;
+    let directory = tempfile::tempdir()?;
+    let store = Store::open(&directory.path().join("store"), ClusterId([1; 16]), u64::MAX / 2)?;
     for rep in 0..arguments.repeats {
         let print = |system: &str, took: Duration| {
             let mut line = Line::new(system, "put", bytes >> 20, rep, took);
@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             black_box(ChunkId::of(black_box(chunk)));
             Ok(())
         })?;
-        let path = folder.path().join("plain");
+        let path = directory.path().join("plain");
         let file = File::create_new(&path)?;
         let write = by_several(&content, |chunk, at| file.write_all_at(chunk, at))?;
         drop(file);

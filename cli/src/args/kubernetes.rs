@@ -58,7 +58,7 @@ pub(crate) struct Prepare {
     /// The coordinator's mounted Secret
     #[arg(long)]
     pub(crate) secret: PathBuf,
-    /// The writable folder that gets a copy of it
+    /// The writable directory that gets a copy of it
     #[arg(long)]
     pub(crate) identity: PathBuf,
     /// The coordinator's data directory

@@ -60,7 +60,7 @@ pub(crate) struct Recover {
     /// The --dir of a surviving coordinator, which must be stopped
     #[arg(long, value_name = "DIR")]
     pub(crate) from: PathBuf,
-    /// That coordinator's identity folder
+    /// That coordinator's identity directory
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
     /// The numbers of all coordinators except the survivor. Listing them confirms that they are removed from the cluster for good

@@ -94,7 +94,7 @@ pub(crate) enum Identity {
 
 #[derive(Debug, Args)]
 pub(crate) struct RevokeIdentity {
-    /// The identity's name, as `allhands identity ls` lists it, or that of a folder that `allhands init` made
+    /// The identity's name, as `allhands identity ls` lists it, or that of a directory that `allhands init` made
     #[arg(value_parser = name)]
     pub(crate) name: String,
     #[command(flatten)]

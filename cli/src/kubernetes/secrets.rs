@@ -207,9 +207,9 @@ impl Release {
                 Role::Coordinator => (TOKEN_FILE.to_owned(), token.id().to_string().into()),
                 _ => (ADDRESSES_FILE.to_owned(), read(&dir.join(ADDRESSES_FILE))?),
             }]);
-            let folder = dir.join(&name);
-            for file in fs::read_dir(&folder)
-                .with_context(|| format!("cannot read {}", folder.display()))?
+            let directory = dir.join(&name);
+            for file in fs::read_dir(&directory)
+                .with_context(|| format!("cannot read {}", directory.display()))?
             {
                 let file = file?;
                 files.insert(file.file_name().to_string_lossy().into_owned(), read(&file.path())?);

@@ -18,12 +18,12 @@ use crate::launch::slurm;
 use crate::{directory, output};
 
 mod builds;
-mod folder;
+mod cluster_dir;
 mod login;
 mod plan;
 mod ready;
 
-use folder::{Folder, Host};
+use cluster_dir::{ClusterDir, Host};
 use login::Login;
 
 /// Logins at a time. From ten on, the `sshd` of a jump host refuses some.
@@ -53,10 +53,10 @@ pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
 
 fn try_up(command: &Up) -> anyhow::Result<()> {
     check(&command.worker_flags)?;
-    let mut folder = Folder::open(&command.of.path()?)?;
-    let started = start(command, &mut folder);
-    if folder.saved.hosts.is_empty() {
-        folder.remove()?;
+    let mut cluster_dir = ClusterDir::open(&command.of.path()?)?;
+    let started = start(command, &mut cluster_dir);
+    if cluster_dir.saved.hosts.is_empty() {
+        cluster_dir.remove()?;
     }
     started
 }
@@ -71,57 +71,57 @@ fn check(worker_flags: &[String]) -> anyhow::Result<()> {
     bail!("cannot pass the flags after `--` to workers: {cause}")
 }
 
-fn start(command: &Up, folder: &mut Folder) -> anyhow::Result<()> {
+fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     if command.archives.is_empty() {
         // A saved archive may be gone, as after `cargo clean`. Only the hosts that need it should fail.
-        folder.saved.archives.retain(|archive| archive.exists());
+        cluster_dir.saved.archives.retain(|archive| archive.exists());
     } else {
-        folder.saved.archives =
+        cluster_dir.saved.archives =
             command.archives.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
     }
-    let builds = builds::read(&folder.saved.archives)?;
-    folder.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
-    let last_saved_number = folder.saved.numbers;
-    let named = enrol(command, folder)?;
+    let builds = builds::read(&cluster_dir.saved.archives)?;
+    cluster_dir.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
+    let last_saved_number = cluster_dir.saved.numbers;
+    let named = enrol(command, cluster_dir)?;
     ensure!(
-        !folder.saved.hosts.is_empty(),
+        !cluster_dir.saved.hosts.is_empty(),
         "cannot start a cluster without hosts: name them, as in `allhands up node-a node-b`"
     );
     // Before any host has a file, so that `down` finds them all.
-    folder.save()?;
-    let met = side_by_side(folder.saved.hosts.clone(), |host| {
-        meet(folder, &host, &builds).inspect_err(|error| complain("start", &host, error)).ok()
+    cluster_dir.save()?;
+    let met = side_by_side(cluster_dir.saved.hosts.clone(), |host| {
+        meet(cluster_dir, &host, &builds).inspect_err(|error| complain("start", &host, error)).ok()
     });
     let mut met: Vec<Met> = met.into_iter().flatten().collect();
-    let wanted = settle(command, folder, &mut met, &named, last_saved_number);
-    folder.save()?;
+    let wanted = settle(command, cluster_dir, &mut met, &named, last_saved_number);
+    cluster_dir.save()?;
     let wanted = wanted?;
-    write_gateways(folder, &met)?;
+    write_gateways(cluster_dir, &met)?;
 
-    let plans = met.iter().map(|one| folder.plan(&one.host, &one.facts, &one.hash));
+    let plans = met.iter().map(|one| cluster_dir.plan(&one.host, &one.facts, &one.hash));
     let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
     let started = side_by_side(met.iter_mut().zip(plans).collect(), |(one, plan)| {
         let started = one.login.ask::<Report>(&plan);
         started.inspect_err(|error| complain("start", &one.host, error)).is_ok().then_some(one)
     });
-    let joined = ready::wait(folder, started.into_iter().flatten().collect())?;
+    let joined = ready::wait(cluster_dir, started.into_iter().flatten().collect())?;
     side_by_side(met, drop);
     output::say(format_args!(
         "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
-        humantime::format_duration(folder.saved.idle_timeout)
+        humantime::format_duration(cluster_dir.saved.idle_timeout)
     ));
-    output::line(output::export(&folder.dir))?;
+    output::line(output::export(&cluster_dir.dir))?;
     ensure!(joined == wanted, SomeHostsFailed { failed: wanted - joined, of: wanted });
     Ok(())
 }
 
 /// Adds the hosts of the command line or of the allocation to the known ones. Returns their numbers.
-fn enrol(command: &Up, folder: &mut Folder) -> anyhow::Result<Vec<u32>> {
+fn enrol(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
     let job = slurm::job().filter(|_| command.hosts.is_empty());
     let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
     let nodes = nodes.into_iter().map(|(name, gpus)| (Destination { name, address: None }, gpus));
     let hosts = command.hosts.iter().map(|host| (host.clone(), 0));
-    let saved = &mut folder.saved;
+    let saved = &mut cluster_dir.saved;
     saved.idle_timeout = command.idle_timeout.unwrap_or(saved.idle_timeout);
     saved.dedicated |= command.dedicated;
     let mut named = Vec::new();
@@ -144,7 +144,7 @@ fn enrol(command: &Up, folder: &mut Folder) -> anyhow::Result<Vec<u32>> {
     Ok(named)
 }
 
-fn meet(folder: &Folder, host: &Host, builds: &Builds) -> anyhow::Result<Met> {
+fn meet(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Result<Met> {
     let table = builds
         .iter()
         .map(|(machine, build)| format!("{machine} {} {} ", build.hash, build.bytes.len()));
@@ -155,7 +155,7 @@ fn meet(folder: &Folder, host: &Host, builds: &Builds) -> anyhow::Result<Met> {
         ("address", host.address.as_deref().unwrap_or_default()),
     ];
     let script = include_str!("up/up.sh");
-    let mut login = Login::run(host, &folder.saved.id, &folder.logs(), &variables, script)?;
+    let mut login = Login::run(host, &cluster_dir.saved.id, &cluster_dir.logs(), &variables, script)?;
     let build =
         builds.get(&login.hear::<String>(&[])?).context("the host names an unknown processor")?;
     Ok(Met {
@@ -170,12 +170,12 @@ fn meet(folder: &Folder, host: &Host, builds: &Builds) -> anyhow::Result<Met> {
 /// `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
 fn settle(
     command: &Up,
-    folder: &mut Folder,
+    cluster_dir: &mut ClusterDir,
     met: &mut Vec<Met>,
     named: &[u32],
     last_saved_number: u32,
 ) -> anyhow::Result<usize> {
-    let saved = &mut folder.saved;
+    let saved = &mut cluster_dir.saved;
     // A host that does not answer may still have its coordinator.
     let has_coordinator = |(number, _): &(u32, String)| {
         let found = met.iter().find(|one| one.host.number == *number);
@@ -203,7 +203,7 @@ fn settle(
     });
     let asked = command.coordinators.map(|asked| asked as usize);
     if exists && asked.is_none_or(|asked| asked == had) {
-        check_addresses(command, folder)?;
+        check_addresses(command, cluster_dir)?;
         return Ok(wanted);
     }
     let count = asked.unwrap_or_else(|| if named.is_empty() { had.max(1) } else { 1 });
@@ -225,7 +225,7 @@ fn settle(
             "the cluster from the previous `allhands up` is no longer running; starting a new one"
         ));
     }
-    folder.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
+    cluster_dir.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
     Ok(wanted)
 }
 
@@ -247,10 +247,10 @@ fn drop_aliases(met: &mut Vec<Met>, last_saved_number: u32) {
 }
 
 /// Refuses to move a coordinator: the log and all hosts have its address.
-fn check_addresses(command: &Up, folder: &Folder) -> anyhow::Result<()> {
+fn check_addresses(command: &Up, cluster_dir: &ClusterDir) -> anyhow::Result<()> {
     for Destination { name, address } in &command.hosts {
-        let host = folder.saved.hosts.iter().find(|host| host.name == *name);
-        let Some((_, at)) = host.and_then(|host| folder.coordinator_on(host)) else { continue };
+        let host = cluster_dir.saved.hosts.iter().find(|host| host.name == *name);
+        let Some((_, at)) = host.and_then(|host| cluster_dir.coordinator_on(host)) else { continue };
         let stays = address.as_ref().is_none_or(|address| at.starts_with(&format!("{address}:")))
             && command.port.is_none_or(|port| at.ends_with(&format!(":{port}")));
         ensure!(
@@ -263,48 +263,48 @@ fn check_addresses(command: &Up, folder: &Folder) -> anyhow::Result<()> {
 }
 
 /// Names the coordinators' hosts as gateways, as far as `ssh` reaches them now.
-fn write_gateways(folder: &Folder, met: &[Met]) -> anyhow::Result<()> {
-    let usable = |one: &&Met| one.host.job.is_none() && folder.coordinator_on(&one.host).is_some();
+fn write_gateways(cluster_dir: &ClusterDir, met: &[Met]) -> anyhow::Result<()> {
+    let usable = |one: &&Met| one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some();
     let lines = met.iter().filter(usable).map(|one| {
         let command = output::quoted(&one.facts.dir.join("allhands"));
         format!("{}\n", Gateway { host: Some(one.host.name.clone()), command })
     });
     match lines.collect::<String>() {
         text if text.is_empty() => Ok(()),
-        text => directory::write_private(&folder.dir.join(GATEWAYS_FILE), text.as_bytes()),
+        text => directory::write_private(&cluster_dir.dir.join(GATEWAYS_FILE), text.as_bytes()),
     }
 }
 
 pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     let dir = command.path()?;
-    if !Folder::is_at(&dir) {
+    if !ClusterDir::is_at(&dir) {
         output::say(format_args!(
             "{} has no cluster created by `allhands up`: nothing to do",
             dir.display()
         ));
         return Ok(());
     }
-    let mut folder = Folder::open(&dir)?;
-    let left = side_by_side(folder.saved.hosts.clone(), |host| {
+    let mut cluster_dir = ClusterDir::open(&dir)?;
+    let left = side_by_side(cluster_dir.saved.hosts.clone(), |host| {
         let end = || {
             let script = include_str!("up/down.sh");
-            Login::run(&host, &folder.saved.id, &folder.logs(), &[], script)?.hear::<()>(&[])
+            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs(), &[], script)?.hear::<()>(&[])
         };
         let is_gone = host.job.as_deref().is_some_and(slurm::has_ended);
         let failed = (!is_gone).then(end)?.err()?;
         complain("stop", &host, &failed);
         Some(host)
     });
-    folder.saved.hosts = left.into_iter().flatten().collect();
-    if folder.saved.hosts.is_empty() {
-        return folder.remove();
+    cluster_dir.saved.hosts = left.into_iter().flatten().collect();
+    if cluster_dir.saved.hosts.is_empty() {
+        return cluster_dir.remove();
     }
     // What is left is no cluster that `up` could mend.
-    folder.saved.coordinators.clear();
-    folder.save()?;
+    cluster_dir.saved.coordinators.clear();
+    cluster_dir.save()?;
     bail!(
         "the daemons on some hosts could not be stopped (see above): run `allhands down` again later, or remove {} and let those daemons exit at the idle timeout",
-        folder.dir.display()
+        cluster_dir.dir.display()
     )
 }
 

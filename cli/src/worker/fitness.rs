@@ -8,11 +8,11 @@ use anyhow::ensure;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::thread::{CapabilitySet, capabilities};
 
-/// Refuses a `--dir` in whose folder of `programs` nothing can run.
+/// Rejects a `--dir` whose `programs` directory is on a file system that is mounted `noexec`.
 pub(super) fn check_programs(programs: &Path) -> anyhow::Result<()> {
     // It may not exist yet.
     let programs = std::path::absolute(programs)?;
-    let disk = programs.ancestors().find_map(|folder| statvfs(folder).ok());
+    let disk = programs.ancestors().find_map(|directory| statvfs(directory).ok());
     ensure!(
         !disk.is_some_and(|disk| disk.f_flag.contains(StatVfsMountFlags::NOEXEC)),
         "cannot run programs in {}: its file system is mounted noexec; give another --dir",

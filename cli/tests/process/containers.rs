@@ -152,7 +152,7 @@ fn worker_that_is_process_1_reaps_orphans_and_drains() {
 }
 
 #[test]
-fn worker_names_the_temporary_folder_that_it_cannot_write() {
+fn worker_names_the_temporary_directory_that_it_cannot_write() {
     let mut worker =
         allhands(["worker", "--join", "127.0.0.1:1", "--dir", env!("CARGO_TARGET_TMPDIR")]);
     let (_, _, stderr) = run(worker.env("TMPDIR", "/proc"));

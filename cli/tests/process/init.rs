@@ -12,8 +12,8 @@ fn init_creates_a_certificate_authority_and_credentials_for_each_node() {
     command.arg(&dir).args(["--workers", "2", "--json", "--at", "h1:7100,h2:7100,h3:7100"]);
     let made: Value = serde_json::from_str(&output(&mut command)).unwrap();
 
-    let folders = ["coordinator-1", "coordinator-2", "coordinator-3", "worker-1", "worker-2"];
-    for name in folders.into_iter().chain(["client", "admin"]) {
+    let directories = ["coordinator-1", "coordinator-2", "coordinator-3", "worker-1", "worker-2"];
+    for name in directories.into_iter().chain(["client", "admin"]) {
         for file in ["cert.pem", "key.pem", "ca.pem", "reset.key"] {
             assert!(dir.join(name).join(file).is_file(), "{name}/{file}");
         }

@@ -116,9 +116,9 @@ fn init_can_add_an_intermediate_certificate_authority_to_an_existing_cluster() {
     let dir = temporary.path().join("x");
     output(allhands(["init", "--coordinators", "1"]).arg(&dir));
     // As the first release left it.
-    for folder in [&dir, &dir.join("coordinator-1")] {
-        std::fs::remove_file(folder.join("issuer.pem")).unwrap();
-        std::fs::remove_file(folder.join("issuer.key")).unwrap();
+    for directory in [&dir, &dir.join("coordinator-1")] {
+        std::fs::remove_file(directory.join("issuer.pem")).unwrap();
+        std::fs::remove_file(directory.join("issuer.key")).unwrap();
     }
     let mut add = allhands(["init", "--add", "issuer"]);
     let printed = output(add.arg(&dir));

@@ -78,13 +78,13 @@ fn worker_of_another_cluster_exits_with_the_reason() {
 }
 
 #[test]
-fn error_names_an_invalid_credentials_folder() {
+fn error_names_an_invalid_credentials_directory() {
     let temporary = tempfile::tempdir().unwrap();
-    let folder = temporary.path().join("nothing");
+    let directory = temporary.path().join("nothing");
     let mut status = allhands(["status", "--cluster", "127.0.0.1:1", "--identity"]);
-    let (code, _, error) = run(status.arg(&folder));
+    let (code, _, error) = run(status.arg(&directory));
     assert_eq!(code, Some(1));
-    assert!(error.contains(folder.to_str().unwrap()) && error.contains("allhands init"), "{error}");
+    assert!(error.contains(directory.to_str().unwrap()) && error.contains("allhands init"), "{error}");
 }
 
 #[test]

@@ -39,12 +39,12 @@ pub(crate) fn output(command: &mut Command) -> String {
     out
 }
 
-/// Puts a shell script in the place of `ssh`, in a folder of `dir`.
+/// Puts a shell script in the place of `ssh`, in a directory of `dir`.
 pub(crate) fn with_ssh(command: &mut Command, dir: &Path, script: &str) {
     with_stand_in(command, dir, "ssh", script);
 }
 
-/// Puts a shell script in the place of the program `name`, in a folder of `dir`.
+/// Puts a shell script in the place of the program `name`, in a directory of `dir`.
 pub(crate) fn with_stand_in(command: &mut Command, dir: &Path, name: &str, script: &str) {
     let bin = dir.join("bin");
     if !bin.join(name).exists() {
@@ -93,16 +93,16 @@ fn can_hide() -> bool {
     *CAN
 }
 
-/// `command`, for which `folders` are empty. It keeps its user, and is one process.
-fn hide(command: Command, folders: &[PathBuf]) -> Command {
-    if folders.is_empty() || !can_hide() {
+/// `command`, for which `directories` are empty. It keeps its user, and is one process.
+fn hide(command: Command, directories: &[PathBuf]) -> Command {
+    if directories.is_empty() || !can_hide() {
         return command;
     }
     let cover = r#"while [ "$1" != -- ]; do mount -t tmpfs none "$1" || exit; shift; done
         shift; cd /; exec "$@""#;
     let (mut hiding, user, group) = (Command::new("unshare"), geteuid(), getegid());
     hiding.args((!user.is_root()).then_some("--map-root-user"));
-    hiding.args(["--mount", "sh", "-c", cover, "sh"]).args(folders).arg("--");
+    hiding.args(["--mount", "sh", "-c", cover, "sh"]).args(directories).arg("--");
     if !user.is_root() {
         hiding.args(["unshare", &format!("--map-user={user}"), &format!("--map-group={group}")]);
     }
@@ -121,7 +121,7 @@ fn hide(command: Command, folders: &[PathBuf]) -> Command {
 pub(crate) struct Dev {
     process: Child,
     dir: PathBuf,
-    /// The folders that its processes do not see.
+    /// The directories that its processes do not see.
     hidden: Vec<PathBuf>,
     temporary: Option<TempDir>,
 }
@@ -139,13 +139,13 @@ impl Dev {
         dev
     }
 
-    /// As [`start`](Self::start), for a test that needs the folders hidden. If the system cannot hide them, reports a skip and returns `None`.
+    /// As [`start`](Self::start), for a test that needs the directories hidden. If the system cannot hide them, reports a skip and returns `None`.
     #[allow(dead_code, clippy::allow_attributes, reason = "only the cluster's tests need it")]
     pub(crate) fn start_hidden(arguments: &[&str]) -> Option<Self> {
         can_unshare(MOUNT_NAMESPACE).then(|| Self::start(arguments))
     }
 
-    /// A folder for programs, which the workers do not see.
+    /// A directory for programs, which the workers do not see.
     #[allow(dead_code, clippy::allow_attributes, reason = "only the cluster's tests need it")]
     pub(crate) fn laptop(&self) -> &Path {
         &self.hidden[0]
@@ -182,8 +182,8 @@ impl Dev {
     /// What each process has said last, for whoever reads why a test failed.
     #[expect(clippy::print_stderr, reason = "it is read beside the failure")]
     fn last_words(&self) {
-        let folders = [self.dir.clone(), self.dir.join("logs")];
-        let files = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten();
+        let directories = [self.dir.clone(), self.dir.join("logs")];
+        let files = directories.iter().filter_map(|directory| std::fs::read_dir(directory).ok()).flatten();
         for path in files.flatten().map(|entry| entry.path()) {
             if path.extension().is_some_and(|extension| extension == "log") {
                 let logged = std::fs::read(&path).unwrap_or_default();

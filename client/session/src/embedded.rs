@@ -54,7 +54,7 @@ pub(super) struct Embedded {
     results: PathBuf,
     local_store: cache::LocalStore,
     history: Option<(History, ServerHandle)>,
-    _folders: [Directory; 2],
+    _directories: [Directory; 2],
 }
 
 impl Embedded {
@@ -181,9 +181,9 @@ pub(super) fn start(
             _ = workers.set(chain(&error));
         }
     });
-    let folders = [data, scratch];
+    let directories = [data, scratch];
     let embedded =
-        Embedded { coordinator, worker, blobs, results, local_store, history, _folders: folders };
+        Embedded { coordinator, worker, blobs, results, local_store, history, _directories: directories };
     Ok((embedded, client, why))
 }
 

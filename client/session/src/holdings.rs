@@ -38,7 +38,7 @@ struct Shared {
     inventory: Mutex<Inventory>,
     session: Arc<Session>,
     /// Declared last, so that it is removed after the store is closed.
-    _folder: Directory,
+    _directory: Directory,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +105,7 @@ impl From<PutError> for HoldError {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot create a data directory in {}", std::env::temp_dir().display())]
-    Folder(#[source] io::Error),
+    Directory(#[source] io::Error),
     #[error("cannot set up temporary storage")]
     Store(#[from] OpenStoreError),
 }
@@ -123,11 +123,11 @@ pub struct Offered {
 impl Holdings {
     /// Opens an empty store in a temporary directory.
     pub(super) fn open(cluster: ClusterId, session: Arc<Session>) -> Result<Self, OpenError> {
-        let folder = Directory::temporary().map_err(OpenError::Folder)?;
-        let quota_bytes = room_bytes(folder.path()).map_err(OpenError::Folder)?;
-        let store = Store::open(folder.path(), cluster, quota_bytes)?;
+        let directory = Directory::temporary().map_err(OpenError::Directory)?;
+        let quota_bytes = room_bytes(directory.path()).map_err(OpenError::Directory)?;
+        let store = Store::open(directory.path(), cluster, quota_bytes)?;
         let inventory = Mutex::default();
-        Ok(Self(Arc::new(Shared { store, inventory, session, _folder: folder })))
+        Ok(Self(Arc::new(Shared { store, inventory, session, _directory: directory })))
     }
 
     /// Keeps bytes and offers them.

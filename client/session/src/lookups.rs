@@ -137,10 +137,10 @@ fn argument(what: &str, path: &Path) -> String {
     lookups::argument(what, path, SCRIPT.get().is_none())
 }
 
-/// Adds the way to send the file at `path`: by the folder of the working directory that has it.
+/// Appends advice on sending the file at `path`. The advice names the entry of the working directory that contains the file.
 fn advise(path: &Path, what: String) -> (String, String) {
     let near = shown(path);
-    // A file in a named folder has stayed on purpose, and travels only by its own name.
+    // A file inside a listed directory was excluded on purpose, and is sent only if it is listed itself.
     let is_alone = near.is_absolute() || trees::named_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);
     let about = name.parent().filter(|_| name.is_absolute()).unwrap_or(name);

@@ -35,7 +35,7 @@ impl EmbeddedBuilder {
     /// Sets the directory of the result cache, which later programs use too. It must be on a local
     /// disk.
     ///
-    /// The default is `ALLHANDS_CACHE`, or else `allhands` in the user's cache folder.
+    /// The default is `ALLHANDS_CACHE`, or else `allhands` in the user's cache directory.
     pub fn cache(mut self, directory: impl Into<PathBuf>) -> Self {
         self.cache = Some(directory.into());
         self

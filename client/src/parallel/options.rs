@@ -437,16 +437,16 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Adds files or folders that the tasks read. On a cluster they are sent to the workers that lack
+    /// Adds files or directories that the tasks read. On a cluster they are sent to the workers that lack
     /// them, as they are at the start of each run, and tasks open them by their paths.
     ///
-    /// They are read-only there. Credentials, `.env` and `.git` in a folder are left out.
+    /// They are read-only there. Credentials, `.env` and `.git` in a directory are left out.
     pub fn files(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.files.extend(paths.into_iter().map(Into::into));
         self
     }
 
-    /// Adds files or folders that the tasks write. What a task writes there is in this program's
+    /// Adds files or directories that the tasks write. What a task writes there is in this program's
     /// directory before its result is, also if its worker does not see that directory.
     ///
     /// ```no_run
@@ -458,7 +458,7 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// On such a worker, a task finds the folders in its outputs, but only those files that are
+    /// On such a worker, a task finds the directories in its outputs, but only those files that are
     /// named in [`files`](Self::files) too. Two tasks must not write different contents to one path.
     pub fn outputs(mut self, paths: impl IntoIterator<Item: Into<PathBuf>>) -> Self {
         self.options.outputs.extend(paths.into_iter().map(Into::into));

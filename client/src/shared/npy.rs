@@ -279,12 +279,12 @@ mod tests {
 
     #[test]
     fn npy_file_can_be_written_and_then_opened_without_a_copy() {
-        let folder = tempfile::tempdir().unwrap();
-        let raw = folder.path().join("raw");
+        let directory = tempfile::tempdir().unwrap();
+        let raw = directory.path().join("raw");
         let numbers: Vec<f64> = (0..24).map(f64::from).collect();
         std::fs::write(&raw, bytemuck::cast_slice(&numbers)).unwrap();
         let array = Shared::<[f64]>::open(&raw).unwrap().reshape(&[2, 3, 4]).unwrap();
-        let path = folder.path().join("array.npy");
+        let path = directory.path().join("array.npy");
         array.write_npy(&path).unwrap();
         let again = Shared::<[f64]>::open_npy(&path).unwrap();
         assert_eq!((again.shape(), &*again), (vec![2, 3, 4], &numbers[..]));
@@ -309,8 +309,8 @@ mod tests {
 
     #[test]
     fn error_says_whether_an_npy_file_is_truncated_or_is_an_npz_archive() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("array.npy");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("array.npy");
         let error = |path: &Path| Shared::<[f64]>::open_npy(path).unwrap_err().to_string();
         std::fs::write(&path, b"PK\x03\x04 and more of it").unwrap();
         assert!(error(&path).contains("is an .npz archive"), "{}", error(&path));
@@ -325,8 +325,8 @@ mod tests {
 
     #[test]
     fn npy_header_written_by_python_2_is_parsed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("array.npy");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("array.npy");
         let data: Vec<u8> = [1.5f64, 2.5].iter().flat_map(|n| n.to_le_bytes()).collect();
         saved(&path, "'descr': '<f8', 'fortran_order': False, 'shape': (2L,)  ", &data);
         let mut file = File::open(&path).unwrap();

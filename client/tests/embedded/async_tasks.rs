@@ -58,8 +58,8 @@ async fn waits(begun: &Path, gate: Execution<u64>, n: u64) -> Result<(u32, u64, 
 fn thousands_of_async_tasks_wait_without_threads() {
     const TASKS: u64 = 2_000;
     let cluster = one_slot();
-    let (folder, begun) = file();
-    let open = folder.path().join("open");
+    let (directory, begun) = file();
+    let open = directory.path().join("open");
     let gate = cluster.submit(opened::delayed(&open)).unwrap();
     let call = |n| cluster.submit(waits::delayed(&begun, gate.clone(), n)).unwrap();
     let all: Vec<_> = (0..TASKS).map(call).collect();
@@ -181,8 +181,8 @@ async fn stubborn(gates: Vec<Execution<u64>>, begun: &Path) -> usize {
 #[allhands::test]
 fn cancelled_task_is_notified_and_others_continue() {
     let cluster = one_slot();
-    let (folder, begun) = file();
-    let (open, told) = (folder.path().join("open"), folder.path().join("told"));
+    let (directory, begun) = file();
+    let (open, told) = (directory.path().join("open"), directory.path().join("told"));
     let gate = cluster.submit(opened::delayed(&open)).unwrap();
     let call = || cluster.submit(cancellable::delayed(gate.clone(), &begun, &told)).unwrap();
     let all: Vec<_> = (0..10).map(|_| call()).collect();
@@ -224,8 +224,8 @@ async fn timed(gate: Execution<u64>, begun: &Path, ends: bool) -> Result<u64, Fa
 fn time_awaiting_other_tasks_does_not_count_toward_timeout() {
     let cluster = one_slot();
     let run = |ends: bool, limit: Duration| {
-        let (folder, begun) = file();
-        let open = folder.path().join("open");
+        let (directory, begun) = file();
+        let open = directory.path().join("open");
         let gate = cluster.submit(opened::delayed(&open)).unwrap();
         let timed = cluster.submit(timed::delayed(gate, &begun, ends).timeout(limit)).unwrap();
         eventually("it begins", || counted(&begun) == 1 || timed.done());
@@ -261,7 +261,7 @@ async fn awaits_after_another(looked: PathBuf) -> Result<u64, Failure> {
 
 #[allhands::test]
 fn task_awaits_a_call_made_by_another_thread() {
-    let (_folder, looked) = file();
+    let (_directory, looked) = file();
     let sum = one_slot().submit(awaits_after_another::delayed(looked)).unwrap();
     assert_eq!(sum.result_timeout(PATIENCE).unwrap().unwrap(), 10);
 }
@@ -459,8 +459,8 @@ async fn dies(gate: Execution<u64>, begun: &Path, n: u64) -> Result<u64, Failure
 #[allhands::test]
 fn async_task_that_kills_its_process_does_not_make_other_tasks_fail() {
     let cluster = one_slot();
-    let (folder, begun) = file();
-    let open = folder.path().join("open");
+    let (directory, begun) = file();
+    let open = directory.path().join("open");
     let gate = cluster.submit(opened::delayed(&open)).unwrap();
     let call = |n| cluster.submit(dies::delayed(gate.clone(), &begun, n)).unwrap();
     let all: Vec<_> = (0..20).map(call).collect();
@@ -487,8 +487,8 @@ async fn hangs(gate: Execution<u64>) -> u64 {
 
 #[allhands::test]
 fn async_task_that_hangs_after_awaiting_another_task_still_times_out() {
-    let (cluster, (folder, _)) = (one_slot(), file());
-    let gate = cluster.submit(opened::delayed(folder.path().join("never"))).unwrap();
+    let (cluster, (directory, _)) = (one_slot(), file());
+    let gate = cluster.submit(opened::delayed(directory.path().join("never"))).unwrap();
     let error = cluster.submit(hangs::delayed(gate)).unwrap().result_timeout(PATIENCE).unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::TimedOut { .. })), "{error}");
 }

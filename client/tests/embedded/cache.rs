@@ -86,7 +86,7 @@ fn calls_square(n: u64, counts: PathBuf) -> Result<u64, Failure> {
 
 /// Where a test has its results, and counts.
 struct Place {
-    folder: PathBuf,
+    directory: PathBuf,
     counts: PathBuf,
     _own: Option<tempfile::TempDir>,
 }
@@ -94,18 +94,18 @@ struct Place {
 impl Place {
     fn new() -> Self {
         let (own, counts) = file();
-        Self { folder: own.path().to_owned(), counts, _own: Some(own) }
+        Self { directory: own.path().to_owned(), counts, _own: Some(own) }
     }
 
     /// That of another process.
     fn of_another() -> Option<Self> {
-        let folder = PathBuf::from(std::env::var_os(FOUND_BY_ANOTHER)?);
-        Some(Self { counts: folder.join("tally"), folder, _own: None })
+        let directory = PathBuf::from(std::env::var_os(FOUND_BY_ANOTHER)?);
+        Some(Self { counts: directory.join("tally"), directory, _own: None })
     }
 
     /// One of several clusters that share the results.
     fn cluster(&self) -> Cluster {
-        Cluster::embedded().slots(2).cache(self.folder.join("cache")).start().unwrap()
+        Cluster::embedded().slots(2).cache(self.directory.join("cache")).start().unwrap()
     }
 
     fn counted(&self) -> u64 {
@@ -114,13 +114,13 @@ impl Place {
 
     /// Files of long results.
     fn blobs(&self) -> Vec<PathBuf> {
-        let folder = std::fs::read_dir(self.folder.join("cache/blobs"));
-        folder
-            .map_or_else(|_| Vec::new(), |folder| folder.map(|file| file.unwrap().path()).collect())
+        let directory = std::fs::read_dir(self.directory.join("cache/blobs"));
+        directory
+            .map_or_else(|_| Vec::new(), |directory| directory.map(|file| file.unwrap().path()).collect())
     }
 }
 
-/// Names the folder whose results another process is to find.
+/// Names the directory whose results another process is to find.
 const FOUND_BY_ANOTHER: &str = "ALLHANDS_TEST_FOUND_BY_ANOTHER";
 
 #[allhands::test]
@@ -265,9 +265,9 @@ fn program_sees_the_new_cached_result_after_another_caller_refreshes_it() {
 #[allhands::test]
 fn failure_to_clear_the_cache_is_reported() {
     let place = Place::new();
-    let folder = place.folder.join("cache");
-    std::fs::create_dir(&folder).unwrap();
-    std::fs::write(folder.join("results"), "somebody's own").unwrap();
+    let directory = place.directory.join("cache");
+    std::fs::create_dir(&directory).unwrap();
+    std::fs::write(directory.join("results"), "somebody's own").unwrap();
     let cluster = place.cluster();
     assert_eq!(cluster.submit(square::delayed(3, &place.counts)).unwrap().result().unwrap(), 9);
     let error = Memory::new(&cluster).clear(CacheSelection::All).unwrap_err().to_string();
@@ -278,7 +278,7 @@ fn failure_to_clear_the_cache_is_reported() {
 fn identical_cached_calls_time_out_together_except_those_with_a_longer_timeout() {
     let place = Place::new();
     let cluster = place.cluster();
-    let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
+    let (file, gate) = (place.directory.join("file"), place.directory.join("gate"));
     std::fs::write(&file, "content").unwrap();
     let call = |seconds| {
         content::delayed(&file, &place.counts, &gate).timeout(Duration::from_secs(seconds))
@@ -333,7 +333,7 @@ fn concurrent_identical_cached_calls_run_only_once() {
     });
     assert_eq!(place.counted(), 2);
     // One who waits is cancelled, and then the one who computes: the last gets it all the same.
-    let (file, gate) = (place.folder.join("file"), place.folder.join("gate"));
+    let (file, gate) = (place.directory.join("file"), place.directory.join("gate"));
     std::fs::write(&file, "content").unwrap();
     let [first, second, third] =
         [(); 3].map(|()| cluster.submit(content::delayed(&file, &place.counts, &gate)).unwrap());
@@ -428,7 +428,7 @@ fn content(file: &Path, counts: &Path, gate: &Path) -> String {
 fn result_is_not_cached_if_its_entry_was_invalidated_while_the_task_ran() {
     let place = Place::new();
     let cluster = place.cluster();
-    let (file, open) = (place.folder.join("file"), place.folder.clone());
+    let (file, open) = (place.directory.join("file"), place.directory.clone());
     let write = |content: &str| std::fs::write(&file, content).unwrap();
     let call = |gate: &Path| content::delayed(&file, &place.counts, gate);
     let ask = || cluster.submit(call(&open)).unwrap().result().unwrap();
@@ -443,7 +443,7 @@ fn result_is_not_cached_if_its_entry_was_invalidated_while_the_task_ran() {
         begun
     };
     write("old");
-    let gate = place.folder.join("first");
+    let gate = place.directory.join("first");
     let first = begin(false, &gate);
     write("right");
     Memory::new(&cluster).forget(&call(&open)).unwrap();
@@ -451,7 +451,7 @@ fn result_is_not_cached_if_its_entry_was_invalidated_while_the_task_ran() {
     std::fs::write(&gate, "").unwrap();
     assert_eq!((first.result().unwrap(), ask()), ("old".into(), "right".into()));
 
-    let gate = place.folder.join("second");
+    let gate = place.directory.join("second");
     let second = begin(true, &gate);
     write("newer");
     assert_eq!(cluster.submit(call(&open).refresh()).unwrap().result().unwrap(), "newer");
@@ -540,7 +540,7 @@ fn large_cached_results_and_arrays_are_reused_by_a_later_program() {
     let mut another = std::process::Command::new(std::env::current_exe().unwrap());
     another
         .args(["--exact", "cache::large_cached_results_and_arrays_are_reused_by_a_later_program"]);
-    let printed = another.env(FOUND_BY_ANOTHER, &place.folder).output().unwrap();
+    let printed = another.env(FOUND_BY_ANOTHER, &place.directory).output().unwrap();
     let printed = String::from_utf8_lossy(&printed.stdout);
     assert!(printed.contains("1 passed"), "{printed}");
     assert_eq!(place.counted(), 3);
@@ -630,11 +630,11 @@ fn result_is_recomputed_if_a_crash_left_its_cache_file_without_a_database_entry(
     assert!(ask(&place, 2) && ask(&place, 3));
     // There they have their names, and the table was not written; nor were all their bytes.
     let crashed = Place::new();
-    let folder = crashed.folder.join("cache/blobs");
-    std::fs::create_dir_all(&folder).unwrap();
+    let directory = crashed.directory.join("cache/blobs");
+    std::fs::create_dir_all(&directory).unwrap();
     for file in place.blobs() {
         let bytes = std::fs::metadata(&file).unwrap().len() as usize;
-        std::fs::write(folder.join(file.file_name().unwrap()), vec![7; bytes]).unwrap();
+        std::fs::write(directory.join(file.file_name().unwrap()), vec![7; bytes]).unwrap();
     }
     assert!(ask(&crashed, 2) && ask(&crashed, 2));
     assert_eq!((crashed.counted(), crashed.blobs().len()), (1, 1), "nobody needs the other");
@@ -644,7 +644,7 @@ fn result_is_recomputed_if_a_crash_left_its_cache_file_without_a_database_entry(
 fn result_being_read_survives_cache_eviction() {
     let place = Place::new();
     // For some four results.
-    let cluster = Cluster::embedded().slots(2).cache(place.folder.join("cache"));
+    let cluster = Cluster::embedded().slots(2).cache(place.directory.join("cache"));
     let cluster = cluster.cache_bytes(16 << 20).start().unwrap();
     let memory = Memory::new(&cluster);
     let call = |n| arrays::delayed(n, &place.counts);

@@ -154,17 +154,17 @@ fn program_and_task_run_submit_cancel_and_detach_calls_in_bytes() {
     enter_if_executor(&Functions);
     let name = "caller::program_and_task_run_submit_cancel_and_detach_calls_in_bytes";
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let cluster = EmbeddedConfig {
         cluster: ClusterId(random_id().unwrap()),
         slots: 2,
-        cache: folder.path().join("cache"),
+        cache: directory.path().join("cache"),
         cache_bytes: 1 << 20,
         arguments: ["--exact", name].into_iter().chain(flags).map(Into::into).collect(),
     };
     let running = start(Source::Embedded(cluster), Absence::default()).unwrap();
     let session: Arc<dyn Caller> = Arc::clone(&running.session) as _;
-    let files = ["program", "task"].map(|name| folder.path().join(name));
+    let files = ["program", "task"].map(|name| directory.path().join(name));
     let [of_program, of_task] = files.each_ref().map(|file| file.as_os_str().as_encoded_bytes());
     exercise(&session, of_program);
     assert_eq!(outcome(&submit(&session, &spec(EXERCISE, None), of_task)).bytes, "passed");

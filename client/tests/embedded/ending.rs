@@ -18,8 +18,8 @@ fn square(n: u64) -> u64 {
     n * n
 }
 
-/// Runs the test of this name in a process of its own, which puts its files into `folder`; what it said beside its results.
-pub(crate) fn again(test: &str, role: &str, folder: &Path) -> String {
+/// Runs the test of this name in a process of its own, which puts its files into `directory`; what it said beside its results.
+pub(crate) fn again(test: &str, role: &str, directory: &Path) -> String {
     // A limit on the size of files is as good as a full disk. (Units are 512 bytes or 1 KiB.)
     let script = match role {
         "full" => "trap '' XFSZ; ulimit -f 2048; exec \"$0\" \"$@\"",
@@ -37,7 +37,7 @@ pub(crate) fn again(test: &str, role: &str, folder: &Path) -> String {
         .arg(std::env::current_exe().unwrap())
         .args(["--exact", test, "--nocapture"])
         .env(ROLE, role)
-        .env("TMPDIR", folder)
+        .env("TMPDIR", directory)
         .env_remove("ALLHANDS_CLUSTER")
         .output()
         .unwrap();
@@ -51,8 +51,8 @@ pub(crate) fn role() -> Option<String> {
     std::env::var(ROLE).ok()
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 #[expect(clippy::disallowed_methods, reason = "nobody says when a directory is removed")]
@@ -81,9 +81,9 @@ fn any_exit_from_main_leaves_nothing_behind() {
         assert!(left.is_empty(), "{left:?}");
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for role in ["works", "fails", "panics"] {
-        again("ending::any_exit_from_main_leaves_nothing_behind", role, folder.path());
+        again("ending::any_exit_from_main_leaves_nothing_behind", role, directory.path());
     }
 }
 
@@ -95,19 +95,19 @@ fn temporary_files_of_a_dead_program_are_removed() {
         assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]);
         let own = entries(&std::env::temp_dir());
         assert_eq!(own.len(), 2, "one for data, one for sockets: {own:?}");
-        for folder in &own {
-            assert_eq!(fs::metadata(folder).unwrap().permissions().mode() & 0o777, 0o700);
+        for directory in &own {
+            assert_eq!(fs::metadata(directory).unwrap().permissions().mode() & 0o777, 0o700);
         }
         return; // The process ends without ending its cluster.
     }
-    let folder = tempfile::tempdir().unwrap();
-    again("ending::temporary_files_of_a_dead_program_are_removed", "works", folder.path());
-    wait_until_empty(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    again("ending::temporary_files_of_a_dead_program_are_removed", "works", directory.path());
+    wait_until_empty(directory.path());
 }
 
-fn wait_until_empty(folder: &Path) {
-    within_bound(|| entries(folder).is_empty());
-    assert!(entries(folder).is_empty(), "{:?}", entries(folder));
+fn wait_until_empty(directory: &Path) {
+    within_bound(|| entries(directory).is_empty());
+    assert!(entries(directory).is_empty(), "{:?}", entries(directory));
 }
 
 #[allhands::test]
@@ -120,21 +120,21 @@ fn program_killed_by_a_signal_leaves_no_array_files() {
         return drop(std::io::stdin().read_line(&mut String::new()));
     }
     for signal in [Signal::INT, Signal::KILL] {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut program = Command::new(std::env::current_exe().unwrap());
         program.args([
             "--exact",
             "ending::program_killed_by_a_signal_leaves_no_array_files",
             "--nocapture",
         ]);
-        program.env(ROLE, "waits").env("TMPDIR", folder.path()).env_remove("ALLHANDS_CLUSTER");
+        program.env(ROLE, "waits").env("TMPDIR", directory.path()).env_remove("ALLHANDS_CLUSTER");
         let mut program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
         assert!(lines.any(|line| line.unwrap().ends_with("put")));
-        assert!(!entries(folder.path()).is_empty());
+        assert!(!entries(directory.path()).is_empty());
         kill_process(Pid::from_child(&program), signal).unwrap();
         program.wait().unwrap();
-        wait_until_empty(folder.path());
+        wait_until_empty(directory.path());
     }
 }
 
@@ -152,8 +152,8 @@ fn environment_variable_sets_the_default_n_jobs() {
             assert!(error.contains("ALLHANDS_N_JOBS must be a non-zero integer"), "{error}");
         }
         None => {
-            let folder = tempfile::tempdir().unwrap();
-            ["one", "nonsense"].into_iter().for_each(|role| _ = again(test, role, folder.path()));
+            let directory = tempfile::tempdir().unwrap();
+            ["one", "nonsense"].into_iter().for_each(|role| _ = again(test, role, directory.path()));
         }
     }
 }
@@ -178,10 +178,10 @@ fn long_tmpdir_path_works_and_a_missing_tmpdir_is_reported() {
             assert!(error.contains("Set TMPDIR"), "{error}");
         }
         None => {
-            let folder = tempfile::tempdir().unwrap();
-            let folder = folder.path().join("x".repeat(95 - folder.path().as_os_str().len()));
-            fs::create_dir(&folder).unwrap();
-            again(test, "works", &folder);
+            let directory = tempfile::tempdir().unwrap();
+            let directory = directory.path().join("x".repeat(95 - directory.path().as_os_str().len()));
+            fs::create_dir(&directory).unwrap();
+            again(test, "works", &directory);
             again(test, "misses", Path::new("/nonexistent"));
         }
     }
@@ -190,11 +190,11 @@ fn long_tmpdir_path_works_and_a_missing_tmpdir_is_reported() {
 #[allhands::test]
 fn full_disk_fails_the_run_at_once_and_the_error_says_so() {
     if role().is_none() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         again(
             "ending::full_disk_fails_the_run_at_once_and_the_error_says_so",
             "full",
-            folder.path(),
+            directory.path(),
         );
         return;
     }
@@ -221,11 +221,11 @@ fn streamed_results_may_total_more_than_the_free_disk_space() {
         if !can_unshare(&["--map-root-user", "--mount"]) {
             return;
         }
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         again(
             "ending::streamed_results_may_total_more_than_the_free_disk_space",
             "small",
-            folder.path(),
+            directory.path(),
         );
         return;
     }
@@ -244,8 +244,8 @@ fn streamed_results_may_total_more_than_the_free_disk_space() {
 #[allhands::test]
 fn array_count_is_not_limited_by_the_open_file_limit() {
     if role().is_none() {
-        let folder = tempfile::tempdir().unwrap();
-        again("ending::array_count_is_not_limited_by_the_open_file_limit", "few", folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        again("ending::array_count_is_not_limited_by_the_open_file_limit", "few", directory.path());
         return;
     }
     let arrays: Vec<Shared<[u64]>> = (0..1000).map(|n| allhands::put(&[n; 10]).unwrap()).collect();
@@ -291,12 +291,12 @@ fn exiting_program_waits_for_its_tasks_or_warns_about_them() {
         return forgets().unwrap();
     }
     let test = "ending::exiting_program_waits_for_its_tasks_or_warns_about_them";
-    let folder = tempfile::tempdir().unwrap();
-    let printed = again(test, "leaves", folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let printed = again(test, "leaves", directory.path());
     assert!(printed.contains("allhands: unfinished executions were cancelled: 3"), "{printed}");
-    let printed = again(test, "waits", folder.path());
+    let printed = again(test, "waits", directory.path());
     assert!(!printed.contains("unfinished executions"), "{printed}");
-    assert!(folder.path().join("written").exists(), "also what nobody waits for has run");
+    assert!(directory.path().join("written").exists(), "also what nobody waits for has run");
 }
 
 #[allhands::task]
@@ -321,8 +321,8 @@ fn double(n: u64) -> u64 {
 fn exit_warning_omits_failures_that_the_program_has_already_seen() {
     let test = "ending::exit_warning_omits_failures_that_the_program_has_already_seen";
     let Some(role) = role() else {
-        let folder = tempfile::tempdir().unwrap();
-        let warns = |role| again(test, role, folder.path()).contains("never awaited: 1");
+        let directory = tempfile::tempdir().unwrap();
+        let warns = |role| again(test, role, directory.path()).contains("never awaited: 1");
         assert_eq!((warns("heard"), warns("unheard")), (false, true));
         return;
     };

@@ -177,8 +177,8 @@ fn program_can_wait_for_several_tasks_at_once() {
 #[allhands::test]
 fn task_still_runs_and_fires_callbacks_after_its_handle_is_dropped() {
     let (sender, receiver) = channel();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("written");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("written");
     let write = |path: std::path::PathBuf| std::fs::write(path, "here").is_ok();
     // Fire and forget: it runs all the same.
     drop(call(write, (&file,)).submit().unwrap());

@@ -254,7 +254,7 @@ fn touched(nodes: &[Node], cancelled: &[usize]) -> Vec<bool> {
 }
 
 /// Submits the graph: what is not cancelled must have become what a serial evaluation says.
-fn check(cluster: &Cluster, nodes: &[Node], cancelled: &[usize], folder: &std::path::Path) {
+fn check(cluster: &Cluster, nodes: &[Node], cancelled: &[usize], directory: &std::path::Path) {
     let mut executions: Vec<Execution<Value>> = Vec::new();
     for (at, node) in nodes.iter().enumerate() {
         let of = |other: &usize| &executions[*other];
@@ -263,7 +263,7 @@ fn check(cluster: &Cluster, nodes: &[Node], cancelled: &[usize], folder: &std::p
             Node::Fails(value) => cluster.submit(delayed(fails)(*value)),
             Node::Panics => cluster.submit(delayed(panics)()),
             Node::Flaky { fails, value } => {
-                let tries = folder.join(format!("{at}"));
+                let tries = directory.join(format!("{at}"));
                 let call = delayed(flaky)(tries, *fails, *value).retries(u32::from(*fails));
                 cluster.submit(call.backoff(std::time::Duration::ZERO, std::time::Duration::ZERO))
             }
@@ -314,14 +314,14 @@ fn check(cluster: &Cluster, nodes: &[Node], cancelled: &[usize], folder: &std::p
 #[allhands::test]
 fn random_task_graphs_give_the_same_results_as_serial_evaluation() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let config = Config { cases: 60, failure_persistence: None, ..Config::default() };
     let number = std::cell::Cell::new(0);
     let graphs = TestRunner::new(config).run(&graph(), |(nodes, cancelled)| {
         number.set(number.get() + 1);
-        let folder = folder.path().join(format!("{}", number.get()));
-        std::fs::create_dir(&folder).unwrap();
-        check(&cluster, &nodes, &cancelled, &folder);
+        let directory = directory.path().join(format!("{}", number.get()));
+        std::fs::create_dir(&directory).unwrap();
+        check(&cluster, &nodes, &cancelled, &directory);
         Ok(())
     });
     graphs.unwrap();

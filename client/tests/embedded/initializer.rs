@@ -60,9 +60,9 @@ fn load(path: PathBuf) -> std::io::Result<()> {
 
 #[allhands::test]
 fn failed_initializer_fails_the_tasks_and_runs_again_for_the_next_call() {
-    let (folder, cluster) =
+    let (directory, cluster) =
         (tempfile::tempdir().unwrap(), Cluster::embedded().slots(1).start().unwrap());
-    let path = folder.path().join("model");
+    let path = directory.path().join("model");
     let parallel = Parallel::new().on(&cluster).initializer(load, (&path,));
     for result in parallel.run_collect((0..3).map(delayed(scaled))).unwrap() {
         let error = result.unwrap_err().to_string();
@@ -84,8 +84,8 @@ fn failed_initializer_fails_the_tasks_and_runs_again_for_the_next_call() {
 
 #[allhands::test]
 fn named_run_does_not_take_the_results_of_another_initializer() {
-    let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::embedded().slots(1).cache(folder.path()).start().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::embedded().slots(1).cache(directory.path()).start().unwrap();
     let fails_at_zero = |n: u64| scaled(12 / n);
     for factor in [2, 3] {
         let parallel =

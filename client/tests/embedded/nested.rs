@@ -148,8 +148,8 @@ fn stops_at_the_first(open: &Path) -> Result<String, Failure> {
 #[allhands::test]
 fn nested_parallel_run_stops_at_the_first_failure() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
-    let (folder, _) = file();
-    let text = result(&cluster, stops_at_the_first::delayed(folder.path().join("never")));
+    let (directory, _) = file();
+    let text = result(&cluster, stops_at_the_first::delayed(directory.path().join("never")));
     assert!(text.contains("three is too much"), "{text}");
 }
 
@@ -179,9 +179,9 @@ fn with_a_cap(file: &Path, jobs: i32) -> Result<u64, Failure> {
 #[allhands::test]
 fn nested_calls_respect_n_jobs() {
     let cluster = Cluster::embedded().slots(4).start().unwrap();
-    let (folder, two) = file();
+    let (directory, two) = file();
     assert!(result(&cluster, with_a_cap::delayed(two, 2)) <= 2);
-    let one = folder.path().join("one");
+    let one = directory.path().join("one");
     assert_eq!(result(&cluster, with_a_cap::delayed(one, 1)), 1, "in the task itself");
 }
 
@@ -237,8 +237,8 @@ fn is_run_again(calls: &Path, tries: &Path) -> Result<u64, Failure> {
 
 #[allhands::test]
 fn rerun_task_reuses_the_results_of_its_finished_child_tasks() {
-    let (folder, calls) = file();
-    let tries = folder.path().join("tries");
+    let (directory, calls) = file();
+    let tries = directory.path().join("tries");
     assert_eq!(result(&one_slot(), is_run_again::delayed(&calls, &tries)), 199 * 100);
     assert_eq!((counted(&calls), counted(&tries)), (200, 2));
 }
@@ -274,8 +274,8 @@ fn takes_both(calls: &Path, tries: &Path) -> Result<u64, Failure> {
 
 #[allhands::test]
 fn retried_task_reruns_its_failed_child_tasks() {
-    let (folder, calls) = file();
-    let tries = folder.path().join("tries");
+    let (directory, calls) = file();
+    let tries = directory.path().join("tries");
     assert_eq!(result(&one_slot(), takes_both::delayed(&calls, &tries)), 8);
     assert_eq!((counted(&calls), counted(&tries)), (1, 2), "what has a value is there");
 }

@@ -18,8 +18,8 @@ fn save(path: &Path, descr: &str, by_column: bool, shape: &str, data: &[u8]) {
 
 #[allhands::test]
 fn column_major_npy_file_is_converted_to_row_major_when_opened() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("array.npy");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("array.npy");
     // `np.save(path, frame.values)` of pandas: element (row, column) is at `column * rows + row`.
     let data: Vec<u8> = (0..12u32).flat_map(|n| f64::from(n).to_le_bytes()).collect();
     save(&path, "<f8", true, "3, 4", &data);
@@ -40,8 +40,8 @@ fn column_major_npy_file_is_converted_to_row_major_when_opened() {
 
 #[allhands::test]
 fn npy_dtype_and_byte_order_are_converted_on_request() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("array.npy");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("array.npy");
     let data: Vec<u8> = [-2i16, 300, 7, 8].iter().flat_map(|n| n.to_be_bytes()).collect();
     save(&path, ">i2", false, "2L, 2L", &data);
     let error = Shared::<[f32]>::open_npy(&path).unwrap_err().to_string();

@@ -237,8 +237,8 @@ fn holds(begun: &Path, open: &Path) -> u64 {
 #[allhands::test]
 fn cancelling_a_task_cancels_its_children_unless_they_are_detached() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
-    let (folder, begun) = file();
-    let open = folder.path().join("open");
+    let (directory, begun) = file();
+    let open = directory.path().join("open");
     let caller = cluster.submit(calls_two::delayed(&begun, &open)).unwrap();
     eventually("both begin", || counted(&begun) == 2);
     assert!(caller.cancel());

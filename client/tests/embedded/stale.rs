@@ -63,8 +63,8 @@ fn highs(cluster: Option<&Cluster>, counts: &Path) -> Result<Vec<Option<u32>>, F
 
 #[allhands::test]
 fn cached_result_of_a_changed_type_is_computed_again_once() {
-    let (folder, counts) = file();
-    let cluster = Cluster::embedded().slots(2).cache(folder.path().join("cache")).start().unwrap();
+    let (directory, counts) = file();
+    let cluster = Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
     let both = || {
         let in_task = delayed(|counts: PathBuf| highs(None, &counts))(counts.clone());
         let in_task = cluster.submit(in_task).unwrap().result().unwrap().unwrap();
@@ -73,7 +73,7 @@ fn cached_result_of_a_changed_type_is_computed_again_once() {
     for _ in 0..2 {
         assert_eq!(both(), (vec![None; 14], 14));
     }
-    std::fs::write(folder.path().join("new"), "").unwrap();
+    std::fs::write(directory.path().join("new"), "").unwrap();
     for _ in 0..2 {
         assert_eq!(both(), ((0..7).chain(10..17).map(Some).collect(), 28));
     }
@@ -93,8 +93,8 @@ fn lossy(counts: &Path) -> Lossy {
 
 #[allhands::test]
 fn result_with_a_field_that_is_never_read_is_cached() {
-    let (folder, counts) = file();
-    let cluster = Cluster::embedded().slots(1).cache(folder.path().join("cache")).start().unwrap();
+    let (directory, counts) = file();
+    let cluster = Cluster::embedded().slots(1).cache(directory.path().join("cache")).start().unwrap();
     for _ in 0..2 {
         cluster.submit(lossy::delayed(&counts)).unwrap().result().unwrap();
     }
@@ -108,8 +108,8 @@ fn setting(path: &Path) -> String {
 
 #[allhands::test]
 fn variables_and_named_files_are_in_the_key_also_of_the_calls_of_tasks() {
-    let (folder, path) = file();
-    let cluster = Cluster::embedded().slots(2).cache(folder.path().join("cache")).start().unwrap();
+    let (directory, path) = file();
+    let cluster = Cluster::embedded().slots(2).cache(directory.path().join("cache")).start().unwrap();
     let nested = |path: PathBuf| {
         let all = Parallel::new().run([setting::delayed(&path)]).unwrap();
         setting::call(&path).unwrap() + &all[0]
@@ -133,8 +133,8 @@ fn scaled(number: u32) -> u32 {
 
 #[allhands::test]
 fn initializer_and_its_arguments_are_in_the_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::embedded().slots(1).cache(folder.path()).start().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = Cluster::embedded().slots(1).cache(directory.path()).start().unwrap();
     for factor in [2u32, 3] {
         let set = |factor: u32| _ = FACTOR.set(factor);
         let parallel = Parallel::new().on(&cluster).initializer(set, (factor,));

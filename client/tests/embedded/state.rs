@@ -33,8 +33,8 @@ fn task_has_the_variables_and_the_directory_of_the_moment_of_its_call() {
     if !is_alone("state::task_has_the_variables_and_the_directory_of_the_moment_of_its_call") {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let (work, long) = (folder.path().join("work"), "x".repeat(100_000));
+    let directory = tempfile::tempdir().unwrap();
+    let (work, long) = (directory.path().join("work"), "x".repeat(100_000));
     let mut submitted = Vec::new();
     let mut check = || {
         assert_eq!(Parallel::new().map(0..3, found).unwrap(), [found(0), found(0), found(0)]);

@@ -28,8 +28,8 @@ fn mapped_file_is_never_copied_and_an_arc_argument_is_written_to_disk_once() {
     }
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let parallel = Parallel::new().on(&cluster);
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("array");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("array");
     std::fs::write(&path, vec![1; 32 << 20]).unwrap();
 
     let before = written();
@@ -64,8 +64,8 @@ fn unreferenced_arrays_are_removed_from_the_store() {
     }
     let temporary = std::env::temp_dir();
     let own = format!("allhands-{}-", std::process::id());
-    let folders = temporary.read_dir().unwrap().map(|entry| entry.unwrap().path());
-    let blobs = folders
+    let directories = temporary.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let blobs = directories
         .filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(&own))
         .map(|path| path.join("blobs/blobs"))
         .filter_map(|path| path.read_dir().ok())

@@ -18,19 +18,19 @@ fn authority(cluster: u8) -> Authority {
     Authority::create(ClusterId([cluster; 16])).unwrap()
 }
 
-/// The files of an identity, in `folder`.
+/// The files of an identity, in `directory`.
 #[expect(clippy::unwrap_used, reason = "a helper of tests")]
-fn identity(authority: &Authority, role: Role, folder: &Path) {
+fn identity(authority: &Authority, role: Role, directory: &Path) {
     let days = Validity::days(SystemTime::UNIX_EPOCH + now(), 30);
-    let files = authority.issue(role, "me", days, folder.to_owned()).unwrap();
+    let files = authority.issue(role, "me", days, directory.to_owned()).unwrap();
     files.save().unwrap();
 }
 
-/// The address of a coordinator with the identity in `folder`, which takes and refuses links for as long as
+/// The address of a coordinator with the identity in `directory`, which takes and refuses links for as long as
 /// the test runs.
 #[expect(clippy::unwrap_used, reason = "a helper of tests")]
-fn coordinator(folder: &Path) -> SocketAddr {
-    let identity = Identity::load(folder).unwrap();
+fn coordinator(directory: &Path) -> SocketAddr {
+    let identity = Identity::load(directory).unwrap();
     let (tell, address) = mpsc::channel();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -62,10 +62,10 @@ fn now() -> Duration {
 #[ignore = "slow"]
 fn missing_cluster_is_reported() {
     let directory = tempfile::tempdir().unwrap();
-    let folder = directory.path().join("client");
-    identity(&authority(3), Role::Client, &folder);
+    let identity_dir = directory.path().join("client");
+    identity(&authority(3), Role::Client, &identity_dir);
     let begun = Instant::now();
-    let error = Cluster::connect("127.0.0.1:9", &folder).unwrap_err();
+    let error = Cluster::connect("127.0.0.1:9", &identity_dir).unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with("no cluster: 127.0.0.1:9: "), "{text}");
     assert!(text.contains("nothing answers") && error.retry_can_help(), "{text}");

@@ -128,8 +128,8 @@ async fn awaits_in_vain(
 fn task_resumes_when_its_wait_times_out_even_if_all_cores_are_busy() {
     const TASKS: u64 = 5;
     let cluster = one_slot();
-    let (folder, begun) = file();
-    let (waiting, open) = (folder.path().join("waiting"), folder.path().join("open"));
+    let (directory, begun) = file();
+    let (waiting, open) = (directory.path().join("waiting"), directory.path().join("open"));
     let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
     let all: Vec<_> = (0..TASKS)
         .map(|n| match n % 2 {
@@ -171,8 +171,8 @@ fn gets(begun: &Path, open: &Path) -> Result<u64, Failure> {
 #[allhands::test]
 fn task_resumes_when_the_awaited_result_arrives_even_if_all_cores_are_busy() {
     let cluster = one_slot();
-    let (folder, begun) = file();
-    let open = folder.path().join("open");
+    let (directory, begun) = file();
+    let open = directory.path().join("open");
     let gets = cluster.submit(gets::delayed(&begun, &open)).unwrap();
     assert_eq!(gets.result_timeout(PATIENCE).unwrap().unwrap(), 1);
     std::fs::write(&open, "").unwrap();
@@ -197,8 +197,8 @@ fn looks(ended: Vec<Execution<u64>>, waiting: &Path, begun: &Path) -> u64 {
 #[allhands::test]
 fn task_that_polls_finished_tasks_does_not_give_up_its_core() {
     let cluster = one_slot();
-    let (folder, begun) = file();
-    let (waiting, open) = (folder.path().join("waiting"), folder.path().join("open"));
+    let (directory, begun) = file();
+    let (waiting, open) = (directory.path().join("waiting"), directory.path().join("open"));
     std::fs::write(&open, "").unwrap();
     let ended: Vec<_> = (0..50).map(|n| cluster.submit(add::delayed(n, 0)).unwrap()).collect();
     wait(&ended, Until::All);
@@ -251,8 +251,8 @@ fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
 #[allhands::test]
 fn task_learns_that_its_children_finished_without_blocking_on_them() {
     let cluster = Cluster::embedded().slots(2).start().unwrap();
-    let (folder, heard) = file();
-    let left = folder.path().join("left");
+    let (directory, heard) = file();
+    let left = directory.path().join("left");
     let hears = cluster.submit(hears::delayed(&heard, &left)).unwrap();
     assert_eq!(hears.result_timeout(PATIENCE).unwrap().unwrap(), 0);
     eventually("it is told at its end of what goes on", || counted(&left) == 1);

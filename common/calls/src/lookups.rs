@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_os::{hex, observe};
 
-/// Most files and folders that one search looks at.
+/// The maximum number of files and directories that one search visits.
 const ENTRIES_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum Kind {
     Relocated,
     /// The task has written a file outside its workspace.
     Written,
-    /// The task has searched a folder. The detail is the pattern.
+    /// The task has searched a directory. The detail is the pattern.
     Searched,
     /// The executor cannot see all that tasks look for. The path is the program's directory, and the detail says why.
     Unseen,
@@ -39,7 +39,7 @@ pub enum Kind {
     Library,
     /// The task has read a variable that is not set. The path is its name, or `*` if the task has read all variables.
     Variable,
-    /// Tasks have looked for too many files in this folder to report each. It is judged as a search.
+    /// Tasks have looked up too many files in this directory to report each one. This is treated as a search.
     Probed,
 }
 
@@ -78,16 +78,16 @@ impl Lookup {
 /// Whether Python's own machinery looks for files like this one. Those travel without being named.
 pub fn is_code(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().as_bytes();
-    let folders = ["__pycache__", "site-packages", "dist-packages", ".git"];
+    let directories = ["__pycache__", "site-packages", "dist-packages", ".git"];
     [".py", ".pyc", ".pyi", ".so"].iter().any(|end| name.ends_with(end.as_bytes()))
         || name.windows(4).any(|part| part == b".so.")
-        || path.iter().any(|name| folders.iter().any(|folder| name == *folder))
+        || path.iter().any(|name| directories.iter().any(|directory| name == *directory))
 }
 
-/// What a pattern of `glob` finds in `folder`, apart from code. As in the shell, `*` leaves out hidden files.
-pub fn matches(folder: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
+/// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*` leaves out hidden files.
+pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
     let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
-    let (mut unseen, mut entries_left) = (vec![(folder.to_owned(), 0)], ENTRIES_MAX);
+    let (mut unseen, mut entries_left) = (vec![(directory.to_owned(), 0)], ENTRIES_MAX);
     std::iter::from_fn(move || {
         while let Some((path, done)) = unseen.pop() {
             let Some(&part) = parts.get(done) else {
@@ -155,14 +155,14 @@ mod tests {
     #[test]
     fn patterns_find_what_glob_finds_apart_from_code() {
         let all = tempfile::tempdir().unwrap();
-        let folder = all.path().join("[new]");
-        fs::create_dir_all(folder.join("a/b")).unwrap();
+        let directory = all.path().join("[new]");
+        fs::create_dir_all(directory.join("a/b")).unwrap();
         for file in ["1.csv", ".2.csv", "main.py", "a/3.csv", "a/b/4.csv"] {
-            fs::write(folder.join(file), "").unwrap();
+            fs::write(directory.join(file), "").unwrap();
         }
         let found = |pattern| {
-            let near = |it: PathBuf| it.strip_prefix(&folder).unwrap().display().to_string();
-            matches(&folder, pattern).map(near).collect::<Vec<_>>().join(" ")
+            let near = |it: PathBuf| it.strip_prefix(&directory).unwrap().display().to_string();
+            matches(&directory, pattern).map(near).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(found("*"), "1.csv a");
         assert_eq!(found("*/"), "a");

@@ -31,18 +31,18 @@ use place::Place;
 /// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
 const ORIGINALS_MAX: usize = 256;
 
-/// Most folders from tasks whose removal is noticed. An executor keeps far fewer.
-const FOLDERS_MAX: usize = 1024;
+/// The maximum number of task-created directories that are watched for removal. An executor keeps far fewer.
+const DIRECTORIES_MAX: usize = 1024;
 
-/// The folders that this program has got from its tasks, and how often some were gone.
-static FOLDERS: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
+/// The directories that this program has received from its tasks, and the counter that [`removals`] returns.
+static DIRECTORIES: Mutex<(BTreeSet<PathBuf>, u64)> = Mutex::new((BTreeSet::new(), 0));
 
-/// Counts the calls of this function before which the program has removed a folder that a task had made. Blocks.
+/// Returns a counter that grows whenever this function finds that the program has removed a directory that a task had created. Blocks.
 pub fn removals() -> u64 {
-    let (folders, removals) = &mut *FOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
-    let before = folders.len();
-    folders.retain(|folder| folder.is_dir());
-    *removals += u64::from(folders.len() < before);
+    let (directories, removals) = &mut *DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+    let before = directories.len();
+    directories.retain(|directory| directory.is_dir());
+    *removals += u64::from(directories.len() < before);
     *removals
 }
 
@@ -158,7 +158,7 @@ impl Receiver {
     /// The named output that `path` belongs to.
     fn output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
         let is_plain = path.components().skip(1).all(|one| matches!(one, Component::Normal(_)));
-        let output = path.ancestors().find(|folder| self.named.contains(*folder));
+        let output = path.ancestors().find(|directory| self.named.contains(*directory));
         output.filter(|_| is_plain).ok_or_else(|| {
             io::Error::other(format!(
                 "it has sent {}, which is not among the outputs that this program has named",
@@ -199,9 +199,9 @@ impl Receiver {
     ) -> io::Result<()> {
         let place = Place::open(&self.root, self.output_of(path)?, path)?;
         let Some(contents) = entry.file else {
-            place.make_folder()?;
-            let (folders, _) = &mut *FOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
-            folders.extend((folders.len() < FOLDERS_MAX).then(|| path.to_owned()));
+            place.make_directory()?;
+            let (directories, _) = &mut *DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
+            directories.extend((directories.len() < DIRECTORIES_MAX).then(|| path.to_owned()));
             return Ok(());
         };
         let (key, original) = (key(path), place.file());

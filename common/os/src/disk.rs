@@ -224,14 +224,14 @@ mod tests {
 
     #[test]
     fn file_is_replaced_privately_also_after_an_interrupted_try() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("plan.json");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("plan.json");
         fs::write(&path, "old and long").unwrap();
         fs::write(replacement(&path), "half of another").unwrap();
         RealDisk.replace(&path, b"new").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(RealDisk.list(folder.path()).unwrap(), ["plan.json"]);
+        assert_eq!(RealDisk.list(directory.path()).unwrap(), ["plan.json"]);
     }
 
     #[test]

@@ -49,9 +49,9 @@ pub struct Needs {
     pub libraries: Vec<String>,
     /// The name by which others need it.
     pub name: Option<String>,
-    /// Folders that come before `LD_LIBRARY_PATH`, also for the libraries of its libraries. Void if it has a `runpath`.
+    /// Directories that are searched before `LD_LIBRARY_PATH`, also for indirect dependencies. They are ignored if there is a `runpath`.
     pub rpath: Vec<String>,
-    /// Folders that come after `LD_LIBRARY_PATH`, only for its own libraries.
+    /// Directories that are searched after `LD_LIBRARY_PATH`, only for direct dependencies.
     pub runpath: Vec<String>,
     pub glibc: Option<Version>,
 }

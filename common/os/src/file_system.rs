@@ -24,7 +24,7 @@ const SHARED: [u32; 19] = [
     0x0116_1970, // GFS2
     0x6573_5546, // FUSE, virtiofs
     0x0102_1997, // 9p
-    0xbacb_acbc, // VMware's shared folders
+    0xbacb_acbc, // VMware's shared directories
     0x786f_4256, // VirtualBox's
 ];
 
@@ -33,8 +33,8 @@ pub fn is_shared(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|system| SHARED.contains(&(system.f_type as u32)))
 }
 
-/// Whether `path` is in a folder that describes a machine, or has its software. It does not allocate.
+/// Whether `path` is in a system directory, such as `/etc` or `/usr`. This does not allocate.
 pub fn is_of_machine(path: &Path) -> bool {
     let top = ["/bin", "/dev", "/etc", "/lib", "/lib64", "/proc", "/run", "/sbin", "/sys", "/usr"];
-    top.iter().chain(&["/var/cache", "/var/lib", "/var/run"]).any(|folder| path.starts_with(folder))
+    top.iter().chain(&["/var/cache", "/var/lib", "/var/run"]).any(|directory| path.starts_with(directory))
 }

@@ -49,7 +49,7 @@ enum Shape {
     Look {
         path: usize,
     },
-    /// The path comes after the descriptor of the folder where it begins.
+    /// The path follows the descriptor of the directory that it is relative to.
     LookAt {
         path: usize,
     },
@@ -108,7 +108,7 @@ macro_rules! replacements {
                 name: $name,
                 address: replacement as Function as usize,
                 original: &ORIGINAL,
-                // `dlopen` searches the folders of the object that calls it, and libraries read variables of their own.
+                // `dlopen` searches the directories of the object that calls it, and libraries read variables of their own.
                 is_for_own_object: matches!($shape, Shape::Load | Shape::Variable),
             }
         }),+),+]
@@ -203,7 +203,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
             // What is appended to a missing file would have gone after its contents.
             observer(Call::Reads(path));
         }
-        // With `O_TMPFILE` the path is a folder, in which nothing stays.
+        // With `O_TMPFILE` the path is a directory, and no named file is written.
         if flags & O_ACCMODE != O_RDONLY && flags & libc::O_TMPFILE == 0 {
             observer(Call::Writes(path));
         }
@@ -253,15 +253,15 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
     Some(())
 }
 
-/// Calls `note` with a path that leads from the working directory to where `path` leads from the open `folder`.
+/// Resolves `path` against the open `directory`, and calls `note` with a path that is absolute, or relative to the working directory.
 #[inline(never)]
-fn resolve(folder: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
-    if folder == AT_FDCWD || path.starts_with(b"/") {
+fn resolve(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
+    if directory == AT_FDCWD || path.starts_with(b"/") {
         note(path);
         return Some(());
     }
     let (mut link, mut buffer) = ([0; 32], [0; PATH_BYTES_MAX]);
-    write!(&mut link[..], "/proc/self/fd/{folder}").ok()?;
+    write!(&mut link[..], "/proc/self/fd/{directory}").ok()?;
     let end = readlinkat_raw(CWD, CStr::from_bytes_until_nul(&link).ok()?, &mut buffer[..]).ok()?;
     let whole = buffer.get_mut(..=end + path.len())?;
     whole[end] = b'/';
@@ -353,8 +353,8 @@ mod tests {
                 SEEN.lock().unwrap().push(format!("{} {name}", kind.split_once('(').unwrap().0));
             }
         }
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(format!("observed-{name}"));
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(format!("observed-{name}"));
         assert!(start(observer, true));
         let work = || {
             assert_eq!(File::open(path("a")).unwrap_err().raw_os_error(), Some(libc::ENOENT));

@@ -1,4 +1,4 @@
-//! A *view* is a mount namespace in which files have other paths. A worker describes one in a folder, and an executor's
+//! A *view* is a mount namespace in which files have other paths. A worker describes one in a directory, and an executor's
 //! process enters it.
 //!
 //! ```text
@@ -23,7 +23,7 @@ use rustix::mount::{
 use rustix::process::{chroot, getegid, geteuid, pivot_root};
 use rustix::thread::{CapabilitySet, CapabilitySets, UnshareFlags, set_capabilities};
 
-/// Shows the file or folder `from` at the path `to`, where the earlier binds have put one of the same kind. The first is the root.
+/// A bind mount of `from` at `to`, where earlier mounts must have put a file or directory of the same kind. A view's first mount is its root.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind {
     pub kind: Kind,
@@ -40,33 +40,33 @@ pub enum Kind {
     IfThere = b'i',
 }
 
-/// Describes a view in the existing `folder`.
+/// Describes a view in the existing `directory`.
 ///
 /// # Errors
-/// The folder cannot be written.
-pub fn describe(folder: &Path, binds: &[Bind]) -> io::Result<()> {
+/// The directory cannot be written.
+pub fn describe(directory: &Path, binds: &[Bind]) -> io::Result<()> {
     let mut bytes = Vec::new();
     for Bind { kind, from, to } in binds {
         for field in [&[*kind as u8], from.as_os_str().as_bytes(), to.as_os_str().as_bytes()] {
             bytes.extend(field.iter().chain(&[0]));
         }
     }
-    fs::write(folder.join("binds"), bytes)?;
-    fs::create_dir_all(folder.join("view/in"))?;
-    let open = |name| fs::set_permissions(folder.join(name), Permissions::from_mode(0o755));
+    fs::write(directory.join("binds"), bytes)?;
+    fs::create_dir_all(directory.join("view/in"))?;
+    let open = |name| fs::set_permissions(directory.join(name), Permissions::from_mode(0o755));
     ["binds", "view", "view/in"].into_iter().try_for_each(open)
 }
 
-/// Enters the view that `folder` describes. This process must have only one thread.
+/// Enters the view that `setup_dir` describes. This process must have only one thread.
 ///
 /// # Errors
 /// The kernel allows no namespace, or a source is missing.
-pub fn enter(folder: &Path) -> io::Result<()> {
-    let (binds, directory) = (fs::read(folder.join("binds"))?, std::env::current_dir());
+pub fn enter(setup_dir: &Path) -> io::Result<()> {
+    let (binds, directory) = (fs::read(setup_dir.join("binds"))?, std::env::current_dir());
     let is_root = geteuid().is_root();
     unshare(is_root).map_err(cannot("make a mount namespace".into()))?;
-    let (view, root) = (folder.join("view"), folder.join("view/in"));
-    // What the machine mounts later still appears. A bind of a folder above the view does not copy the view.
+    let (view, root) = (setup_dir.join("view"), setup_dir.join("view/in"));
+    // Later mounts of the host still propagate into the view. The view is unbindable, so that binding one of its ancestors does not copy it.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .and_then(|()| mount_bind(&view, &view))
         .and_then(|()| mount_change(&view, MountPropagationFlags::UNBINDABLE))

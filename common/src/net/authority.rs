@@ -109,38 +109,38 @@ impl Authority {
         Ok(Self { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 
-    /// Writes the authority to `folder`, which is made if it is missing.
-    pub fn save(&self, folder: &Path) -> Result<(), AuthorityError> {
+    /// Writes the authority to `directory`, which is made if it is missing.
+    pub fn save(&self, directory: &Path) -> Result<(), AuthorityError> {
         let written = |path: &Path| {
             let path = path.to_owned();
             move |source| AuthorityError::Write { path, source }
         };
-        fs::create_dir_all(folder).map_err(written(folder))?;
+        fs::create_dir_all(directory).map_err(written(directory))?;
         for (name, content, mode) in [
             (CA_KEY, self.issuer.key().serialize_pem(), 0o600),
             (CA, self.certificate_pem.clone(), 0o644),
             (CLUSTER_ID, format!("{}\n", self.cluster), 0o644),
         ] {
-            let path = folder.join(name);
+            let path = directory.join(name);
             write_new(&path, content.as_bytes(), mode).map_err(written(&path))?;
         }
         Ok(())
     }
 
     /// Loads an authority that [`Self::save`] wrote.
-    pub fn load(folder: &Path) -> Result<Self, AuthorityError> {
+    pub fn load(directory: &Path) -> Result<Self, AuthorityError> {
         let read = |name: &str| {
-            let path = folder.join(name);
+            let path = directory.join(name);
             fs::read_to_string(&path).map_err(|source| AuthorityError::Read { path, source })
         };
         let cluster = read(CLUSTER_ID)?.trim().parse().map_err(|source| {
-            AuthorityError::ClusterId { path: folder.join(CLUSTER_ID), source }
+            AuthorityError::ClusterId { path: directory.join(CLUSTER_ID), source }
         })?;
         let certificate_pem = read(CA)?;
         let key = KeyPair::from_pem(&read(CA_KEY)?)
-            .map_err(|source| AuthorityError::Unusable { path: folder.join(CA_KEY), source })?;
+            .map_err(|source| AuthorityError::Unusable { path: directory.join(CA_KEY), source })?;
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key)
-            .map_err(|source| AuthorityError::Unusable { path: folder.join(CA), source })?;
+            .map_err(|source| AuthorityError::Unusable { path: directory.join(CA), source })?;
         Ok(Self { cluster, certificate_pem, issuer })
     }
 
@@ -148,7 +148,7 @@ impl Authority {
         self.cluster
     }
 
-    /// Issues an identity. It can be used directly, or written to the folder `place` with [`IdentityFiles::save`].
+    /// Issues an identity. It can be used directly, or written to `directory` with [`IdentityFiles::save`].
     ///
     /// The certificate serves as client and as server, names the role's host name and carries role and
     /// name as a URI. Key and `reset.key` are drawn afresh.

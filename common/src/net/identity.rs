@@ -1,4 +1,4 @@
-//! The identity of this process: one self-contained folder that can be copied to a machine.
+//! The identity of this process: one self-contained directory that can be copied to a machine.
 //!
 //! ```text
 //! NAME/cert.pem    certificate: cluster, role, name, dates
@@ -9,7 +9,7 @@
 //!
 //! A coordinator has two more, see [`issuing`](super::issuing).
 //!
-//! [`Identity::load`] checks everything that can be checked without a peer, so that a wrong, expired or mixed-up folder
+//! [`Identity::load`] checks everything that can be checked without a peer, so that a wrong, expired or mixed-up directory
 //! fails at start and not at the first connection. The process rereads the certificate each time it presents it, so a
 //! new one takes effect without a restart.
 
@@ -59,7 +59,7 @@ struct CurrentCertificate {
     cert_pem: Vec<u8>,
     certified: Arc<CertifiedKey>,
     validity: Validity,
-    /// Rate-limits warnings about an unusable new certificate in the folder.
+    /// Rate-limits warnings about an unusable new certificate in the directory.
     complaint: Complaint,
 }
 
@@ -70,13 +70,13 @@ impl core::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Loads and verifies the folder of one identity, as of now.
+    /// Loads and verifies the directory of one identity, as of now.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-    pub fn load(folder: &Path) -> Result<Self, IdentityError> {
-        Self::verify(&IdentityFiles::load(folder)?, SystemTime::now())
+    pub fn load(directory: &Path) -> Result<Self, IdentityError> {
+        Self::verify(&IdentityFiles::load(directory)?, SystemTime::now())
     }
 
-    /// Verifies the contents of an identity's folder as of `now`.
+    /// Verifies the contents of an identity's directory as of `now`.
     pub fn verify(files: &IdentityFiles, now: SystemTime) -> Result<Self, IdentityError> {
         Ok(Self(Arc::new(IdentityInner::verify(files, now)?)))
     }
@@ -129,7 +129,7 @@ impl Identity {
         self.0.current().validity
     }
 
-    /// Its folder.
+    /// The directory that holds this identity's files.
     pub(super) fn place(&self) -> &Path {
         &self.0.place
     }
@@ -196,12 +196,12 @@ impl IdentityInner {
         })
     }
 
-    /// Loads the folder's certificate if it differs from `current_pem`.
+    /// Loads the directory's certificate if it differs from `current_pem`.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     fn reload(&self, current_pem: &[u8]) -> Result<Option<CurrentCertificate>, IdentityError> {
         match fs::read(self.place.join(files::CERT)) {
             Ok(cert_pem) if cert_pem != current_pem => {}
-            // If the folder is gone, keep the old certificate.
+            // If the directory is gone, keep the old certificate.
             Ok(_) | Err(_) => return Ok(None),
         }
         let new = Self::verify(&IdentityFiles::load(&self.place)?, SystemTime::now())?;
@@ -217,7 +217,7 @@ impl IdentityInner {
         Ok(Some(new.current.into_inner().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// The current certificate, reloaded if the folder has a new one.
+    /// The current certificate, reloaded if the directory has a new one.
     fn current(&self) -> MutexGuard<'_, CurrentCertificate> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         match self.reload(&current.cert_pem) {
@@ -226,7 +226,7 @@ impl IdentityInner {
                 tracing::info!(folder = %self.place.display(), "loaded a new certificate");
                 *current = new;
             }
-            // The folder may be in the middle of being copied.
+            // The directory may be in the middle of being copied.
             Err(error) => {
                 let cause = chain(&error);
                 if current.complaint.is_due(&cause, Instant::now()) {

@@ -26,7 +26,7 @@ use crate::trust::{JOINING, Serial};
 const CERTIFICATE: &str = "issuer.pem";
 const KEY: &str = "issuer.key";
 
-/// The extra files in a coordinator's identity folder.
+/// The extra files in a coordinator's identity directory.
 pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 
 /// The file with the id of the standing token.
@@ -86,24 +86,24 @@ impl Issuing {
         })
     }
 
-    /// Writes it into the folder of a coordinator's identity, or of the root.
-    pub fn save(&self, folder: &Path) -> Result<(), AuthorityError> {
+    /// Writes the certificate and key into the directory of a coordinator's identity, or of the root authority.
+    pub fn save(&self, directory: &Path) -> Result<(), AuthorityError> {
         for (name, content, mode) in [
             (KEY, self.issuer.key().serialize_pem(), 0o600),
             (CERTIFICATE, self.certificate_pem.clone(), 0o644),
         ] {
-            let path = folder.join(name);
+            let path = directory.join(name);
             write_new(&path, content.as_bytes(), mode)
                 .map_err(|source| AuthorityError::Write { path, source })?;
         }
         Ok(())
     }
 
-    /// Loads the issuer from a coordinator's identity folder, if present. Checks that the cluster trusts what it issues.
+    /// Loads the issuer from a coordinator's identity directory, if present. Checks that the cluster trusts what it issues.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-    pub fn load(folder: &Path, identity: &Identity) -> Result<Option<Self>, AuthorityError> {
+    pub fn load(directory: &Path, identity: &Identity) -> Result<Option<Self>, AuthorityError> {
         let read = |name: &str| {
-            let path = folder.join(name);
+            let path = directory.join(name);
             std::fs::read_to_string(&path).map_err(|source| AuthorityError::Read { path, source })
         };
         let certificate_pem = match read(CERTIFICATE) {
@@ -115,11 +115,11 @@ impl Issuing {
             read => read?,
         };
         let key = KeyPair::from_pem(&read(KEY)?)
-            .map_err(|source| AuthorityError::Unusable { path: folder.join(KEY), source })?;
+            .map_err(|source| AuthorityError::Unusable { path: directory.join(KEY), source })?;
         let issuer = Issuer::from_ca_cert_pem(&certificate_pem, key).map_err(|source| {
-            AuthorityError::Unusable { path: folder.join(CERTIFICATE), source }
+            AuthorityError::Unusable { path: directory.join(CERTIFICATE), source }
         })?;
-        let path = folder.join(TOKEN_FILE);
+        let path = directory.join(TOKEN_FILE);
         let standing_token = path.exists().then(|| {
             read(TOKEN_FILE)?
                 .trim()
@@ -135,7 +135,7 @@ impl Issuing {
             issuing.certify(&request(&new_key()?)?, role, "trial", Validity::days(now, 1))?;
         identity
             .verify_chain(trial.chain_pem.as_bytes(), now)
-            .map_err(|source| AuthorityError::Foreign { path: folder.join(CERTIFICATE), source })?;
+            .map_err(|source| AuthorityError::Foreign { path: directory.join(CERTIFICATE), source })?;
         Ok(Some(issuing))
     }
 

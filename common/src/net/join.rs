@@ -265,8 +265,7 @@ pub struct Newcomer {
 }
 
 impl Newcomer {
-    /// Asks the coordinators at `places` until the leader answers. Returns an identity for the folder `place`, without
-    /// writing it. Must be called inside a tokio runtime.
+    /// Tries the `coordinators` until the leader responds. Returns an identity for `directory`, without writing it. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// The leader refuses, or none answers within `patience`.

@@ -16,7 +16,7 @@ pub use listing::command_of;
 
 /// Names the coordinators: `HOST:PORT,HOST:PORT,…`, `exec:COMMAND` that prints that, or a cluster's directory.
 pub const CLUSTER_VARIABLE: &str = "ALLHANDS_CLUSTER";
-/// Names the folder of an identity.
+/// Names the directory of an identity.
 pub const IDENTITY_VARIABLE: &str = "ALLHANDS_IDENTITY";
 /// Names the directory where programs without a cluster keep the results of cached functions.
 pub const CACHE_VARIABLE: &str = "ALLHANDS_CACHE";
@@ -58,25 +58,24 @@ pub enum PlaceError {
 }
 
 /// The default directory for cached results of programs without a cluster: [`CACHE_VARIABLE`] if set, else `allhands`
-/// in the user's cache folder.
+/// in the user's cache directory.
 pub fn cache_directory() -> PathBuf {
     let named = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let of_user = || {
-        let folder = named("XDG_CACHE_HOME").filter(|folder| folder.is_absolute());
-        folder.or_else(|| Some(std::env::home_dir()?.join(".cache")))
+        let directory = named("XDG_CACHE_HOME").filter(|directory| directory.is_absolute());
+        directory.or_else(|| Some(std::env::home_dir()?.join(".cache")))
     };
-    let folder = || of_user().unwrap_or_else(std::env::temp_dir).join("allhands");
-    named(CACHE_VARIABLE).unwrap_or_else(folder)
+    let directory = || of_user().unwrap_or_else(std::env::temp_dir).join("allhands");
+    named(CACHE_VARIABLE).unwrap_or_else(directory)
 }
 
-/// The identity of programs in a cluster's directory: its folder [`CLIENT`], or else the directory itself if that has a
-/// certificate. A Kubernetes Secret has no folders.
+/// The path of the programs' identity in a cluster's directory. That is the subdirectory [`CLIENT_IDENTITY`], or else the directory itself if it has a certificate, since a Kubernetes Secret has no subdirectories.
 pub fn client_in(directory: &Path) -> PathBuf {
-    let folder = directory.join(CLIENT);
-    if !folder.exists() && directory.join("cert.pem").exists() {
+    let subdirectory = directory.join(CLIENT);
+    if !subdirectory.exists() && directory.join("cert.pem").exists() {
         directory.to_owned()
     } else {
-        folder
+        subdirectory
     }
 }
 

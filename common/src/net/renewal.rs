@@ -87,9 +87,9 @@ pub async fn serve(
 enum RenewalError {
     #[error(
         "{role} certificates are not renewed automatically: create a new one with `allhands init \
-         DIR --add {role}:NAME`, and copy it into {folder}; this process reloads it from there"
+         DIR --add {role}:NAME`, and copy it into {directory}; this process reloads it from there"
     )]
-    ByHand { role: Role, folder: PathBuf },
+    ByHand { role: Role, directory: PathBuf },
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("cannot make a renewal request with this worker's private key")]
@@ -98,8 +98,8 @@ enum RenewalError {
     Socket(#[from] BindError),
     #[error("no coordinator renewed the certificate{tried}")]
     Nobody { tried: String },
-    #[error("cannot write the certificate to {folder}")]
-    Write { folder: PathBuf, source: io::Error },
+    #[error("cannot write the certificate to {directory}")]
+    Write { directory: PathBuf, source: io::Error },
 }
 
 /// Why one coordinator did not renew the certificate.
@@ -135,12 +135,12 @@ pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
 }
 
 async fn renew(identity: &Identity, coordinators: &[Place]) -> Result<(), RenewalError> {
-    let folder = identity.place().to_owned();
+    let directory = identity.place().to_owned();
     let role = identity.own().role;
     if role != Role::Worker {
-        return Err(RenewalError::ByHand { role, folder });
+        return Err(RenewalError::ByHand { role, directory });
     }
-    let mut files = IdentityFiles::load(&folder)?;
+    let mut files = IdentityFiles::load(&directory)?;
     let key = KeyPair::from_pem(&String::from_utf8_lossy(&files.key_pem))
         .map_err(AuthorityError::generating)?;
     let request = request(&key)?;
@@ -158,7 +158,7 @@ async fn renew(identity: &Identity, coordinators: &[Place]) -> Result<(), Renewa
                 files.cert_pem = chain_pem.into_bytes();
                 Identity::verify(&files, now())?;
                 let written = files.replace_certificate();
-                return written.map_err(|source| RenewalError::Write { folder, source });
+                return written.map_err(|source| RenewalError::Write { directory, source });
             }
             Err(error) => tried += &format!("\n  {}: {}", place.name(), chain(&error)),
         }

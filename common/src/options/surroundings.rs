@@ -11,8 +11,8 @@ pub const DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
 /// Identifies that directory, so that a worker can tell whether it sees the very same. A program without it gets no workspace.
 pub const DIRECTORY_STAMP: &str = "ALLHANDS_DIRECTORY_STAMP";
 
-/// The other folders with modules of the program: a list of paths, in hexadecimal.
-pub const MODULE_FOLDERS: &str = "ALLHANDS_MODULE_FOLDERS";
+/// The other directories with modules of the program: a list of paths, in hexadecimal.
+pub const MODULE_DIRECTORIES: &str = "ALLHANDS_MODULE_FOLDERS";
 
 /// The `LD_LIBRARY_PATH` with which the program was started. It serves where its libraries are used in place.
 pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
@@ -21,28 +21,28 @@ pub const LIBRARY_PATH: &str = "ALLHANDS_LIBRARY_PATH";
 /// printed output on a [direct link](crate::wire::direct) sets it.
 pub const SESSION: &str = "ALLHANDS_SESSION";
 
-/// How often the program has removed folders that its tasks had made. Executors keep such folders, so it needs new ones then.
+/// How often the program has removed directories that its tasks had created. Executors keep such directories, so a changed count makes workers start new executors.
 pub const REMOVALS: &str = "ALLHANDS_REMOVALS";
 
 /// The end of [`SESSION`] if the job goes on without its program.
 pub const DETACHED: &str = " detached";
 
-/// From the worker: the folder of the executor's workspace. Empty if the worker sees the program's directory.
+/// From the worker: the directory of the executor's workspace. Empty if the worker sees the program's directory.
 pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";
 
-/// In that folder: what stands for `/`.
+/// The subdirectory of the workspace that stands for `/`.
 pub const WORKSPACE_ROOT: &str = "root";
 
-/// In that folder: the paths of the folders in which a task's new files would be lost, each ended by a zero byte.
+/// A file in the workspace that lists the directories in which a task's new files would be lost. Each path ends with a zero byte.
 pub const WORKSPACE_PRIVATE: &str = "private";
 
-/// Likewise what the worker itself has in those folders.
+/// A file in the workspace that lists the worker's own files in the private directories.
 pub const WORKSPACE_FOREIGN: &str = "foreign";
 
-/// Likewise the copies of the program's files and folders.
+/// A file in the workspace that lists the copies of the program's files and directories.
 pub const WORKSPACE_COPIES: &str = "copies";
 
-/// From the worker: the folder that describes the mounts by which the program's files get their own paths.
+/// Set by the worker to the directory that describes the mounts which put the program's files at their original paths.
 pub const VIEW: &str = "ALLHANDS_VIEW";
 
 /// From the worker: why the program's files have other paths.
@@ -51,5 +51,5 @@ pub const RELOCATES: &str = "ALLHANDS_RELOCATES";
 /// From the worker: the part of the executor's `LD_LIBRARY_PATH` that the commands of its tasks need.
 pub const COMMAND_LIBRARIES: &str = "ALLHANDS_COMMAND_LIBRARIES";
 
-/// From the worker: where its own folders of packages are, which the program's environment covers.
+/// Set by the worker to the location of its own package directories, which the program's environment hides.
 pub const COVERED_PACKAGES: &str = "ALLHANDS_COVERED_PACKAGES";

@@ -34,7 +34,7 @@ pub fn root_variable(tree: &str) -> String {
     format!("{tree}_ROOT")
 }
 
-/// The variable with the folder of the worker's copy of a tree, whichever paths its files have.
+/// The variable with the directory of the worker's copy of a tree, whichever paths its files have.
 pub fn copy_variable(tree: &str) -> String {
     format!("{tree}_COPY")
 }

@@ -1,8 +1,6 @@
 //! Trees: sets of a program's files that tasks need on other machines, such as its Python environment.
 //!
-//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of these. Each becomes a blob
-//! ([`pack`]) when a worker asks for it. The worker keeps packs unpacked on its [`shelf`], and links them into a folder
-//! in which each file has its original path. A [`stamp`] shows without any of that whether both see the same files.
+//! The program [`scan`]s its files into *packs*, one for each package, and a [`Listing`] of these. Each becomes a blob ([`pack`]) when a worker asks for it. The worker keeps packs unpacked on its [`shelf`], and links them into a directory in which each file has its original path. A [`stamp`] lets the worker skip all this if it already sees the program's files.
 
 pub mod contents;
 pub mod libraries;
@@ -37,15 +35,15 @@ pub struct Selection {
 /// What a root of a tree is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// A folder of installed packages. Each entry changes by itself, and so is a pack.
+    /// A directory of installed packages. Its entries change independently, so each is packed separately.
     Packages,
-    /// A file or folder that was installed as a whole.
+    /// A file or directory that was installed as a whole.
     Installed,
     /// Python's standard library, without its tests and the packages in it.
     StandardLibrary,
-    /// A file or folder of the user's own, among which credentials are likely.
+    /// One of the user's own files or directories, which may well contain credentials.
     Own,
-    /// A folder without its contents.
+    /// A directory without its contents.
     Empty,
 }
 
@@ -56,11 +54,11 @@ pub struct Listing {
     /// Equal for a copy of the files that has kept their paths, lengths and times.
     pub digest: [u8; 16],
     pub packs: Vec<ListedPack>,
-    /// Folders that no file implies.
-    pub folders: Vec<OsString>,
+    /// Directories that must be created even if no file is in them.
+    pub directories: Vec<OsString>,
     /// Symbolic links, and their targets.
     pub links: Vec<(OsString, OsString)>,
-    /// The folders in which the dynamic loader has to look for libraries.
+    /// The directories in which the dynamic loader has to look for libraries.
     pub libraries: Vec<OsString>,
     /// The newest glibc that a file needs, and that file.
     pub glibc: Option<(Version, OsString)>,
@@ -98,8 +96,8 @@ pub enum Style {
 
 /// Whether the commands of a machine depend on what is at `path`.
 pub fn is_of_system(path: &Path) -> bool {
-    let folders = ["/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr/lib", "/usr/lib64"];
-    folders.iter().any(|folder| path.starts_with(folder))
+    let directories = ["/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr/lib", "/usr/lib64"];
+    directories.iter().any(|directory| path.starts_with(directory))
 }
 
 /// The absolute `path` as it is in the tree at `root`.

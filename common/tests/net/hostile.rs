@@ -283,7 +283,7 @@ async fn connection_to_a_killed_peer_times_out() {
     assert!(error.retry_can_help());
 }
 
-/// A peer that comes back on its address with its folder disowns the connections of its former life,
+/// A peer that comes back on its address with its directory disowns the connections of its former life,
 /// which is sooner than any idle timeout. A machine too busy to bring it back within that timeout gets
 /// another try.
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Authorities and identities on disk: layout, modes, and every way in which a folder can be wrong.
+//! Authorities and identities on disk: layout, modes, and every way in which a directory can be wrong.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -53,7 +53,7 @@ fn identity_files_have_the_documented_names_and_only_the_owner_can_read_keys() {
 }
 
 #[test]
-fn identity_folder_loads_without_the_rest_of_the_cluster_directory() {
+fn identity_directory_loads_without_the_rest_of_the_cluster_directory() {
     let (dir, machine) = (init(1), tempfile::tempdir().unwrap());
     let moved = machine.path().join("identity");
     fs::rename(dir.path().join("w-1"), &moved).unwrap();
@@ -184,15 +184,15 @@ fn certificate_signed_by_a_worker_is_rejected() {
 #[tokio::test]
 async fn renewed_certificate_is_presented_at_once() {
     let (ca, dir) = (authority(1), tempfile::tempdir().unwrap());
-    let folder = dir.path().join("coordinator");
-    let issue = |role, name| ca.issue(role, name, year(), folder.clone()).unwrap();
+    let directory = dir.path().join("coordinator");
+    let issue = |role, name| ca.issue(role, name, year(), directory.clone()).unwrap();
     issue(Role::Coordinator, "coordinator-1").save().unwrap();
-    let server = serve_echo(Identity::load(&folder).unwrap());
+    let server = serve_echo(Identity::load(&directory).unwrap());
     let client = bind(identity(&ca, Role::Client, "ann"));
     let shown = async || dial(&client, server.address).await.unwrap().peer().serial.clone();
     let first = shown().await;
 
-    let copy = |name: &str, bytes: &[u8]| fs::write(folder.join(name), bytes).unwrap();
+    let copy = |name: &str, bytes: &[u8]| fs::write(directory.join(name), bytes).unwrap();
     let other = issue(Role::Coordinator, "coordinator-2");
     copy("cert.pem", &other.cert_pem);
     copy("key.pem", &other.key_pem);

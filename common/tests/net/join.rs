@@ -27,9 +27,9 @@ struct Door {
 
 /// The issuer of a cluster, as a coordinator has it.
 fn issuing(ca: &Authority, identity: &Identity) -> Issuing {
-    let folder = tempfile::tempdir().unwrap();
-    ca.delegate().unwrap().save(folder.path()).unwrap();
-    Issuing::load(folder.path(), identity).unwrap().unwrap()
+    let directory = tempfile::tempdir().unwrap();
+    ca.delegate().unwrap().save(directory.path()).unwrap();
+    Issuing::load(directory.path(), identity).unwrap().unwrap()
 }
 
 fn open_door(ca: &Authority) -> Door {

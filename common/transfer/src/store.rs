@@ -1,7 +1,7 @@
 //! The interface that a node needs from a chunk store.
 //!
 //! Its functions may block: they are called on the blocking pool. `disk` implements it for the real store; tests wrap that to
-//! inject faults. `programs` adds a folder of programs to any store.
+//! inject faults. `programs` adds a directory of programs to any store.
 
 mod disk;
 mod programs;

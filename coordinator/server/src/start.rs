@@ -29,7 +29,7 @@ pub enum StartError {
     /// Its segment files cannot be opened.
     #[error(transparent)]
     Segments(#[from] OpenSegmentsError),
-    /// Its folder of programs cannot be read.
+    /// Its directory of programs cannot be read.
     #[error("cannot open the folder of stored executables at {dir}")]
     Programs { dir: PathBuf, source: std::io::Error },
     /// A segment of an entry was not stored.
@@ -72,7 +72,7 @@ pub struct ClusteredConfig {
     pub id: CoordinatorId,
     /// The bytes that its log refers to.
     pub segments: Segments,
-    /// The folder of its programs.
+    /// The directory of its programs.
     pub programs: PathBuf,
     /// The other coordinators.
     pub others: Others,
@@ -94,7 +94,7 @@ pub struct ClusteredConfig {
 /// state, until the log is `up`.
 ///
 /// # Errors
-/// The folder of programs cannot be read.
+/// The directory of programs cannot be read.
 pub fn clustered(
     parts: ClusteredConfig,
     core: mpsc::Receiver<CoreRequest>,

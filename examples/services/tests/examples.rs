@@ -1,4 +1,4 @@
-//! These examples, as those of the folder above are tested.
+//! Tests these examples in the same way as those of the parent directory.
 
 use allhands_examples::run;
 

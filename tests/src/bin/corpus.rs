@@ -1,4 +1,4 @@
-//! `corpus DIR`: writes the initial corpus for fuzzing, a folder for each target.
+//! `corpus DIR`: writes the initial corpus for fuzzing, a directory for each target.
 
 use std::path::PathBuf;
 

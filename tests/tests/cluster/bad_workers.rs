@@ -93,19 +93,19 @@ pub(crate) fn function_can_ask_for_speculation() {
 }
 
 /// Marks its worker as busy, and waits for the file `open`. Returns the worker's pid.
-fn gated(folder: PathBuf) -> u32 {
+fn gated(directory: PathBuf) -> u32 {
     let worker = std::os::unix::process::parent_id();
-    std::fs::write(folder.join(worker.to_string()), "").unwrap();
-    eventually("the gate", || folder.join("open").exists().then_some(worker))
+    std::fs::write(directory.join(worker.to_string()), "").unwrap();
+    eventually("the gate", || directory.join("open").exists().then_some(worker))
 }
 
 pub(crate) fn operator_drains_workers_from_afar() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "3", "--slots", "1"]);
-    let (cluster, folder) = (connect(&dev), dev.dir().to_owned());
+    let (cluster, directory) = (connect(&dev), dev.dir().to_owned());
     let pids = ["worker-1", "worker-2", "worker-3"].map(|name| pid_of(&dev, name));
-    let calls = (0..9).map(|_| delayed(gated)(folder.clone()));
+    let calls = (0..9).map(|_| delayed(gated)(directory.clone()));
     let batch = Parallel::new().on(&cluster).batch_size(1).start(calls).unwrap();
-    let is_busy = |pid: &u32| folder.join(pid.to_string()).exists();
+    let is_busy = |pid: &u32| directory.join(pid.to_string()).exists();
     eventually("all run a task", || pids.iter().all(is_busy).then_some(()));
 
     let said = output(&mut dev.ask(["drain", "worker-1"]));
@@ -115,7 +115,7 @@ pub(crate) fn operator_drains_workers_from_afar() {
     let (code, _, error) = run(&mut dev.ask(["drain", "worker-9"]));
     assert!(code != Some(0) && error.contains("no worker is named worker-9"), "{error}");
 
-    std::fs::write(folder.join("open"), "").unwrap();
+    std::fs::write(directory.join("open"), "").unwrap();
     let ran_on = batch.wait().unwrap();
     assert_eq!(pids.map(|pid| ran_on.iter().filter(|on| **on == pid).count()), [1, 0, 8]);
     eventually("it has exited", || dev.logged().contains("worker-1 (pid ").then_some(()));

@@ -63,8 +63,8 @@ fn counted(tally: &Path) -> u64 {
 /// A thousand callers from four programs: computed once. Then every other coordinator has it too.
 pub(crate) fn a_result_is_computed_once_for_all_programs() {
     let dev = cluster();
-    let folder = tempfile::tempdir().unwrap();
-    let tally = folder.path().join("tally");
+    let directory = tempfile::tempdir().unwrap();
+    let tally = directory.path().join("tally");
     all_are_answered(callers(&dev, &tally));
     assert_eq!(counted(&tally), 1);
     let leader = eventually("a leader", || dev.leader());
@@ -80,8 +80,8 @@ pub(crate) fn a_result_is_computed_once_for_all_programs() {
 /// The same while the leader is killed: another computation at the most, and no error.
 pub(crate) fn thousand_waiters_for_one_result_survive_a_leader_kill() {
     let dev = cluster();
-    let folder = tempfile::tempdir().unwrap();
-    let tally = folder.path().join("tally");
+    let directory = tempfile::tempdir().unwrap();
+    let tally = directory.path().join("tally");
     let leader = eventually("a leader", || dev.leader());
     let callers = callers(&dev, &tally);
     eventually("somebody computes it", || {
@@ -149,8 +149,8 @@ fn all_are_kept_twice(dev: &Dev, blobs: usize) {
 /// worker. When it is cleared, or all who had it are lost, it is computed again.
 pub(crate) fn long_cached_results_are_served_by_workers() {
     let dev = cluster();
-    let folder = tempfile::tempdir().unwrap();
-    let tally = folder.path().join("tally");
+    let directory = tempfile::tempdir().unwrap();
+    let tally = directory.path().join("tally");
     ask_for_long(&dev, &tally);
     assert_eq!(counted(&tally), 3);
     all_are_kept_twice(&dev, 3);
@@ -219,8 +219,8 @@ pub(crate) fn cached_results_leave_room_for_tasks() {
     };
     let _workers = names.map(small);
     eventually("they are back", || (dev.workers_ready() == 2).then_some(()));
-    let folder = tempfile::tempdir().unwrap();
-    let tally = folder.path().join("tally");
+    let directory = tempfile::tempdir().unwrap();
+    let tally = directory.path().join("tally");
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
     // Each is a batch of its own: what it leaves is held for its sake until it is over.
@@ -250,8 +250,8 @@ pub(crate) fn cached_results_leave_room_for_tasks() {
 
 /// Programs without a cluster leave results in a directory, which the command reads and clears itself.
 pub(crate) fn local_cache_can_be_listed_and_cleared() {
-    let folder = tempfile::tempdir().unwrap();
-    let (directory, tally) = (folder.path().join("cache"), folder.path().join("tally"));
+    let temporary = tempfile::tempdir().unwrap();
+    let (directory, tally) = (temporary.path().join("cache"), temporary.path().join("tally"));
     let embedded = || Cluster::embedded().slots(1).cache(&directory).start().unwrap();
     let compute = |cluster: &Cluster| {
         let calls = (0..3).map(|seed| long::delayed(seed, &tally));
@@ -278,7 +278,7 @@ pub(crate) fn local_cache_can_be_listed_and_cleared() {
     compute(&cluster);
     assert_eq!(counted(&tally), 6);
 
-    let nowhere = folder.path().join("nowhere");
+    let nowhere = temporary.path().join("nowhere");
     let (code, _, error) = run(allhands(["cache", "stat"]).env("ALLHANDS_CACHE", &nowhere));
     assert_eq!(code, Some(1));
     for part in [nowhere.to_str().unwrap(), "--dir", "--cluster"] {
@@ -302,8 +302,8 @@ pub(crate) fn returning_coordinator_catches_up_on_cached_results() {
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.unwrap().parse().unwrap()
     };
-    let folder = tempfile::tempdir().unwrap();
-    let tally = folder.path().join("tally");
+    let directory = tempfile::tempdir().unwrap();
+    let tally = directory.path().join("tally");
     let leader = eventually("a leader", || dev.leader());
     let away = (1..=3).find(|id| *id != leader).unwrap();
     let name = |id: u64| format!("coordinator-{id}");

@@ -219,21 +219,21 @@ pub(crate) fn calls_of_a_killed_program_are_cancelled_after_a_grace_period() {
 pub(crate) const AS_SLEEPER: &str = "sleeper";
 
 /// Every third call ends at once, so that the unfinished ones are no neighbours.
-fn gated(n: u64, folder: PathBuf) -> u64 {
+fn gated(n: u64, directory: PathBuf) -> u64 {
     if !n.is_multiple_of(3) {
-        std::fs::write(folder.join(format!("begun-{}", n / 100)), "").unwrap();
-        wait_for(folder.join("gate"));
+        std::fs::write(directory.join(format!("begun-{}", n / 100)), "").unwrap();
+        wait_for(directory.join("gate"));
     }
     n
 }
 
 /// Has calls of each kind under way, with a short lease.
 pub(crate) fn be_sleeper(directory: &str) {
-    let folder = PathBuf::from(directory);
-    let addresses = std::fs::read_to_string(folder.join("cluster")).unwrap();
-    let remote = Cluster::remote(addresses.trim(), folder.join("client"));
+    let cluster_dir = PathBuf::from(directory);
+    let addresses = std::fs::read_to_string(cluster_dir.join("cluster")).unwrap();
+    let remote = Cluster::remote(addresses.trim(), cluster_dir.join("client"));
     let cluster = remote.lease(Duration::from_secs(3)).connect().unwrap();
-    let calls = |from: u64, to| (from..to).map(|n| delayed(gated)(n, folder.clone()));
+    let calls = |from: u64, to| (from..to).map(|n| delayed(gated)(n, cluster_dir.clone()));
     let parallel = Parallel::new().on(&cluster).n_jobs(2).batch_size(1);
     let all = parallel.start(calls(0, 20)).unwrap();
     let single = parallel.start(calls(100, 101)).unwrap();
@@ -275,31 +275,31 @@ impl Drop for Client {
 /// First word of this program when it is to be paused, with a cluster of its own.
 pub(crate) const AS_PAUSED: &str = "pausable";
 
-/// Says in `folder` that it has begun, and ends when it may.
-fn waits(folder: PathBuf) -> u64 {
-    std::fs::write(folder.join("begun"), "").unwrap();
-    wait_for(folder.join("gate"));
+/// Says in `directory` that it has begun, and ends when it may.
+fn waits(directory: PathBuf) -> u64 {
+    std::fs::write(directory.join("begun"), "").unwrap();
+    wait_for(directory.join("gate"));
     7
 }
 
 /// A caller whose task may not run twice.
-pub(crate) fn be_paused(folder: &str) {
+pub(crate) fn be_paused(directory: &str) {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let parallel = Parallel::new().on(&cluster).idempotent(false);
-    assert_eq!(parallel.run([delayed(waits)(folder.into())]).unwrap(), [7]);
+    assert_eq!(parallel.run([delayed(waits)(directory.into())]).unwrap(), [7]);
 }
 
 /// As with Ctrl-Z and `fg`, for longer than a worker may be silent: it was its leader that did not hear.
 #[expect(clippy::disallowed_methods, reason = "the program is to be away for a while")]
 pub(crate) fn embedded_cluster_survives_a_paused_program() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut program = Command::new(std::env::current_exe().unwrap());
-    let mut program = Client(program.arg(AS_PAUSED).arg(folder.path()).spawn().unwrap());
-    eventually("its task runs", || folder.path().join("begun").exists().then_some(()));
+    let mut program = Client(program.arg(AS_PAUSED).arg(directory.path()).spawn().unwrap());
+    eventually("its task runs", || directory.path().join("begun").exists().then_some(()));
     let pid = Pid::from_child(&program.0);
     kill_process(pid, Signal::STOP).unwrap();
     std::thread::sleep(Duration::from_secs(3));
     kill_process(pid, Signal::CONT).unwrap();
-    std::fs::write(folder.path().join("gate"), "").unwrap();
+    std::fs::write(directory.path().join("gate"), "").unwrap();
     assert!(eventually("it ends", || program.0.try_wait().unwrap()).success());
 }

@@ -1,4 +1,4 @@
-//! Files go to workers that do not see the program's folder, and come back.
+//! Files go to workers that do not see the program's directory, and come back.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -51,7 +51,7 @@ fn delegate(n: u8) -> Result<bool, Failure> {
     Ok(is_saved(n, 10) && is_saved(n + 1, 1 << 20))
 }
 
-/// Fails at its first attempt, which leaves a mark in a folder that all processes see.
+/// Fails at its first attempt, which leaves a mark in a directory that all processes see.
 fn stumble(mark: &Path) {
     let is_first = fs::create_dir(mark).is_ok();
     fs::write(if is_first { "out/first" } else { "out/second" }, "").unwrap();
@@ -80,7 +80,7 @@ fn writer() {
 }
 
 /// Also those of a task's own calls, and only those of the attempt that counts.
-pub(crate) fn outputs_are_in_the_folder_of_the_program_before_the_results() {
+pub(crate) fn outputs_are_in_the_directory_of_the_program_before_the_results() {
     with_both_kinds_of_workers(|dev, _| {
         let (_, errors) = Project::new(dev).run("writer", &[]);
         assert!(!errors.contains("a task has"), "{errors}");
@@ -172,7 +172,7 @@ fn cleaner() {
     }
 }
 
-pub(crate) fn folder_that_the_program_has_removed_is_gone_for_its_next_tasks() {
+pub(crate) fn directory_that_the_program_has_removed_is_gone_for_its_next_tasks() {
     let Some(dev) = Reused::hidden(1, "") else { return };
     Project::new(&dev).run("cleaner", &[]);
 }
@@ -272,8 +272,8 @@ pub(crate) fn full_disk_of_the_program_is_an_error_and_leaves_no_half_file() {
     output(command.arg(filler.get_program()).args(filler.get_args()));
 }
 
-fn frames(folder: &Path) -> BTreeMap<OsString, blake3::Hash> {
-    let entries = fs::read_dir(folder.join("frames")).unwrap().map(Result::unwrap);
+fn frames(directory: &Path) -> BTreeMap<OsString, blake3::Hash> {
+    let entries = fs::read_dir(directory.join("frames")).unwrap().map(Result::unwrap);
     entries.map(|it| (it.file_name(), blake3::hash(&fs::read(it.path()).unwrap()))).collect()
 }
 
@@ -291,11 +291,11 @@ pub(crate) fn rendered_frames_survive_a_killed_worker_and_leader() {
     };
     output(render(&alone).env_remove("ALLHANDS_CLUSTER"));
     let mut running = render(&project).stdout(Stdio::null()).spawn().unwrap();
-    let has = |count| fs::read_dir(project.folder.join("frames")).ok()?.nth(count);
+    let has = |count| fs::read_dir(project.directory.join("frames")).ok()?.nth(count);
     eventually("the first frames", || has(20)).unwrap();
     kill_9(dev.pid("worker-1"));
     kill_9(dev.pid(&format!("coordinator-{}", eventually("a leader", || dev.leader()))));
     assert!(running.wait().unwrap().success());
-    assert_eq!(frames(&project.folder).len(), 300);
-    assert!(frames(&project.folder) == frames(&alone.folder));
+    assert_eq!(frames(&project.directory).len(), 300);
+    assert!(frames(&project.directory) == frames(&alone.directory));
 }

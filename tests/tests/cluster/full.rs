@@ -51,7 +51,7 @@ fn a_coordinator_ends(bytes: u32, names: &str) {
     kill_9(dev.pid("coordinator-1"));
     eventually("it is gone", || dev.logged().contains("coordinator-1 (pid ").then_some(()));
 
-    // Without this folder, long segments are copied out of the log.
+    // Without this directory, large segments are copied out of the log.
     let links = dev.dir().join("data/coordinator-1/raft/links");
     std::fs::remove_dir_all(&links).unwrap();
     std::fs::write(links, "").unwrap();

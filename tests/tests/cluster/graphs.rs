@@ -23,11 +23,11 @@ fn nap(time: Duration) {
 }
 
 /// Notes that an attempt has run: a line in the task's file.
-fn note(folder: &Path, number: usize) {
+fn note(directory: &Path, number: usize) {
     let mut file = std::fs::OpenOptions::new()
         .create(true)
         .append(true)
-        .open(folder.join(number.to_string()))
+        .open(directory.join(number.to_string()))
         .unwrap();
     let attempt = allhands::context().attempt().unwrap();
     file.write_all(format!("{attempt}\n").as_bytes()).unwrap();
@@ -37,21 +37,21 @@ fn mix(a: u64, b: u64) -> u64 {
     a.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(b).rotate_left(17)
 }
 
-fn start(folder: PathBuf, number: usize) -> u64 {
-    note(&folder, number);
+fn start(directory: PathBuf, number: usize) -> u64 {
+    note(&directory, number);
     nap(NAP);
     number as u64
 }
 
-fn values(folder: PathBuf, number: usize, a: u64, b: u64) -> u64 {
-    note(&folder, number);
+fn values(directory: PathBuf, number: usize, a: u64, b: u64) -> u64 {
+    note(&directory, number);
     nap(NAP);
     mix(a, b)
 }
 
 /// Waits for others itself.
-fn handles(folder: PathBuf, number: usize, others: Vec<Execution<u64>>) -> Result<u64, Failure> {
-    note(&folder, number);
+fn handles(directory: PathBuf, number: usize, others: Vec<Execution<u64>>) -> Result<u64, Failure> {
+    note(&directory, number);
     let mut sum = number as u64;
     for other in others {
         sum = mix(sum, other.result()?);
@@ -96,16 +96,16 @@ fn evaluate() -> Vec<u64> {
     values
 }
 
-fn submit(cluster: &Cluster, folder: &Path) -> Vec<Execution<u64>> {
+fn submit(cluster: &Cluster, directory: &Path) -> Vec<Execution<u64>> {
     let mut all: Vec<Execution<u64>> = Vec::with_capacity(TASKS);
     for number in 0..TASKS {
-        let folder = folder.to_owned();
+        let directory = directory.to_owned();
         let execution = match node(number) {
-            Node::Start => cluster.submit(delayed(start)(folder, number)),
-            Node::Values(a, b) => cluster.submit(call(values, (folder, number, &all[a], &all[b]))),
+            Node::Start => cluster.submit(delayed(start)(directory, number)),
+            Node::Values(a, b) => cluster.submit(call(values, (directory, number, &all[a], &all[b]))),
             Node::Handles(a, b) => {
                 let others = vec![all[a].clone(), all[b].clone()];
-                let sum = cluster.submit(delayed(handles)(folder, number, others)).unwrap();
+                let sum = cluster.submit(delayed(handles)(directory, number, others)).unwrap();
                 cluster.submit(call(flat, (&sum,)))
             }
         };
@@ -115,9 +115,9 @@ fn submit(cluster: &Cluster, folder: &Path) -> Vec<Execution<u64>> {
 }
 
 /// Each attempt runs a task once.
-fn no_attempt_ran_twice(folder: &Path) -> usize {
+fn no_attempt_ran_twice(directory: &Path) -> usize {
     let mut runs = 0;
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let text = std::fs::read_to_string(&path).unwrap();
         let attempts: BTreeSet<&str> = text.lines().collect();
@@ -131,9 +131,9 @@ fn no_attempt_ran_twice(folder: &Path) -> usize {
 pub(crate) fn graph_survives_leader_changes() {
     let dev = cluster();
     let cluster = connect(&dev);
-    let folder = dev.dir().join("graph");
-    std::fs::create_dir(&folder).unwrap();
-    let all = submit(&cluster, &folder);
+    let directory = dev.dir().join("graph");
+    std::fs::create_dir(&directory).unwrap();
+    let all = submit(&cluster, &directory);
     let expected = evaluate();
     // One that was started again is killed when it is dropped.
     let (mut kills, mut again) = (0, BTreeMap::new());
@@ -155,7 +155,7 @@ pub(crate) fn graph_survives_leader_changes() {
             again.insert(leader.clone(), dev.start_again(&leader));
         }
     }
-    let runs = no_attempt_ran_twice(&folder);
+    let runs = no_attempt_ran_twice(&directory);
     println!("a graph of {TASKS} tasks survives {kills} leaders: {runs} runs");
     // No worker was lost: what runs goes on, whoever leads.
     assert!(runs <= TASKS + TASKS / 100, "{runs}");
@@ -164,19 +164,19 @@ pub(crate) fn graph_survives_leader_changes() {
 /// The last children of the first two parents, which go on until both are explained: one on each slot.
 const HELD: [usize; 2] = [13, 23];
 
-fn leaf(folder: PathBuf, number: usize) -> u64 {
-    note(&folder, number);
+fn leaf(directory: PathBuf, number: usize) -> u64 {
+    note(&directory, number);
     nap(Duration::from_millis(400));
     if HELD.contains(&number) {
-        wait_for(folder.join("gate"));
+        wait_for(directory.join("gate"));
     }
     number as u64
 }
 
 /// Calls others, and waits for them.
-fn parent(folder: PathBuf, number: usize) -> Result<u64, Failure> {
-    note(&folder, number);
-    let children = (1..=3).map(|n| delayed(leaf)(folder.clone(), number + n).submit());
+fn parent(directory: PathBuf, number: usize) -> Result<u64, Failure> {
+    note(&directory, number);
+    let children = (1..=3).map(|n| delayed(leaf)(directory.clone(), number + n).submit());
     let children = children.collect::<Result<Vec<_>, _>>()?;
     let mut sum = 0;
     for child in children {
@@ -187,9 +187,9 @@ fn parent(folder: PathBuf, number: usize) -> Result<u64, Failure> {
 
 /// The same, with neither slot nor thread.
 #[allhands::task]
-async fn awaits(folder: PathBuf, number: usize) -> Result<u64, Failure> {
-    note(&folder, number);
-    let children = (1..=3).map(|n| delayed(leaf)(folder.clone(), number + n).submit());
+async fn awaits(directory: PathBuf, number: usize) -> Result<u64, Failure> {
+    note(&directory, number);
+    let children = (1..=3).map(|n| delayed(leaf)(directory.clone(), number + n).submit());
     let mut sum = 0;
     for child in children.collect::<Result<Vec<_>, _>>()? {
         sum += child.await?;
@@ -201,16 +201,16 @@ async fn awaits(folder: PathBuf, number: usize) -> Result<u64, Failure> {
 pub(crate) fn parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_tasks() {
     let dev = cluster();
     let cluster = connect(&dev);
-    let folder = dev.dir().join("family");
-    std::fs::create_dir(&folder).unwrap();
+    let directory = dev.dir().join("family");
+    std::fs::create_dir(&directory).unwrap();
     let call = |n: usize| match n % 2 {
-        0 => awaits::delayed(folder.clone(), 10 * n),
-        _ => delayed(parent)(folder.clone(), 10 * n),
+        0 => awaits::delayed(directory.clone(), 10 * n),
+        _ => delayed(parent)(directory.clone(), 10 * n),
     };
     let parents: Vec<Execution<Result<u64, Failure>>> =
         (1..=8).map(|n| cluster.submit(call(n)).unwrap()).collect();
     eventually("children run for which one parent of each kind waits", || {
-        HELD.iter().all(|number| folder.join(number.to_string()).exists()).then_some(())
+        HELD.iter().all(|number| directory.join(number.to_string()).exists()).then_some(())
     });
     let workers = [0, 1].map(|parent: usize| {
         eventually("it waits, and that is explained", || {
@@ -220,11 +220,11 @@ pub(crate) fn parent_tasks_rerun_after_a_worker_is_killed_reuse_their_child_task
         })
     });
     kill_9(dev.pid(&workers[0]));
-    std::fs::write(folder.join("gate"), "").unwrap();
+    std::fs::write(directory.join("gate"), "").unwrap();
     for (n, parent) in (1..).zip(&parents) {
         assert_eq!(parent.ok().unwrap(), 3 * 10 * n + 6);
     }
-    let runs = no_attempt_ran_twice(&folder);
+    let runs = no_attempt_ran_twice(&directory);
     // What ran on the worker runs again, and nothing else: at most a parent and a child a slot, and what waited.
     assert!((32..=32 + 16).contains(&runs), "{runs} runs");
 }

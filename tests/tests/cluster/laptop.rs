@@ -1,4 +1,4 @@
-//! Programs that run in a folder which no worker sees.
+//! Programs that run in a directory which no worker sees.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,20 +20,20 @@ pub(crate) fn be_program(name: &str) {
     PROGRAMS.concat().iter().find(|(its, _)| *its == name).unwrap().1();
 }
 
-/// A new folder on the laptop, and the cluster that its programs use.
+/// A new directory on the laptop, and the cluster that its programs use.
 pub(crate) struct Project<'a> {
     dev: &'a Dev,
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
 }
 
 impl<'a> Project<'a> {
     pub(crate) fn new(dev: &'a Dev) -> Self {
-        Self { dev, folder: tempfile::tempdir_in(dev.laptop()).unwrap().keep() }
+        Self { dev, directory: tempfile::tempdir_in(dev.laptop()).unwrap().keep() }
     }
 
-    /// Gives `command` the folder and the cluster.
+    /// Gives `command` the directory and the cluster.
     pub(crate) fn enter(&self, mut command: Command) -> Command {
-        command.current_dir(&self.folder).env("ALLHANDS_CLUSTER", self.dev.dir());
+        command.current_dir(&self.directory).env("ALLHANDS_CLUSTER", self.dev.dir());
         command.env("ALLHANDS_CACHE", self.dev.laptop().join("cache"));
         command
     }

@@ -35,15 +35,15 @@ pub(crate) fn tasks_use_the_libraries_that_the_program_has_loaded() {
         let mut bytes = fs::read(std::env::current_exe().unwrap()).unwrap();
         let at = bytes.windows(NAMES[0].len()).position(|it| it == NAMES[0].as_bytes()).unwrap();
         bytes[at..][..NAMES[1].len()].copy_from_slice(NAMES[1].as_bytes());
-        fs::write(project.folder.join("bytes"), bytes).unwrap();
+        fs::write(project.directory.join("bytes"), bytes).unwrap();
         // Another process writes it: a file that is open here cannot be run while another thread forks.
         output(project.enter(Command::new("install")).args(["bytes", "linked"]));
         let run_with = |version: u8| {
             let library = [loaded(NAMES[0]), vec![version]].concat();
-            fs::write(project.folder.join(NAMES[1]), library).unwrap();
-            let mut command = project.enter(Command::new(project.folder.join("linked")));
+            fs::write(project.directory.join(NAMES[1]), library).unwrap();
+            let mut command = project.enter(Command::new(project.directory.join("linked")));
             command.args(project.command("linked").get_args());
-            output(command.env("LD_LIBRARY_PATH", &project.folder))
+            output(command.env("LD_LIBRARY_PATH", &project.directory))
         };
         let (first, again, other) = (run_with(1), run_with(1), run_with(2));
         assert!(first.starts_with("1 ") && other.starts_with("2 "), "{first}, {other}");

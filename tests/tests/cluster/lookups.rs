@@ -33,8 +33,8 @@ fn advice(errors: &str) -> Vec<&str> {
 }
 
 fn seeker() {
-    for folder in ["out", "listed", "partly"] {
-        fs::create_dir(folder).unwrap();
+    for directory in ["out", "listed", "partly"] {
+        fs::create_dir(directory).unwrap();
     }
     for file in ["config", "threaded", "listed/a", "partly/a", "partly/b", "out/log", "passed"] {
         fs::write(file, "mine").unwrap();
@@ -89,7 +89,7 @@ pub(crate) fn program_is_told_of_each_file_that_tasks_miss_and_of_no_other() {
     });
 }
 
-/// Its last task ends when the test has removed a mark in a folder that all processes see.
+/// Its last task ends when the test has removed a mark in a directory that all processes see.
 fn latecomer() {
     fs::write("config", "mine").unwrap();
     let work = |mark: Option<PathBuf>| {
@@ -116,7 +116,7 @@ pub(crate) fn program_is_told_of_the_files_of_a_task_that_ends_during_an_electio
     let mut command = project.command("latecomer");
     command.env("MARK", &mark);
     let running = std::thread::spawn(move || run(&mut command));
-    let has_begun = || mark.exists() && project.folder.join("out").exists();
+    let has_begun = || mark.exists() && project.directory.join("out").exists();
     eventually("the last task", || has_begun().then_some(()));
     kill_9(dev.pid(&format!("coordinator-{}", eventually("a leader", || dev.leader()))));
     fs::remove_dir(mark).unwrap();
@@ -143,7 +143,7 @@ fn returner() {
 pub(crate) fn program_that_collects_a_detached_job_is_told_what_its_tasks_have_missed() {
     let Some(dev) = Reused::hidden(1, "") else { return };
     let project = Project::new(&dev);
-    fs::write(project.folder.join("config"), "mine").unwrap();
+    fs::write(project.directory.join("config"), "mine").unwrap();
     let (job, _) = project.run("leaver", &[]);
     // By the second time the task has surely ended.
     for _ in 0..2 {
@@ -182,16 +182,16 @@ fn reader() {
 /// As when the project was once copied to the workers.
 pub(crate) fn program_is_told_if_tasks_use_a_workers_own_file_in_place_of_its_own() {
     with_both_kinds_of_workers(|dev, _| {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         for name in ["input", ".env", "unused", "only-there"] {
-            fs::write(folder.path().join(name), "old").unwrap();
+            fs::write(directory.path().join(name), "old").unwrap();
         }
         let read = |names: &str| {
             let project = Project::new(dev);
             let (program, mut command) =
                 (project.command("reader"), project.enter(Command::new("unshare")));
             let own = r#"mount -t tmpfs none "$0" && cd "$0" && exec "$@""#;
-            command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(folder.path());
+            command.args(["--map-root-user", "--mount", "sh", "-c", own]).arg(directory.path());
             command.arg(program.get_program()).args(program.get_args()).env("NAMES", names);
             let (code, out, errors) = run(&mut command);
             assert_eq!(code, Some(0), "{errors}");
@@ -223,11 +223,11 @@ pub(crate) fn program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_t
     let Some(dev) = Reused::hidden(1, "") else { return };
     let project = Project::new(&dev);
     let source = "#include <stdio.h>\nint solve() { return fopen(\"solve.ini\", \"r\") ? 2 : 1; }";
-    fs::write(project.folder.join("solve.c"), source).unwrap();
-    fs::write(project.folder.join("solve.ini"), "").unwrap();
+    fs::write(project.directory.join("solve.c"), source).unwrap();
+    fs::write(project.directory.join("solve.ini"), "").unwrap();
     let build = ["-shared", "-fPIC", "-o", "libsolve.so", "solve.c"];
     output(project.enter(Command::new("cc")).args(build));
-    let library_path = ("LD_LIBRARY_PATH", project.folder.to_str().unwrap());
+    let library_path = ("LD_LIBRARY_PATH", project.directory.to_str().unwrap());
     for (name, files, solved, advised) in [
         ("libsolve.so", "", "None", &["FILES=libsolve.so"][..]),
         ("./libsolve.so", "", "None", &["FILES=libsolve.so"]),

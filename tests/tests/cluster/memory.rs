@@ -119,10 +119,10 @@ fn keep_first(file: PathBuf, text: String) -> String {
 }
 
 pub(crate) fn be_parent() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::embedded().slots(2).start().unwrap();
-    let call = delayed(pass_on)(std::process::id(), folder.path().join("passed"));
+    let call = delayed(pass_on)(std::process::id(), directory.path().join("passed"));
     println!("{}", cluster.submit(call).unwrap().result().unwrap());
-    let call = delayed(read_script)(std::process::id(), folder.path().join("ran"));
+    let call = delayed(read_script)(std::process::id(), directory.path().join("ran"));
     println!("{}", cluster.submit(call).unwrap().result().unwrap());
 }

@@ -15,39 +15,39 @@ const ROUNDS: usize = 40;
 const LONG: Duration = Duration::from_secs(600);
 
 /// Notes that something has run; how often that was.
-fn note(folder: &Path, what: &str) -> usize {
-    let file = folder.join(what);
+fn note(directory: &Path, what: &str) -> usize {
+    let file = directory.join(what);
     let mut opened = std::fs::OpenOptions::new().create(true).append(true).open(file).unwrap();
     opened.write_all(b".").unwrap();
-    noted(folder, what)
+    noted(directory, what)
 }
 
-fn noted(folder: &Path, what: &str) -> usize {
-    std::fs::metadata(folder.join(what)).map_or(0, |file| file.len() as usize)
+fn noted(directory: &Path, what: &str) -> usize {
+    std::fs::metadata(directory.join(what)).map_or(0, |file| file.len() as usize)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
-fn shared(folder: PathBuf) -> usize {
-    let times = note(&folder, "shared");
+fn shared(directory: PathBuf) -> usize {
+    let times = note(&directory, "shared");
     std::thread::sleep(Duration::from_millis(1500));
     times
 }
 
-fn parent(folder: PathBuf, _number: usize) -> usize {
-    delayed(shared)(folder).memo().submit().unwrap().result().unwrap()
+fn parent(directory: PathBuf, _number: usize) -> usize {
+    delayed(shared)(directory).memo().submit().unwrap().result().unwrap()
 }
 
-fn rounds(folder: PathBuf) -> Option<usize> {
-    Some(note(&folder, "rounds")).filter(|round| *round >= ROUNDS)
+fn rounds(directory: PathBuf) -> Option<usize> {
+    Some(note(&directory, "rounds")).filter(|round| *round >= ROUNDS)
 }
 
-fn last(folder: PathBuf, number: usize) -> usize {
-    note(&folder, "last");
+fn last(directory: PathBuf, number: usize) -> usize {
+    note(&directory, "last");
     number
 }
 
-fn busy(folder: PathBuf) -> Result<usize, String> {
-    match note(&folder, "busy") {
+fn busy(directory: PathBuf) -> Result<usize, String> {
+    match note(&directory, "busy") {
         tries @ 0..=4 => Err(format!("busy, for the {tries}. time")),
         5 => Err("gone".into()),
         tries => Ok(tries),
@@ -69,9 +69,9 @@ fn kill_the_leader(dev: &Dev) -> crate::support::Again {
 pub(crate) fn per_task_options_still_apply_after_leader_changes() {
     let dev = cluster();
     let cluster = connect(&dev);
-    let folder = dev.dir().join("policy");
-    std::fs::create_dir(&folder).unwrap();
-    let at = || folder.clone();
+    let directory = dev.dir().join("policy");
+    std::fs::create_dir(&directory).unwrap();
+    let at = || directory.clone();
     let pause = Duration::from_millis(50);
     let rounds = cluster.submit(delayed(rounds)(at()).delay(pause).recurrent()).unwrap();
     let backoff = Duration::from_millis(400);
@@ -83,7 +83,7 @@ pub(crate) fn per_task_options_still_apply_after_leader_changes() {
     };
     let shared = || cluster.submit(delayed(shared)(at()).memo()).unwrap();
     let first = shared();
-    eventually("some rounds", || (noted(&folder, "rounds") >= 5).then_some(()));
+    eventually("some rounds", || (noted(&directory, "rounds") >= 5).then_some(()));
     // These do not begin before the newest is there, however long a leader is missing.
     let older = [newest(1, LONG), newest(2, LONG)];
     let _again = kill_the_leader(&dev);
@@ -93,14 +93,14 @@ pub(crate) fn per_task_options_still_apply_after_leader_changes() {
         (0..6).map(|n| cluster.submit(delayed(parent)(at(), n)).unwrap()).collect();
     assert!(parents.iter().all(|parent| parent.result().unwrap() == 1));
     assert_eq!((first.result().unwrap(), shared().result().unwrap()), (1, 1));
-    assert_eq!(noted(&folder, "shared"), 1, "whoever asked for it, under whatever leader");
+    assert_eq!(noted(&directory, "shared"), 1, "whoever asked for it, under whatever leader");
 
     assert!(older.iter().chain([&newest]).all(|call| call.result().unwrap() == 3));
-    assert_eq!(noted(&folder, "last"), 1);
+    assert_eq!(noted(&directory, "last"), 1);
     assert_eq!(busy.result().unwrap(), Err("gone".into()));
-    assert_eq!(noted(&folder, "busy"), 5);
+    assert_eq!(noted(&directory, "busy"), 5);
     assert_eq!(rounds.result().unwrap(), ROUNDS);
-    assert_eq!(noted(&folder, "rounds"), ROUNDS, "each round once: no worker was lost");
+    assert_eq!(noted(&directory, "rounds"), ROUNDS, "each round once: no worker was lost");
 }
 
 pub(crate) fn an_operator_cancels_a_group() {

@@ -80,10 +80,10 @@ pub(crate) fn cluster_recovers_from_one_coordinator() {
 /// The steps of docs/operations/backup.md.
 pub(crate) fn cluster_is_restored_from_a_backup() {
     let dev = cluster();
-    let (kept_before, folder) = (kept(&dev), tempfile::tempdir().unwrap());
+    let (kept_before, directory) = (kept(&dev), tempfile::tempdir().unwrap());
     let tar = |words: &[&str]| {
         let mut tar = std::process::Command::new("tar");
-        output(tar.arg("-C").arg(dev.dir()).arg("-f").arg(folder.path().join("backup")).args(words))
+        output(tar.arg("-C").arg(dev.dir()).arg("-f").arg(directory.path().join("backup")).args(words))
     };
     // The leader has all that was committed.
     let saved = eventually("a leader", || dev.leader());

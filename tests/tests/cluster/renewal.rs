@@ -25,18 +25,18 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
     };
     drop(start());
     let authority = Authority::load(&dir).unwrap();
-    // As somebody copies a new folder over an old one.
-    let issue = |folder: &str, life| {
-        let folder = dir.join(folder);
-        let own = Identity::load(&folder).unwrap().own().clone();
+    // As somebody copies a new directory over an old one.
+    let issue = |directory: &str, life| {
+        let directory = dir.join(directory);
+        let own = Identity::load(&directory).unwrap().own().clone();
         let validity = Validity::lasting(SystemTime::now(), life);
-        let files = authority.issue(own.role, &own.name, validity, folder.clone()).unwrap();
-        fs::write(folder.join("cert.pem"), files.cert_pem).unwrap();
-        fs::write(folder.join("key.pem"), files.key_pem).unwrap();
+        let files = authority.issue(own.role, &own.name, validity, directory.clone()).unwrap();
+        fs::write(directory.join("cert.pem"), files.cert_pem).unwrap();
+        fs::write(directory.join("key.pem"), files.key_pem).unwrap();
     };
     let by_hand = ["coordinator-1", "coordinator-2", "coordinator-3", "client"];
     let issued = Instant::now();
-    by_hand.into_iter().chain(["worker-1", "worker-2"]).for_each(|folder| issue(folder, LIFE));
+    by_hand.into_iter().chain(["worker-1", "worker-2"]).for_each(|directory| issue(directory, LIFE));
 
     let dev = start();
     let program = connect(&dev);
@@ -45,7 +45,7 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
         assert_eq!(squares, (0..10).map(square).collect::<Vec<_>>());
     };
     goes_on();
-    by_hand.into_iter().for_each(|folder| issue(folder, DAY));
+    by_hand.into_iter().for_each(|directory| issue(directory, DAY));
     eventually("all certificates of the start run out", || (issued.elapsed() > LIFE).then_some(()));
 
     // What coordinators show by now, and then what workers and programs do.

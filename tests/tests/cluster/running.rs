@@ -76,23 +76,23 @@ pub(crate) fn be_churner(file: &str) {
 }
 
 pub(crate) fn program_without_a_cluster_is_seen_while_it_runs_and_afterwards() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let start = |file: &str, history| {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.arg(AS_CHURNER).arg(folder.path().join(file)).env_remove("ALLHANDS_CLUSTER");
-        command.env("ALLHANDS_CACHE", folder.path()).env("ALLHANDS_HISTORY", history);
-        Again::start(&mut command, &folder.path().join("log"))
+        command.arg(AS_CHURNER).arg(directory.path().join(file)).env_remove("ALLHANDS_CLUSTER");
+        command.env("ALLHANDS_CACHE", directory.path()).env("ALLHANDS_HISTORY", history);
+        Again::start(&mut command, &directory.path().join("log"))
     };
     let command = |words: &[&str]| {
         let mut command = allhands(words);
-        command.env("ALLHANDS_CACHE", folder.path());
+        command.env("ALLHANDS_CACHE", directory.path());
         command
     };
     let ask = |words: &[&str]| {
         serde_json::from_str::<Value>(&run(command(words).arg("--json")).1).unwrap_or_default()
     };
     assert!(start("", "0").0.wait().unwrap().success());
-    assert!(!folder.path().join("history").exists());
+    assert!(!directory.path().join("history").exists());
 
     assert!(start("", "1").0.wait().unwrap().success());
     let over = &ask(&["jobs"])["over"][0];
@@ -103,7 +103,7 @@ pub(crate) fn program_without_a_cluster_is_seen_while_it_runs_and_afterwards() {
     assert!(eventually("a stack", stack).contains("churn_until"));
     assert_eq!(ask(&["jobs"])["jobs"][0]["job"], 1);
 
-    let log = folder.path().join("link");
+    let log = directory.path().join("link");
     let _pages = Again::start(&mut command(&["dashboard"]), &log);
     let link = eventually("a link", || {
         Some(

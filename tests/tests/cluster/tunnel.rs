@@ -13,7 +13,7 @@ use crate::support::{Again, allhands, can_unshare, eventually, kill_9, with_ssh}
 /// First word of this program when it is the one without a network.
 pub(crate) const AS_FAR: &str = "far";
 
-/// Announces a folder with two pipes in the file `logins`, and connects its streams to them.
+/// Announces a directory with two pipes in the file `logins`, and connects its streams to them.
 const SSH: &str = r#"
 login=$(mktemp -d "$0.XXXXXX") && cd "$login" && mkfifo in out
 echo "$login" >>../../logins

@@ -61,13 +61,13 @@ fn read(path: PathBuf) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-/// The tasks' user cannot read the program's folder, so the worker needs a copy.
+/// The tasks' user cannot read the program's directory, so the worker needs a copy.
 pub(crate) fn workers_get_the_current_content_of_declared_files_on_each_run() {
     with_another_user(|dev| {
-        let folder = tempfile::tempdir_in(".").unwrap();
-        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let directory = tempfile::tempdir_in(".").unwrap();
+        std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o700)).unwrap();
         let [table, other] =
-            ["table", "other"].map(|name| Path::new(folder.path().file_name().unwrap()).join(name));
+            ["table", "other"].map(|name| Path::new(directory.path().file_name().unwrap()).join(name));
         std::fs::write(&other, "").unwrap();
         let parallel = Parallel::new().on(&connect(dev)).files([&table]);
         let error = parallel.map([table.clone()], read).unwrap_err();
@@ -101,9 +101,9 @@ fn is_denied(path: PathBuf) -> bool {
 
 pub(crate) fn tasks_of_one_identity_cannot_read_those_of_another() {
     with_users("--user-ids=60100-60199", |dev| {
-        let folder = tempfile::tempdir_in(".").unwrap();
-        std::fs::set_permissions(folder.path(), PermissionsExt::from_mode(0o700)).unwrap();
-        let table = folder.path().join("table");
+        let directory = tempfile::tempdir_in(".").unwrap();
+        std::fs::set_permissions(directory.path(), PermissionsExt::from_mode(0o700)).unwrap();
+        let table = directory.path().join("table");
         std::fs::write(&table, "secret").unwrap();
         let (ann, bob) = (connect(dev), connect_to(crate::owners::join(dev, "bob")));
         let array = ann.put(&[7u8; 1 << 16][..]).unwrap();

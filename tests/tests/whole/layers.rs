@@ -1,4 +1,4 @@
-//! Each part of the product stays in its folder: it imports only what is below it, and only `common/os` reads `/proc`.
+//! Each part of the product stays in its directory: it imports only what is below it, and only `common/os` reads `/proc`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// The folders at the top, from the lowest layer up. Those of one layer do not import each other.
+/// The directories at the top, from the lowest layer up. Those of one layer do not import each other.
 const LAYERS: [&[&str]; 5] = [
     &["common"],
     &["coordinator", "worker"],
@@ -55,7 +55,7 @@ fn only_the_crate_of_the_operating_system_reads_proc() {
     assert!(!readers.is_empty() && readers.iter().all(is_in_os), "{readers:#?}");
 }
 
-/// One of our crates depends on another. Both are named by their folders.
+/// One of our crates depends on another. Both are named by their directories.
 #[derive(Debug)]
 struct Import {
     by: PathBuf,
@@ -65,7 +65,7 @@ struct Import {
 
 impl Import {
     fn is_allowed(&self) -> bool {
-        let top = |folder: &Path| folder.iter().next().unwrap().to_str().unwrap().to_owned();
+        let top = |directory: &Path| directory.iter().next().unwrap().to_str().unwrap().to_owned();
         let layer = |top: &str| LAYERS.iter().position(|layer| layer.contains(&top)).unwrap();
         let (by, of) = (top(&self.by), top(&self.of));
         let goes_down = by == of || layer(&by) > layer(&of);

@@ -16,7 +16,7 @@ fn module_imports_have_no_cycles() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let parts = entries(root).into_iter().filter(|path| path.join("Cargo.toml").exists());
     let crates = parts.flat_map(|part| entries(&part).into_iter().chain([part]));
-    let sources = crates.map(|folder| folder.join("src"));
+    let sources = crates.map(|directory| directory.join("src"));
     let sources: Vec<PathBuf> = sources.filter(|src| src.join("lib.rs").exists()).collect();
     assert!(sources.len() >= 15, "{sources:?}");
     for src in sources {
@@ -66,8 +66,8 @@ fn imports(src: &Path) -> Imports {
     imports
 }
 
-fn entries(folder: &Path) -> Vec<PathBuf> {
-    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
+fn entries(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 /// What a file names in the root of its crate, which is `depth` modules above.

@@ -95,7 +95,7 @@ pub trait Program: fmt::Debug + Sync {
         tasks();
     }
 
-    /// The folders of the interpreter and its packages. `None` if the program is no interpreter.
+    /// The directories of the interpreter and its packages. `None` if the program is no interpreter.
     fn installation(&self) -> Option<Vec<PathBuf>> {
         None
     }

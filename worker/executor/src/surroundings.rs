@@ -58,9 +58,9 @@ static ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new("/etc
 
 /// The `LD_LIBRARY_PATH` that the loader has read.
 static LOADER_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
-    let folders = variables::at_start("LD_LIBRARY_PATH")?;
-    let folders = std::env::split_paths(&folders).filter_map(|one| path::absolute(one).ok());
-    std::env::join_paths(folders).ok()?.into_string().ok()
+    let directories = variables::at_start("LD_LIBRARY_PATH")?;
+    let directories = std::env::split_paths(&directories).filter_map(|one| path::absolute(one).ok());
+    std::env::join_paths(directories).ok()?.into_string().ok()
 });
 
 static STACK_OF_MAIN: LazyLock<usize> = LazyLock::new(|| {
@@ -98,7 +98,7 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
             all.push((DIRECTORY_STAMP, stamp::of_path(&path)));
         }
         all.push((ECHO, std::env::var(ECHO).unwrap_or_else(|_| "1".into())));
-        all.extend(LOADER_PATH.clone().map(|folders| (LIBRARY_PATH, folders)));
+        all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
         all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
         if std::env::var_os("TZ").is_none() {
             all.extend(ZONE.clone().map(|zone| ("TZ", zone)));

@@ -1,4 +1,4 @@
-//! The files of tasks on another machine than their program's. The worker has made them a private folder, the *workspace*,
+//! The files of tasks on another machine than their program's. The worker has made them a private directory, the *workspace*,
 //! unless it sees the program's directory.
 //!
 //! * `outputs` takes what a task has written into the named outputs, for its outcome.
@@ -89,7 +89,7 @@ pub(crate) struct Warning {
 /// # Errors
 /// As [`view::enter`].
 pub fn enter_view() -> io::Result<()> {
-    std::env::var_os(VIEW).map_or(Ok(()), |folder| view::enter(folder.as_ref()))
+    std::env::var_os(VIEW).map_or(Ok(()), |directory| view::enter(directory.as_ref()))
 }
 
 /// Takes up the workspace of this executor, if it is on a cluster.
@@ -101,8 +101,8 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());
-    let folder = std::env::var_os(WORKSPACE).filter(|folder| !folder.is_empty()).map(PathBuf::from);
-    let list = |name| folder.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
+    let workspace_dir = std::env::var_os(WORKSPACE).filter(|workspace_dir| !workspace_dir.is_empty()).map(PathBuf::from);
+    let list = |name| workspace_dir.as_ref().map_or(Ok(Vec::new()), |it| read_paths(&it.join(name)));
     let (private, copies) = (list(WORKSPACE_PRIVATE)?, list(WORKSPACE_COPIES)?);
     let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let has_named_files =
@@ -116,7 +116,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
     let (root, relocates) =
-        (folder.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
+        (workspace_dir.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
     let site = Site { root, directory, has_named_files, outputs, relocates };
     let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
     let (outputs, strays) = (outputs.transpose()?, Mutex::new(Strays::new(&site, private)));
@@ -154,9 +154,9 @@ pub fn note_miss(path: &Path) {
     (!path.contains(&0)).then(|| note(Call::Reads(path)));
 }
 
-/// For an interpreter: a task searches for a pattern of `glob`, which begins in `folder` unless it is absolute.
-pub fn note_pattern(folder: &Path, pattern: &Path) {
-    own().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, folder, pattern));
+/// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless it is absolute.
+pub fn note_pattern(directory: &Path, pattern: &Path) {
+    own().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, directory, pattern));
 }
 
 /// For an interpreter: the program's own code starts a command.
@@ -164,7 +164,7 @@ pub fn note_command() {
     own().into_iter().for_each(|own| own.lookups.note_command(&own.site));
 }
 
-/// Writes a module of the program to its path, if that is in a private folder and free. It counts as no task's file.
+/// Writes a module of the program to its path, if that is in a private directory and does not exist yet. The file is not attributed to any task.
 ///
 /// # Errors
 /// The file cannot be written.
@@ -178,11 +178,11 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     };
     let missing = path.ancestors().take_while(|one| within(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
-    let is_private = |folder| own.site.is_output(folder) || lock(&own.strays).watches(folder);
+    let is_private = |directory| own.site.is_output(directory) || lock(&own.strays).watches(directory);
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
     }
-    missing[1..].iter().rev().try_for_each(|folder| fs::create_dir(within(root, folder)))?;
+    missing[1..].iter().rev().try_for_each(|directory| fs::create_dir(within(root, directory)))?;
     let mut file = File::create_new(within(root, path))?;
     file.write_all(text)?;
     // Bytecode and numba's cache are trusted if the time is equal, so each text has a time of its own, between 1980 and 2014.

@@ -194,25 +194,25 @@ impl PoolConfig {
 }
 
 impl Stored {
-    /// The folder of the executors' workspaces.
+    /// The directory of the executors' workspaces.
     pub fn workspaces(&self) -> PathBuf {
         self.programs.with_file_name("work")
     }
 
     /// Finds out whether executors can have a mount namespace, by starting a process that enters one. Blocks.
     pub fn probe(&self) -> Paths {
-        let folder = self.workspaces().join("probe");
+        let directory = self.workspaces().join("probe");
         let probe = || {
-            workspace::describe_plain_view(&folder)?;
+            workspace::describe_plain_view(&directory)?;
             let mut command = Command::new(&self.helper);
-            command.arg(helper::SUBCOMMAND).env_clear().env(VIEW, &folder).current_dir("/");
+            command.arg(helper::SUBCOMMAND).env_clear().env(VIEW, &directory).current_dir("/");
             if let Some((user, group)) = self.users.any() {
                 command.uid(user).gid(group);
             }
             command.output()
         };
         let ended = probe();
-        _ = std::fs::remove_dir_all(&folder);
+        _ = std::fs::remove_dir_all(&directory);
         match ended {
             Ok(ended) if ended.status.success() => Paths::Same,
             Ok(ended) => {

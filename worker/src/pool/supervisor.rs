@@ -252,10 +252,10 @@ impl Supervisor {
         letter: &str,
     ) -> io::Result<Workspace> {
         let Launch::Stored(stored) = &self.config.launch else { return Ok(Workspace::default()) };
-        let folder = stored.workspaces().join(format!("{letter}{}", self.handle.executor));
+        let directory = stored.workspaces().join(format!("{letter}{}", self.handle.executor));
         let own = [&stored.programs, &self.config.directory].map(Clone::clone);
         let user = stored.users.of(&spawn.owner)?;
-        Workspace::make(folder, spawn, provided, user, &stored.paths, own).await
+        Workspace::make(directory, spawn, provided, user, &stored.paths, own).await
     }
 
     /// Forks the process from the template of its kind, if that pays and works.

@@ -1,13 +1,11 @@
 //! Puts what is [wanted](super::wants) at its paths, and leaves all else of the worker visible.
 //!
-//! Something can be mounted only where its like is already. So a folder that lacks a wanted name is *opened*: it is made anew in
-//! the workspace, with the wanted names and with each entry that it had. A private folder is opened too, and when the worker
-//! relocates, every folder on the way is.
+//! A mount needs an existing mount point of the same type. So a directory that lacks a required name is *opened*: it is recreated in the workspace, with the required names and with each entry that it had. A private directory is opened too, and when the worker relocates, so is every directory above one.
 //!
-//! | in an opened folder | with mounts | relocated |
+//! | in an opened directory | with mounts | relocated |
 //! |---|---|---|
 //! | an entry of the worker | mounted | a symbolic link |
-//! | a folder of a tree | mounted read-only | opened |
+//! | a directory of a tree | mounted read-only | opened |
 //! | a file of a tree | a hard link; for root, mounted read-only | a hard link; for root, a copy |
 //! | a file of a tree, in an output | a writable copy | the same |
 
@@ -23,7 +21,7 @@ use allhands_store::tree::stamp::{User, may_enter};
 use allhands_store::tree::within;
 use rustix::process::geteuid;
 
-use super::make_folders;
+use super::make_directories;
 use super::wants::{Want, Wants};
 
 /// Fills the root of a workspace.
@@ -34,13 +32,13 @@ pub(super) struct Layout<'a> {
     relocates: bool,
     /// The mounts of the view, from the top down.
     pub(super) binds: Vec<Bind>,
-    /// The opened folders that stand for folders of the program.
+    /// The opened directories that stand for directories of the program.
     pub(super) private: Vec<PathBuf>,
     /// What the worker has in those.
     pub(super) foreign: Vec<PathBuf>,
 }
 
-/// The file or folder that shows at a path.
+/// The file or directory that is visible at a path.
 struct Source {
     path: PathBuf,
     stat: Metadata,
@@ -53,8 +51,8 @@ impl Source {
         Some(Self { stat: path.symlink_metadata().ok()?, path, is_own })
     }
 
-    /// A link of the worker's may lead to the folder that is wanted.
-    fn is_folder(&self) -> bool {
+    /// Whether this is a directory, or one of the worker's symbolic links to a directory.
+    fn is_directory(&self) -> bool {
         self.stat.is_dir() || self.is_own && self.path.is_dir()
     }
 }
@@ -81,7 +79,7 @@ impl<'a> Layout<'a> {
         self.show("/".as_ref(), Source::at("/".into(), true), self.relocates)
     }
 
-    /// Has the right thing show at `path`. `below` is what the folder above has there, and `is_in_opened` whether that was opened.
+    /// Makes the required entry visible at `path`. `below` is the entry that the parent directory has there, and `is_in_opened` says whether the parent was opened.
     fn show(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
         let (want, names) = (self.wants.get(path), self.wants.names_in(path));
         let is_output = self.wants.is_output(path);
@@ -95,8 +93,8 @@ impl<'a> Layout<'a> {
             }
             _ => (below.filter(|below| !(below.is_own && is_output)), is_shown),
         };
-        let is_needed = !names.is_empty() || want == Some(&Want::Folder);
-        let source = match source.filter(|source| !is_needed || source.is_folder()) {
+        let is_needed = !names.is_empty() || want == Some(&Want::Directory);
+        let source = match source.filter(|source| !is_needed || source.is_directory()) {
             None if is_needed => return self.open(path, None, is_in_opened),
             None => return Ok(()),
             Some(source) => source,
@@ -129,7 +127,7 @@ impl<'a> Layout<'a> {
 
     fn open(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
         let place = within(self.root, path);
-        make_folders(&place)?;
+        make_directories(&place)?;
         self.give(&place)?;
         if !is_in_opened {
             self.binds.push(Bind { kind: Kind::Writable, from: place, to: path.into() });
@@ -169,7 +167,7 @@ impl<'a> Layout<'a> {
             } else if is_copied && self.relocates {
                 return self.copy(source, &place, 0);
             } else if stat.is_dir() {
-                make_folders(&place)?;
+                make_directories(&place)?;
             } else {
                 File::create_new(place)?;
             }

@@ -20,13 +20,13 @@ type Links = BTreeMap<PathBuf, PathBuf>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Want {
-    /// This file or folder of a tree, in place of whatever the worker has.
+    /// This file or directory of a tree, in place of whatever the worker has.
     Copy(PathBuf),
     /// A symbolic link with this target.
     Link(PathBuf),
-    /// Any folder.
-    Folder,
-    /// The worker's own folder.
+    /// Any directory.
+    Directory,
+    /// The worker's own directory.
     Own,
     /// Nothing of the worker's.
     Output,
@@ -35,7 +35,7 @@ pub(super) enum Want {
 #[derive(Debug, Default)]
 pub(super) struct Wants {
     all: BTreeMap<PathBuf, Want>,
-    /// The folders in which tasks make files for themselves.
+    /// The directories in which tasks make files for themselves.
     private: BTreeSet<PathBuf>,
     outputs: BTreeSet<PathBuf>,
 }
@@ -45,14 +45,14 @@ impl Wants {
         self.all.get(path)
     }
 
-    /// The names in `folder` at or below which something is wanted.
-    pub(super) fn names_in(&self, folder: &Path) -> BTreeSet<&OsStr> {
-        let below = self.all.range(folder.to_owned()..);
-        let below = below.map_while(|(path, _)| path.strip_prefix(folder).ok());
+    /// The names in `directory` at or below which something is required.
+    pub(super) fn names_in(&self, directory: &Path) -> BTreeSet<&OsStr> {
+        let below = self.all.range(directory.to_owned()..);
+        let below = below.map_while(|(path, _)| path.strip_prefix(directory).ok());
         below.filter_map(|rest| rest.iter().next()).collect()
     }
 
-    /// The paths of the files and folders of trees.
+    /// The paths of the files and directories of trees.
     pub(super) fn copies(&self) -> impl Iterator<Item = &PathBuf> {
         self.all.iter().filter_map(|(path, want)| matches!(want, Want::Copy(_)).then_some(path))
     }
@@ -63,10 +63,10 @@ impl Wants {
 
     /// Whether `path` is an output, or lies in one.
     pub(super) fn is_output(&self, path: &Path) -> bool {
-        path.ancestors().any(|folder| self.outputs.contains(folder))
+        path.ancestors().any(|directory| self.outputs.contains(directory))
     }
 
-    /// Of two wants for one path the first counts, unless any folder would do.
+    /// Adds a requirement. The first for a path wins, unless it only requires some directory.
     pub(super) fn add(&mut self, path: &Path, want: Want) -> io::Result<()> {
         let mut components = path.components();
         if components.next() != Some(Component::RootDir)
@@ -74,16 +74,16 @@ impl Wants {
         {
             return Err(io::Error::other(format!("{} is no plain path", path.display())));
         }
-        let present = self.all.entry(path.to_owned()).or_insert(Want::Folder);
-        if *present == Want::Folder {
+        let present = self.all.entry(path.to_owned()).or_insert(Want::Directory);
+        if *present == Want::Directory {
             *present = want;
         }
         Ok(())
     }
 
-    pub(super) fn add_private(&mut self, folder: &Path) -> io::Result<()> {
-        self.private.insert(folder.to_owned());
-        self.add(folder, Want::Folder)
+    pub(super) fn add_private(&mut self, directory: &Path) -> io::Result<()> {
+        self.private.insert(directory.to_owned());
+        self.add(directory, Want::Directory)
     }
 
     pub(super) fn add_output(&mut self, path: &Path) -> io::Result<()> {
@@ -105,7 +105,7 @@ impl Wants {
             let Some(path) = resolve(path, &links, &mut way) else { continue };
             let copy = within(&root, &path);
             if kind == Kind::Empty {
-                self.add(&path, Want::Folder)?;
+                self.add(&path, Want::Directory)?;
             } else if copy.canonicalize().is_ok_and(|real| real == copy)
                 && wholes.insert(path.clone())
             {
@@ -120,7 +120,7 @@ impl Wants {
             self.add(whole, Want::Copy(within(&root, whole)))?;
         }
         for link in way.into_iter().filter(|link| !is_inside(link)) {
-            // The worker's own `/bin` may be a folder.
+            // The worker's own `/bin` may be a directory.
             if !is_of_system(link) || link.components().count() > 2 || !link.exists() {
                 self.add(link, Want::Link(links[link].clone()))?;
             }
@@ -128,22 +128,22 @@ impl Wants {
         self.add_rest(&root, "/".as_ref(), &wholes)
     }
 
-    /// Wants what the tree at `root` has in `folder` beside its `wholes`.
+    /// Requires what the tree at `root` has in `directory`, other than its `copied_roots`.
     fn add_rest(
         &mut self,
         root: &Path,
-        folder: &Path,
+        directory: &Path,
         wholes: &BTreeSet<PathBuf>,
     ) -> io::Result<()> {
-        if wholes.contains(folder) {
+        if wholes.contains(directory) {
             return Ok(());
         }
-        let entries = fs::read_dir(within(root, folder))?.collect::<io::Result<Vec<_>>>()?;
+        let entries = fs::read_dir(within(root, directory))?.collect::<io::Result<Vec<_>>>()?;
         if entries.is_empty() {
-            self.add(folder, Want::Folder)?;
+            self.add(directory, Want::Directory)?;
         }
         for entry in entries {
-            let (path, kind) = (folder.join(entry.file_name()), entry.file_type()?);
+            let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
             if is_of_system(&path) {
                 continue;
             } else if kind.is_dir() {

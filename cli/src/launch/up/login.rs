@@ -16,7 +16,7 @@ use anyhow::{Context, anyhow, bail};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::folder::Host;
+use super::cluster_dir::Host;
 use crate::launch::host::MARK;
 use crate::output::quote;
 

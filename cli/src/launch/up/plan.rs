@@ -10,12 +10,12 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::net::place::{self, ADMIN};
 use anyhow::Context;
 
-use super::folder::{Folder, Host};
+use super::cluster_dir::{ClusterDir, Host};
 use crate::init::{Issuer, coordinator_name, names, worker_name, write_addresses};
 use crate::launch::host::{Facts, Plan, STATE, listen_ip};
 use crate::launch::supervisor::Role;
 
-impl Folder {
+impl ClusterDir {
     /// Makes a new authority, for a cluster with coordinators on these hosts.
     pub(super) fn found(&mut self, coordinators: &[(&Host, &Facts)]) -> anyhow::Result<()> {
         self.forget_cluster()?;
@@ -93,21 +93,21 @@ impl Folder {
         })
     }
 
-    /// Reads the folder of the identity `name`, which is called `there` on the host.
+    /// Adds the files of the identity `name` to `files`. Their directory is called `remote_name` on the host.
     fn read(
         &self,
         name: &str,
         there: &str,
         files: &mut BTreeMap<PathBuf, Vec<u8>>,
     ) -> anyhow::Result<()> {
-        let folder = self.dir.join(name);
+        let directory = self.dir.join(name);
         let mut read = || {
-            for entry in fs::read_dir(&folder)? {
+            for entry in fs::read_dir(&directory)? {
                 let entry = entry?;
                 files.insert(PathBuf::from(there).join(entry.file_name()), fs::read(entry.path())?);
             }
             std::io::Result::Ok(())
         };
-        read().with_context(|| format!("cannot read {}", folder.display()))
+        read().with_context(|| format!("cannot read {}", directory.display()))
     }
 }

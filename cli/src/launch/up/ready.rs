@@ -8,7 +8,7 @@ use allhands_common::wire::admin::{Answer, Question, Status};
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
-use super::folder::{Folder, Host};
+use super::cluster_dir::{ClusterDir, Host};
 use super::{Met, complain};
 use crate::launch::host::{Report, STATE};
 use crate::operator::{AskError, Operator};
@@ -26,15 +26,15 @@ const POLL: Duration = Duration::from_millis(50);
 const HEARD_MS_MAX: u64 = 2_000;
 
 /// Returns how many of `waiting` have joined, and reports the others.
-pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Result<usize> {
+pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyhow::Result<usize> {
     // The connections need a thread while this one asks hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
-        let identity = Identity::load(&folder.dir.join(ADMIN))?;
-        let places = place::parse(&folder.addresses().join(","))?;
+        let identity = Identity::load(&cluster_dir.dir.join(ADMIN))?;
+        let places = place::parse(&cluster_dir.addresses().join(","))?;
         let operator = Operator::new(identity, places, PATIENCE)?;
         let (start, mut joined) = (Instant::now(), 0);
-        let mut coordinators_left = folder.saved.coordinators.len();
+        let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
             let status = match operator.ask(&Question::Status).await {
                 Ok(Answer::Status(status)) => Ok(status),
@@ -43,20 +43,20 @@ pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Resul
             };
             let (is_slow, is_late) = (start.elapsed() >= PATIENCE, start.elapsed() >= DEADLINE);
             waiting.retain_mut(|met| {
-                let daemons = status.as_ref().ok().and_then(|status| daemons(folder, &met.host, status));
-                let coordinates = folder.coordinator_on(&met.host).is_some();
+                let daemons = status.as_ref().ok().and_then(|status| daemons(cluster_dir, &met.host, status));
+                let coordinates = cluster_dir.coordinator_on(&met.host).is_some();
                 if let Some(daemons) = daemons {
                     output::say(format_args!("{}: {daemons}", met.host.name));
                     joined += 1;
                     return false;
                 }
-                let failed = is_slow.then(|| check(folder, met, is_late && status.is_ok()).err());
+                let failed = is_slow.then(|| check(cluster_dir, met, is_late && status.is_ok()).err());
                 let Some(error) = failed.flatten() else { return true };
                 complain("start", &met.host, &error);
                 coordinators_left -= usize::from(coordinates);
                 false
             });
-            let has_majority = 2 * coordinators_left > folder.saved.coordinators.len();
+            let has_majority = 2 * coordinators_left > cluster_dir.saved.coordinators.len();
             match status {
                 Ok(_) if waiting.is_empty() => break,
                 Err(error) if is_late || waiting.is_empty() || !has_majority => {
@@ -75,7 +75,7 @@ pub(super) fn wait(folder: &Folder, mut waiting: Vec<&mut Met>) -> anyhow::Resul
 }
 
 /// Describes the daemons of a host, if all of them have joined.
-fn daemons(folder: &Folder, host: &Host, status: &Status) -> Option<String> {
+fn daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> Option<String> {
     let is_heard = |(id, _): (u32, &str)| {
         let mut heard = status
             .coordinators
@@ -84,10 +84,10 @@ fn daemons(folder: &Folder, host: &Host, status: &Status) -> Option<String> {
         status.leader.0 == u64::from(id) || heard.any(|one| one.coordinator.0 == u64::from(id))
     };
     let mut all = Vec::new();
-    if let Some(coordinator) = folder.coordinator_on(host) {
+    if let Some(coordinator) = cluster_dir.coordinator_on(host) {
         all.push(is_heard(coordinator).then(|| "a coordinator".to_owned())?);
     }
-    if folder.has_worker_on(host) {
+    if cluster_dir.has_worker_on(host) {
         let worker =
             status.workers.iter().find(|one| one.name == host.name && one.state() == "ready")?;
         let slots = if worker.resources.cpus == 1 { "slot" } else { "slots" };
@@ -97,7 +97,7 @@ fn daemons(folder: &Folder, host: &Host, status: &Status) -> Option<String> {
 }
 
 /// Fails if a daemon of the host has, or if the host `is_late`.
-fn check(folder: &Folder, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
+fn check(cluster_dir: &ClusterDir, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
     let logs = met.facts.dir.join(STATE);
     if let Report { trouble: Some(trouble) } = met.login.ask(&())? {
         bail!("{trouble}; its log is in {}", logs.display());
@@ -107,7 +107,7 @@ fn check(folder: &Folder, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
             "the host did not reach the coordinators at {} within {} s; allow UDP between the \
              hosts (--port sets the ports), or give each coordinator's host as HOST=ADDRESS, with \
              an address that the other hosts can reach",
-            folder.addresses().join(","),
+            cluster_dir.addresses().join(","),
             DEADLINE.as_secs()
         );
     }

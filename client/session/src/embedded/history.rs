@@ -1,4 +1,4 @@
-//! The history of a program without a cluster: one file in the user's cache folder, and a socket for questions while it runs.
+//! The history of a program without a cluster: one file in the user's cache directory, and a socket for questions while it runs.
 //!
 //! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked while the program runs. Its name
 //! has the number by which people know the job, which in this process is job 0. A thread writes it, so tasks never wait for it.

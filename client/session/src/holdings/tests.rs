@@ -65,8 +65,8 @@ fn program_serves_stored_data_until_its_last_handle_is_dropped() {
 #[test]
 fn data_that_tasks_still_need_is_served_after_its_handles_are_dropped() {
     let (holdings, session) = holdings();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("array");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("array");
     fs::write(&path, vec![6; MIB]).unwrap();
     let put = holdings.put_bytes(&[5; 9]).unwrap();
     let file = holdings.add_file(Arc::new(FileInPlace::open(&path).unwrap())).unwrap();
@@ -128,8 +128,8 @@ impl<F: FnMut()> io::Read for DropsAtEnd<'_, F> {
 #[test]
 fn shared_file_is_served_without_being_copied() {
     let (holdings, session) = holdings();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("array");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("array");
     let bytes: Vec<u8> = (0..3 * MIB + 9).map(|at| (at / 1000) as u8).collect();
     fs::write(&path, &bytes).unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
@@ -151,8 +151,8 @@ fn shared_file_is_served_without_being_copied() {
 #[test]
 fn shared_file_that_changed_is_reported_and_no_longer_served() {
     let (holdings, session) = holdings();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("array");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("array");
     fs::write(&path, vec![1; 2 * MIB]).unwrap();
     let file = Arc::new(FileInPlace::open(&path).unwrap());
     let offered = holdings.add_file(file).unwrap();
@@ -176,13 +176,13 @@ fn shared_file_that_changed_is_reported_and_no_longer_served() {
 #[test]
 fn blob_shared_from_two_identical_files_is_still_served_after_one_of_them_changes() {
     let (holdings, session) = holdings();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let guards = ["one", "two"].map(|name| {
-        fs::write(folder.path().join(name), vec![1; MIB]).unwrap();
-        let file = Arc::new(FileInPlace::open(&folder.path().join(name)).unwrap());
+        fs::write(directory.path().join(name), vec![1; MIB]).unwrap();
+        let file = Arc::new(FileInPlace::open(&directory.path().join(name)).unwrap());
         holdings.add_file(file).unwrap()
     });
-    fs::write(folder.path().join("one"), "cut").unwrap();
+    fs::write(directory.path().join("one"), "cut").unwrap();
     assert_eq!(read(&holdings, guards[0].blob()), Some(vec![1; MIB]));
     assert_eq!(told(&session), [(guards[0].blob(), true)]);
 }
@@ -191,11 +191,11 @@ fn blob_shared_from_two_identical_files_is_still_served_after_one_of_them_change
 fn temporary_data_directory_is_removed_when_its_last_handle_is_dropped() {
     let (holdings, _session) = holdings();
     let offered = holdings.put_bytes(&[5; 100]).unwrap();
-    let folder = holdings.0._folder.path().to_owned();
+    let directory = holdings.0._directory.path().to_owned();
     drop(holdings);
-    assert!(folder.exists());
+    assert!(directory.exists());
     drop(offered);
-    assert!(!folder.exists());
+    assert!(!directory.exists());
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn out_of_space_error_gives_the_path_and_advice() {
     let full =
         PutError::Full(holdings.0.store.reserve(&beyond(quota_bytes)).map_err(full).unwrap_err());
     let error = chain(&HoldError::from(full));
-    let folder = std::env::temp_dir().display().to_string();
-    assert!(error.contains(&folder) && error.contains("set TMPDIR"), "{error}");
+    let directory = std::env::temp_dir().display().to_string();
+    assert!(error.contains(&directory) && error.contains("set TMPDIR"), "{error}");
 }
 
 /// Of a blob that is longer than the store may be.

@@ -20,7 +20,7 @@ const WINDOW_BYTES: u64 = 32 << 20;
 /// The longest list of entries.
 const LIST_BYTES_MAX: u64 = 256 << 20;
 
-/// The files and folders of an archive that is yet to be written.
+/// The files and directories of an archive that is yet to be written.
 #[derive(Debug)]
 pub struct Planned {
     head: Vec<u8>,
@@ -28,7 +28,7 @@ pub struct Planned {
 }
 
 impl Planned {
-    /// Reads the files and folders that have these `paths` below `root`.
+    /// Reads the files and directories that have these `paths` below `root`.
     ///
     /// # Errors
     /// One of them cannot be read, or is neither.

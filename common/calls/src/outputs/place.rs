@@ -15,40 +15,40 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-const FOLDER: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const DIRECTORY_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// A name in an open folder.
+/// A name in an open directory.
 pub(super) struct Place {
-    folder: OwnedFd,
+    directory: OwnedFd,
     name: OsString,
 }
 
 impl Place {
-    /// Makes the folders above `path`, which lies in the named `output`. A `root` that is not empty stands for `/`.
+    /// Makes the directories above `path`, which lies in the named `output`. A `root` that is not empty stands for `/`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
         let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
         let start = if root.as_os_str().is_empty() { above.into() } else { within(root, above) };
-        let open = || rustix::fs::open(&start, FOLDER, Mode::empty());
-        let mut folder = match open() {
+        let open = || rustix::fs::open(&start, DIRECTORY_FLAGS, Mode::empty());
+        let mut directory = match open() {
             Err(Errno::NOENT) => fs::create_dir_all(&start).and_then(|()| Ok(open()?))?,
-            folder => folder?,
+            directory => directory?,
         };
         let mut names = path.strip_prefix(above).map_err(io::Error::other)?.iter();
         let name = names.next_back().ok_or(io::ErrorKind::InvalidFilename)?.to_owned();
         for name in names {
-            folder = enter(&folder, name)?;
+            directory = enter(&directory, name)?;
         }
-        Ok(Self { folder, name })
+        Ok(Self { directory, name })
     }
 
-    pub(super) fn make_folder(&self) -> io::Result<()> {
-        enter(&self.folder, &self.name).map(drop)
+    pub(super) fn make_directory(&self) -> io::Result<()> {
+        enter(&self.directory, &self.name).map(drop)
     }
 
     /// The file that is here now.
     pub(super) fn file(&self) -> Option<File> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        openat(&self.folder, &self.name, flags, Mode::empty()).ok().map(File::from)
+        openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
 
     /// Puts a file with `bytes` here, which must have the length in `contents`. A file that it replaces passes its mode on.
@@ -58,18 +58,18 @@ impl Place {
         let temporary = format!(".allhands-{}", rustix::thread::gettid().as_raw_pid());
         let flags = OFlags::WRONLY | OFlags::CLOEXEC;
         // Without a name, nothing is left of it if this process is killed.
-        let nameless = openat(&self.folder, ".", flags | OFlags::TMPFILE, mode);
+        let nameless = openat(&self.directory, ".", flags | OFlags::TMPFILE, mode);
         let is_nameless = nameless.is_ok();
         let named = flags | OFlags::CREATE | OFlags::TRUNC | OFlags::NOFOLLOW;
         let mut file =
-            File::from(nameless.or_else(|_| openat(&self.folder, &temporary, named, mode))?);
+            File::from(nameless.or_else(|_| openat(&self.directory, &temporary, named, mode))?);
         let mut write = || {
             let written =
                 io::copy(&mut BufReader::with_capacity(128 << 10, &mut *bytes), &mut file)?;
             if contents.is_some_and(|contents| contents.bytes != written) {
                 return Err(io::Error::other("the task's archive is truncated"));
             }
-            let before = statat(&self.folder, &self.name, AtFlags::SYMLINK_NOFOLLOW);
+            let before = statat(&self.directory, &self.name, AtFlags::SYMLINK_NOFOLLOW);
             if let Ok(stat) = before
                 && FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
             {
@@ -78,7 +78,7 @@ impl Place {
             }
             let link = |name: &OsStr| {
                 let path = proc::descriptor(file.as_fd());
-                linkat(CWD, path, &self.folder, name, AtFlags::SYMLINK_FOLLOW)
+                linkat(CWD, path, &self.directory, name, AtFlags::SYMLINK_FOLLOW)
             };
             match is_nameless {
                 true if before.is_err() && link(&self.name).is_ok() => return Ok(()),
@@ -86,17 +86,17 @@ impl Place {
                 // A network file system reports a full disk only now.
                 false => file.sync_data()?,
             }
-            Ok(renameat(&self.folder, &temporary, &self.folder, &self.name)?)
+            Ok(renameat(&self.directory, &temporary, &self.directory, &self.name)?)
         };
-        write().inspect_err(|_| _ = unlinkat(&self.folder, &temporary, AtFlags::empty()))
+        write().inspect_err(|_| _ = unlinkat(&self.directory, &temporary, AtFlags::empty()))
     }
 }
 
-/// Opens the folder `name` in `folder`, and makes it if need be.
-fn enter(folder: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
-    let open = || openat(folder, name, FOLDER | OFlags::NOFOLLOW, Mode::empty());
+/// Opens the directory `name` in `directory`, and makes it if need be.
+fn enter(directory: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+    let open = || openat(directory, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
     let opened = match open() {
-        Err(Errno::NOENT) => match mkdirat(folder, name, Mode::from_raw_mode(0o777)) {
+        Err(Errno::NOENT) => match mkdirat(directory, name, Mode::from_raw_mode(0o777)) {
             Ok(()) | Err(Errno::EXIST) => open(),
             Err(error) => Err(error),
         },

@@ -10,23 +10,23 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// A program whose only output is the folder `out`.
+/// A program whose only output is the directory `out`.
 struct Program {
-    folder: TempDir,
+    directory: TempDir,
     receiver: Receiver,
     tasks: u32,
 }
 
 impl Program {
     fn new() -> Self {
-        let (folder, mut receiver) = (tempfile::tempdir().unwrap(), Receiver::default());
-        receiver.allow([folder.path().join("out")]);
+        let (directory, mut receiver) = (tempfile::tempdir().unwrap(), Receiver::default());
+        receiver.allow([directory.path().join("out")]);
         receiver.open(BatchId([1; 16]));
-        Self { folder, receiver, tasks: 0 }
+        Self { directory, receiver, tasks: 0 }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     fn read(&self, name: &str) -> Option<String> {

@@ -1,4 +1,4 @@
-//! Errors in an identity's folder.
+//! Errors in an identity's directory.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::net::hint;
 use crate::net::peer::PeerIdentityError;
 use crate::net::tls::TlsError;
 
-/// Why a folder is not an identity that can be used now.
+/// Why a directory is not an identity that can be used now.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     #[error(

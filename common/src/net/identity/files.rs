@@ -14,10 +14,10 @@ pub(super) const KEY: &str = "key.pem";
 pub(super) const CA: &str = "ca.pem";
 const RESET: &str = "reset.key";
 
-/// Contents of an identity's folder.
+/// Contents of an identity's directory.
 #[derive(Clone)]
 pub struct IdentityFiles {
-    /// The folder, which error messages name.
+    /// The directory, which error messages name.
     pub place: PathBuf,
     pub cert_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
@@ -32,25 +32,25 @@ impl core::fmt::Debug for IdentityFiles {
 }
 
 impl IdentityFiles {
-    pub fn load(folder: &Path) -> Result<Self, IdentityError> {
+    pub fn load(directory: &Path) -> Result<Self, IdentityError> {
         let read = |name: &str| {
-            let path = folder.join(name);
+            let path = directory.join(name);
             fs::read(&path).map_err(|source| IdentityError::Unreadable { path, source })
         };
         let reset = read(RESET)?;
         Ok(Self {
-            place: folder.to_owned(),
+            place: directory.to_owned(),
             cert_pem: read(CERT)?,
             key_pem: read(KEY)?,
             ca_pem: read(CA)?,
             reset_key: reset.as_slice().try_into().map_err(|_| IdentityError::ResetKey {
-                path: folder.join(RESET),
+                path: directory.join(RESET),
                 bytes: reset.len(),
             })?,
         })
     }
 
-    /// Writes the folder (mode 0700, secrets 0600). It must not exist yet: identities are not overwritten.
+    /// Writes the directory (mode 0700, secrets 0600). It must not exist yet: identities are not overwritten.
     pub fn save(&self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.place)?;
         write_new(&self.place.join(CERT), &self.cert_pem, 0o644)?;
@@ -59,7 +59,7 @@ impl IdentityFiles {
         write_new(&self.place.join(RESET), &self.reset_key, 0o600)
     }
 
-    /// Replaces the folder's certificate with a renewed one.
+    /// Replaces the directory's certificate with a renewed one.
     pub(in crate::net) fn replace_certificate(&self) -> io::Result<()> {
         let path = self.place.join(CERT);
         RealDisk.replace(&path, &self.cert_pem)?;

@@ -21,8 +21,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// The gateways of the cluster's directory in which the folder of `identity` lies. Daemons have none.
-    /// `warn` gets a sentence for the user if the file, or a line of it, cannot be read.
+    /// Reads the gateways from the cluster's directory, which is the parent of the directory of `identity`. Daemons have none. `warn` gets a message for the user if the file, or a line of it, cannot be read.
     pub fn of(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
         let is_person = matches!(identity.own().role, Role::Client | Role::Admin);
         let directory = identity.place().parent();
@@ -152,8 +151,8 @@ mod tests {
     fn unreadable_ssh_gateway_file_is_reported_and_a_missing_one_is_not() {
         let (gateways, said) = lines(b"\xff\xfea\0\r\0\n\0");
         assert!(gateways.is_empty() && said.contains("save the file as UTF-8"), "{said}");
-        let (folder, mut said) = (tempfile::tempdir().unwrap(), Vec::new());
-        for file in [folder.path().join("missing"), folder.path().into()] {
+        let (directory, mut said) = (tempfile::tempdir().unwrap(), Vec::new());
+        for file in [directory.path().join("missing"), directory.path().into()] {
             read(&file, |warning| said.push(warning));
         }
         assert!(said.len() == 1 && said[0].contains("cannot be read"), "{said:?}");

@@ -19,7 +19,7 @@ const KEPT_MAX: usize = 8;
 /// The limit on their disk space. The newest one stays in any case.
 const KEPT_BYTES_MAX: u64 = 1 << 30;
 
-/// A folder of earlier builds.
+/// A directory of earlier builds.
 #[derive(Debug)]
 pub struct Builds(pub PathBuf);
 
@@ -43,7 +43,7 @@ impl Builds {
     /// Keeps a copy of a program, unless it is as short as a script, and removes the oldest copies. Blocks.
     ///
     /// # Errors
-    /// The folder cannot be written.
+    /// The directory cannot be written.
     pub fn keep(&self, id: ProgramId, program: &File) -> io::Result<()> {
         let (place, bytes) = (path(&self.0, id), program.metadata()?.len());
         if bytes <= CHUNK_BYTES.into() || fs::metadata(&place).is_ok_and(|it| it.len() == bytes) {
@@ -70,8 +70,8 @@ mod tests {
 
     #[test]
     fn few_builds_are_kept_and_the_one_of_similar_length_comes_first() {
-        let folder = tempfile::tempdir().unwrap();
-        let builds = Builds(folder.path().join("builds"));
+        let directory = tempfile::tempdir().unwrap();
+        let builds = Builds(directory.path().join("builds"));
         let length = |n: u8| u64::from(CHUNK_BYTES) + 100 * u64::from(n);
         let keep = |n: u8| {
             let program = tempfile::tempfile().unwrap();

@@ -36,14 +36,14 @@ const OF_MACHINE: [&str; 18] = [
 #[derive(Debug)]
 pub(super) struct Loader {
     /// The `RPATH` of the interpreter, which serves all that it loads.
-    of_interpreter: Vec<Folder>,
-    library_path: Vec<Folder>,
-    of_system: Vec<Folder>,
+    of_interpreter: Vec<LibraryLocation>,
+    library_path: Vec<LibraryLocation>,
+    of_system: Vec<LibraryLocation>,
 }
 
 /// A place to search, or a library that was found.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Folder {
+pub(super) struct LibraryLocation {
     pub(super) path: PathBuf,
     /// Whether a file names it relative to itself, so that it is found in a tree as well.
     pub(super) is_relative: bool,
@@ -68,26 +68,26 @@ impl Loader {
         self.of_interpreter = handed_down(path, needs, &[]);
     }
 
-    /// Puts resolved folders into the order in which they are searched. Those that only some file names come first.
-    pub(super) fn sort(&self, folders: &mut [OsString]) {
+    /// Sorts resolved directories into the loader's search order. Directories that only an individual file refers to come first.
+    pub(super) fn sort(&self, directories: &mut [OsString]) {
         let all = || self.of_interpreter.iter().chain(&self.library_path).chain(&self.of_system);
         let is =
-            |one: &Folder, other: &OsString| one.path.canonicalize().is_ok_and(|one| one == *other);
-        folders.sort_by_cached_key(|folder| all().position(|one| is(one, folder)));
+            |one: &LibraryLocation, other: &OsString| one.path.canonicalize().is_ok_and(|one| one == *other);
+        directories.sort_by_cached_key(|directory| all().position(|one| is(one, directory)));
     }
 
     /// The libraries of the file at `path`. `rpath` is from [`handed_down`]. A library that is not found may be loaded by its
     /// package first, or never be needed.
-    pub(super) fn find(&self, path: &Path, needs: &Needs, rpath: &[Folder]) -> Vec<Folder> {
+    pub(super) fn find(&self, path: &Path, needs: &Needs, rpath: &[LibraryLocation]) -> Vec<LibraryLocation> {
         let runpath = expanded(path, &needs.runpath);
         let rpath = rpath.iter().chain(&self.of_interpreter).filter(|_| needs.runpath.is_empty());
-        let folders = rpath.chain(&self.library_path).chain(&runpath).chain(&self.of_system);
+        let directories = rpath.chain(&self.library_path).chain(&runpath).chain(&self.of_system);
         let find = |name: &String| {
-            let in_folder = |it: &Folder| Folder { path: it.path.join(name), ..*it };
-            let exists = |found: &Folder| needs_of(&found.path).is_some();
+            let in_directory = |it: &LibraryLocation| LibraryLocation { path: it.path.join(name), ..*it };
+            let exists = |found: &LibraryLocation| needs_of(&found.path).is_some();
             match name.contains('/') {
                 true => expanded(path, std::slice::from_ref(name)).into_iter().find(exists),
-                false => folders.clone().map(in_folder).find(exists),
+                false => directories.clone().map(in_directory).find(exists),
             }
         };
         needs.libraries.iter().filter(|name| !is_of_machine(name)).filter_map(find).collect()
@@ -95,26 +95,26 @@ impl Loader {
 }
 
 /// The `RPATH` that the libraries of the file at `path` inherit, if that file has `inherited` one.
-pub(super) fn handed_down(path: &Path, needs: &Needs, inherited: &[Folder]) -> Vec<Folder> {
+pub(super) fn handed_down(path: &Path, needs: &Needs, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
     let mut all = if needs.runpath.is_empty() { expanded(path, &needs.rpath) } else { Vec::new() };
-    all.retain(|folder| !inherited.contains(folder));
+    all.retain(|directory| !inherited.contains(directory));
     all.extend_from_slice(inherited);
     all
 }
 
-fn absolute(path: impl AsRef<Path>) -> Option<Folder> {
+fn absolute(path: impl AsRef<Path>) -> Option<LibraryLocation> {
     let path = path.as_ref();
-    path.is_absolute().then(|| Folder { path: path.into(), is_relative: false })
+    path.is_absolute().then(|| LibraryLocation { path: path.into(), is_relative: false })
 }
 
 /// The places that the file at `path` names.
-fn expanded(path: &Path, names: &[String]) -> Vec<Folder> {
+fn expanded(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
     let expand = |name: &String| {
         let Some(rest) = name.strip_prefix("$ORIGIN").or_else(|| name.strip_prefix("${ORIGIN}"))
         else {
             return absolute(name);
         };
-        Some(Folder { path: path.parent()?.join(rest.trim_start_matches('/')), is_relative: true })
+        Some(LibraryLocation { path: path.parent()?.join(rest.trim_start_matches('/')), is_relative: true })
     };
     names.iter().filter_map(expand).collect()
 }
@@ -163,10 +163,10 @@ mod tests {
     fn library_is_searched_in_the_order_of_the_loader() {
         let all = tempfile::tempdir().unwrap();
         let [rpath, variable, runpath] = ["rpath", "variable", "runpath"].map(|name| {
-            let folder = all.path().join(name);
-            fs::create_dir(&folder).unwrap();
-            std::os::unix::fs::symlink("/proc/self/exe", folder.join("libsolve.so")).unwrap();
-            folder
+            let directory = all.path().join(name);
+            fs::create_dir(&directory).unwrap();
+            std::os::unix::fs::symlink("/proc/self/exe", directory.join("libsolve.so")).unwrap();
+            directory
         });
         let file = all.path().join("module.so");
         let found = |library_path: &[OsString], needs: &Needs, above: &Needs| {

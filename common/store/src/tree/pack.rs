@@ -70,11 +70,11 @@ pub fn listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
     read_head(&mut Blocks::new(blob, decompress))
 }
 
-/// Writes the files of a pack into an empty `folder`, read-only. `claim` first gets the disk space that they take.
+/// Writes the files of a pack, read-only, into an empty `directory`. First calls `claim` to reserve the disk space that they need.
 pub(super) fn unpack(
     blob: &[u8],
     pack: ListedPack,
-    folder: &Path,
+    directory: &Path,
     claim: impl FnOnce(u64) -> io::Result<Claim>,
 ) -> io::Result<Claim> {
     let mut stream = Blocks::new(blob, decompress);
@@ -93,7 +93,7 @@ pub(super) fn unpack(
             ),
         };
         let time = FileTimes::new().set_modified(SystemTime::UNIX_EPOCH + since_1970);
-        let path = folder.join(number.to_string());
+        let path = directory.join(number.to_string());
         let mut write = || {
             let mut file = File::create_new(&path)?;
             if io::copy(&mut (&mut stream).take(packed.bytes), &mut file)? < packed.bytes {
@@ -105,13 +105,13 @@ pub(super) fn unpack(
         };
         write().map_err(cannot("write", &path))?;
     }
-    std::fs::write(folder.join(INDEX), encoded(&files))?;
+    std::fs::write(directory.join(INDEX), encoded(&files))?;
     Ok(room)
 }
 
 /// The files that [`unpack`] has written.
-pub(super) fn index(folder: &Path) -> io::Result<Vec<PackedFile>> {
-    codec::decode_snapshot(&std::fs::read(folder.join(INDEX))?).map_err(damaged)
+pub(super) fn index(directory: &Path) -> io::Result<Vec<PackedFile>> {
+    codec::decode_snapshot(&std::fs::read(directory.join(INDEX))?).map_err(damaged)
 }
 
 fn head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {

@@ -14,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::libraries::{self, Folder, Loader};
+use super::libraries::{self, LibraryLocation, Loader};
 use super::{Kind, ListedPack, Listing, Selection, cannot, digest, secrets, stamp};
 use crate::blobs::in_blocks;
 use crate::scratch;
@@ -22,7 +22,7 @@ use crate::scratch;
 /// The longest pack, so that packing, sending and unpacking overlap. A longer file is a pack by itself.
 const PACK_BYTES: u64 = 8 << 20;
 
-/// Most files of a tree. More are a mistake, such as a link to the root folder.
+/// Most files of a tree. More are a mistake, such as a link to the root directory.
 const FILES_MAX: usize = 1_000_000;
 
 /// Most symbolic links on the way to a file, as in Linux.
@@ -90,7 +90,7 @@ impl Entry {
 /// Lists the files. Blocks.
 ///
 /// # Errors
-/// A root does not exist, or a folder cannot be read.
+/// A root does not exist, or a directory cannot be read.
 pub fn scan(selection: &Selection) -> io::Result<Scan> {
     let now = clock_gettime(ClockId::Realtime);
     let now = Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32);
@@ -114,7 +114,7 @@ pub fn of_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
     let mut walk = Walk::of(&selection)?;
     for path in paths {
         walk.note_glibc(path, libraries::needs_of(path).and_then(|needs| needs.glibc));
-        walk.note_library(&Folder { path: path.clone(), is_relative: false })?;
+        walk.note_library(&LibraryLocation { path: path.clone(), is_relative: false })?;
     }
     Ok(walk.finish(&selection))
 }
@@ -128,10 +128,10 @@ struct Walk {
     groups: BTreeMap<PathBuf, Vec<Entry>>,
     files: usize,
     /// Files that may need libraries, and were not looked at yet. Each has the `RPATH` that it inherits.
-    unlinked: VecDeque<(PathBuf, Vec<Folder>)>,
-    folders: BTreeSet<OsString>,
+    unlinked: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
+    directories: BTreeSet<OsString>,
     links: BTreeMap<OsString, OsString>,
-    /// The symbolic links that were met in folders, whose targets are not resolved yet.
+    /// The symbolic links that were met in directories, whose targets are not resolved yet.
     unfollowed: Vec<(PathBuf, Kind)>,
     is_environment: bool,
     listing: Listing,
@@ -146,7 +146,7 @@ impl Walk {
                 resolved => resolved.map_err(cannot("read", path.as_ref()))?,
             };
             match kind {
-                Kind::Empty => _ = walk.folders.insert(resolved.into()),
+                Kind::Empty => _ = walk.directories.insert(resolved.into()),
                 _ => walk.add_root(resolved, *kind),
             }
         }
@@ -174,10 +174,10 @@ impl Walk {
 
     /// Whether the walk of some root has met `path`, or has left it out on purpose.
     fn covers(&self, path: &Path) -> bool {
-        path.ancestors().any(|folder| self.roots.contains_key(folder))
+        path.ancestors().any(|directory| self.roots.contains_key(directory))
     }
 
-    /// Resolves a path, and notes the links and folders on its way, so that it resolves alike in the tree.
+    /// Resolves a path, and notes the links and directories on its way, so that it resolves alike in the tree.
     fn resolve(&mut self, path: &Path) -> io::Result<PathBuf> {
         let (mut done, mut rest, mut links) = (PathBuf::from("/"), path.to_owned(), 0);
         loop {
@@ -197,7 +197,7 @@ impl Walk {
                 Component::Normal(name) => done.push(name),
                 Component::ParentDir => {
                     if !self.covers(&done) {
-                        self.folders.insert(done.clone().into());
+                        self.directories.insert(done.clone().into());
                     }
                     done.pop();
                 }
@@ -230,17 +230,17 @@ impl Walk {
     }
 
     /// `group` is `None` at the top of a root.
-    fn walk(&mut self, folder: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
-        let listed = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    fn walk(&mut self, directory: &Path, group: Option<&Path>, kind: Kind) -> io::Result<()> {
+        let listed = fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let mut entries = match listed {
             // The program cannot use it either.
             Err(error) if is_unavailable(&error) && group.is_some() => return Ok(()),
-            listed => listed.map_err(cannot("read", folder))?,
+            listed => listed.map_err(cannot("read", directory))?,
         };
         entries.retain(|entry| !self.stays(&entry.file_name(), kind, group.is_none()));
         entries.sort_by_cached_key(fs::DirEntry::file_name);
         if entries.is_empty() || group.is_none() {
-            self.folders.insert(folder.into());
+            self.directories.insert(directory.into());
         }
         for entry in entries {
             let path = entry.path();
@@ -248,7 +248,7 @@ impl Walk {
                 Err(error) if is_unavailable(&error) => continue,
                 stat => stat.map_err(cannot("read", &path))?,
             };
-            let group = group.unwrap_or(if kind == Kind::Packages { &path } else { folder });
+            let group = group.unwrap_or(if kind == Kind::Packages { &path } else { directory });
             if self.roots.contains_key(&path) || is_secret(&path, &stat, kind) {
                 continue;
             } else if stat.is_dir() {
@@ -262,7 +262,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Whether an entry of a folder does not travel. `is_top`: the folder is a root.
+    /// Whether a directory entry is left out of the tree. `is_top` says that its directory is a root.
     fn stays(&self, name: &OsStr, kind: Kind, is_top: bool) -> bool {
         let name = &*name.to_string_lossy();
         let is_library = kind == Kind::StandardLibrary;
@@ -338,11 +338,11 @@ impl Walk {
         }
     }
 
-    /// Notes the folder of a library, if the loader has to be told of it.
-    fn note_library(&mut self, found: &Folder) -> io::Result<()> {
-        let folder = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
-        if !found.is_relative && !self.listing.libraries.contains(&folder) {
-            self.listing.libraries.push(folder);
+    /// Adds a library's directory to the listing's search path, unless the loader finds it through `$ORIGIN`.
+    fn note_library(&mut self, found: &LibraryLocation) -> io::Result<()> {
+        let directory = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
+        if !found.is_relative && !self.listing.libraries.contains(&directory) {
+            self.listing.libraries.push(directory);
         }
         Ok(())
     }
@@ -365,7 +365,7 @@ impl Walk {
             }
         }
         listing.selection = selection.clone();
-        listing.folders = self.folders.into_iter().collect();
+        listing.directories = self.directories.into_iter().collect();
         listing.links = self.links.into_iter().collect();
         Scan { listing, packs }
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-/// Files and folders with credentials, or with the history of a project.
+/// Files and directories with credentials, or with the history of a project.
 const NAMES: [&str; 17] = [
     ".aws",
     ".azure",
@@ -28,7 +28,7 @@ const NAMES: [&str; 17] = [
 /// How much of a file is searched for a key. A longer file is no key.
 const KEY_BYTES_MAX: u64 = 16 << 10;
 
-/// Whether a file or folder of this name stays, wherever it is.
+/// Whether a file or directory with this name is excluded, wherever it is.
 pub(super) fn is_secret_name(name: &str) -> bool {
     NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
 }
@@ -40,7 +40,7 @@ pub(super) fn is_secret_file(path: &Path, bytes: u64) -> bool {
     let (stem, suffix) = name.rsplit_once('.').unwrap_or((name, ""));
     let is_named_so = matches!(stem.trim_start_matches('.'), "credentials" | "secrets")
         || stem.starts_with("client_secret");
-    // Only likely names are searched: a folder of data has thousands of small files.
+    // Only likely names are searched: a directory of data has thousands of small files.
     let may_be_key = matches!(suffix, "" | "json" | "key" | "p8" | "pem") || stem.ends_with("key");
     match suffix {
         "env" | "p12" | "pfx" => true,

@@ -31,8 +31,8 @@ use crate::blobs::{Claim, ReserveError, Store};
 /// Most trees that are kept without being in use. Each edit of an editable package makes one.
 const IDLE_TREES_MAX: usize = 16;
 
-/// The room that a tree is charged for each folder.
-const FOLDER_BYTES: u64 = 4096;
+/// The quota that a tree is charged for each directory.
+const DIRECTORY_BYTES: u64 = 4096;
 
 /// Names a pack or a tree on a shelf.
 pub type Key = [u8; 16];
@@ -40,7 +40,7 @@ pub type Key = [u8; 16];
 /// The packs and trees of a worker.
 #[derive(Debug)]
 pub struct Shelf {
-    folder: PathBuf,
+    directory: PathBuf,
     state: Mutex<State>,
 }
 
@@ -57,7 +57,7 @@ struct State {
 /// A pack or a tree. It stays while a clone of its `Arc` exists.
 #[derive(Debug)]
 pub struct Item {
-    folder: PathBuf,
+    directory: PathBuf,
     seal: Seal,
     /// Of a tree. They share their files with it.
     _packs: Vec<Arc<Self>>,
@@ -74,22 +74,22 @@ struct Seal {
 }
 
 impl Item {
-    /// The folder that stands for `/` in a tree.
+    /// The directory that stands for `/` in a tree.
     pub fn root(&self) -> PathBuf {
-        self.folder.join("root")
+        self.directory.join("root")
     }
 }
 
 impl Shelf {
-    /// Takes up what is in `folder`, and removes what is incomplete or has no room in `store`. Blocks.
+    /// Loads the items in `directory`, and removes those that are incomplete or do not fit the quota of `store`. Blocks.
     ///
     /// # Errors
-    /// The folder cannot be made or read.
-    pub fn open(folder: &Path, store: &Store) -> io::Result<Arc<Self>> {
-        make_folder(folder, 0o711)?;
-        let folder = folder.canonicalize()?;
+    /// The directory cannot be made or read.
+    pub fn open(directory: &Path, store: &Store) -> io::Result<Arc<Self>> {
+        make_directory(directory, 0o711)?;
+        let directory = directory.canonicalize()?;
         let (mut state, mut found) = (State::default(), Vec::new());
-        for entry in fs::read_dir(&folder)? {
+        for entry in fs::read_dir(&directory)? {
             let path = entry?.path();
             let number = path.file_name().and_then(|name| name.to_str()?.parse::<u64>().ok());
             let Some(number) = number else { continue };
@@ -102,14 +102,14 @@ impl Shelf {
         }
         // A tree is newer than its packs.
         found.sort_by_key(|(number, ..)| *number);
-        for (_, folder, seal) in found {
+        for (_, directory, seal) in found {
             let packs = seal.packs.iter().flatten().map(|key| state.get(key)).collect();
             match (packs, store.claim_now(seal.bytes)) {
-                (Some(_packs), Ok(_room)) => _ = state.add(Item { folder, seal, _packs, _room }),
-                _ => remove(&folder),
+                (Some(_packs), Ok(_room)) => _ = state.add(Item { directory, seal, _packs, _room }),
+                _ => remove(&directory),
             }
         }
-        let shelf = Arc::new(Self { folder, state: Mutex::new(state) });
+        let shelf = Arc::new(Self { directory, state: Mutex::new(state) });
         let weak = Arc::downgrade(&shelf);
         store.when_short(move || weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true)));
         Ok(shelf)
@@ -122,7 +122,7 @@ impl Shelf {
             return Some(item);
         }
         tracing::warn!(
-            folder = ?item.folder,
+            folder = ?item.directory,
             "the worker's copy of a program's files was modified; replacing it"
         );
         self.lock().intact.remove(key);
@@ -145,7 +145,7 @@ impl Shelf {
             true => Ok(room),
             false => store.claim(bytes).map_err(full),
         };
-        self.make(key, None, |folder| pack::unpack(blob, pack, &folder.join("root"), claim))
+        self.make(key, None, |directory| pack::unpack(blob, pack, &directory.join("root"), claim))
     }
 
     /// Links the packs of a listing into a tree, for `user` if tasks do not run as this process does. Blocks.
@@ -161,17 +161,17 @@ impl Shelf {
         user: Option<User>,
     ) -> io::Result<Arc<Item>> {
         let roots: Vec<PathBuf> = packs.iter().map(|pack| pack.root()).collect();
-        let tree = self.make(key, Some(packs), |folder| {
-            let folders = assemble::link(listing, style, &roots, &folder.join("root"))?;
+        let tree = self.make(key, Some(packs), |directory| {
+            let directories = assemble::link(listing, style, &roots, &directory.join("root"))?;
             if listing.selection.library_path.is_some() {
-                assemble::share_bytecode(folder, &self.folder.join("bytecode"), user)?;
+                assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
             // By its group: an owner could replace the seal, and so pass for another's tree.
             if let Some((_, group)) = user {
-                chown(folder, None, Some(group)).map_err(cannot("give away", folder))?;
-                make_folder(folder, 0o750)?;
+                chown(directory, None, Some(group)).map_err(cannot("give away", directory))?;
+                make_directory(directory, 0o750)?;
             }
-            store.claim(folders * FOLDER_BYTES).map_err(full)
+            store.claim(directories * DIRECTORY_BYTES).map_err(full)
         })?;
         let is_tree = |item: &Item| item.seal.packs.is_some();
         while self.lock().idle().filter(|(_, item)| is_tree(item)).count() > IDLE_TREES_MAX {
@@ -180,26 +180,26 @@ impl Shelf {
         Ok(tree)
     }
 
-    /// Makes an item, whose folder `fill` fills.
+    /// Creates an item, and calls `fill` to populate its directory.
     fn make(
         &self,
         key: Key,
         packs: Option<Vec<Arc<Item>>>,
         fill: impl FnOnce(&Path) -> io::Result<Claim>,
     ) -> io::Result<Arc<Item>> {
-        let folder = self.folder.join(self.lock().tick().to_string());
+        let directory = self.directory.join(self.lock().tick().to_string());
         let make = || {
-            make_folder(&folder, 0o700)?;
-            make_folder(&folder.join("root"), 0o755)?;
-            let room = fill(&folder)?;
+            make_directory(&directory, 0o700)?;
+            make_directory(&directory.join("root"), 0o755)?;
+            let room = fill(&directory)?;
             let packs = packs.as_ref().map(|all| all.iter().map(|pack| pack.seal.key).collect());
-            let digest = digest(&folder.join("root"))?;
+            let digest = digest(&directory.join("root"))?;
             let seal = Seal { key, bytes: room.bytes(), packs, digest };
-            fs::write(folder.join("seal"), encoded(&seal))?;
+            fs::write(directory.join("seal"), encoded(&seal))?;
             Ok((seal, room))
         };
-        let (seal, _room) = make().inspect_err(|_: &io::Error| remove(&folder))?;
-        Ok(self.lock().add(Item { folder, seal, _packs: packs.unwrap_or_default(), _room }))
+        let (seal, _room) = make().inspect_err(|_: &io::Error| remove(&directory))?;
+        Ok(self.lock().add(Item { directory, seal, _packs: packs.unwrap_or_default(), _room }))
     }
 
     /// Removes the unused item that was used longest ago, of those that `may_go`. Returns whether there was one.
@@ -213,10 +213,10 @@ impl Shelf {
             state.intact.remove(&item.seal.key);
         }
         if state.items.is_empty() {
-            remove(&self.folder.join("bytecode"));
+            remove(&self.directory.join("bytecode"));
         }
         drop(state);
-        remove(&item.folder);
+        remove(&item.directory);
         true
     }
 
@@ -254,10 +254,10 @@ fn full(error: ReserveError) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, error)
 }
 
-/// A digest of the names, lengths and times in a folder, in whichever order they are listed.
-fn digest(folder: &Path) -> io::Result<u64> {
+/// A digest of the names, lengths and times in a directory, in whichever order they are listed.
+fn digest(directory: &Path) -> io::Result<u64> {
     let mut sum = 0u64;
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let stat = entry.metadata()?;
         let state = match stat.is_dir() {
@@ -270,29 +270,29 @@ fn digest(folder: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// Makes a folder with this mode, whatever the umask is.
-fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
+/// Makes a directory with this mode, whatever the umask is.
+fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
         .map_err(cannot("make", path))
 }
 
-/// Only root can empty a read-only folder. For root this does nothing, as a task could put a link in a folder's place.
-fn make_writable(folder: &Path) {
+/// Makes directories writable so that they can be emptied. Root does not need this, and skips it because a task could replace a directory with a symbolic link.
+fn make_writable(directory: &Path) {
     if !rustix::process::geteuid().is_root() {
-        _ = fs::set_permissions(folder, Permissions::from_mode(0o755));
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        folders.for_each(|entry| make_writable(&entry.path()));
+        _ = fs::set_permissions(directory, Permissions::from_mode(0o755));
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        directories.for_each(|entry| make_writable(&entry.path()));
     }
 }
 
-pub(super) fn remove(folder: &Path) {
-    _ = fs::remove_file(folder.join("seal"));
-    make_writable(folder);
-    if let Err(error) = fs::remove_dir_all(folder)
+pub(super) fn remove(directory: &Path) {
+    _ = fs::remove_file(directory.join("seal"));
+    make_writable(directory);
+    if let Err(error) = fs::remove_dir_all(directory)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(?folder, %error, "cannot remove files of a program");
+        tracing::warn!(folder = ?directory, %error, "cannot remove files of a program");
     }
 }

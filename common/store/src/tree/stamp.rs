@@ -51,7 +51,7 @@ pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
     })
 }
 
-/// The stamp of one file or folder, such as the working directory: `BOOT INODE DEVICE`.
+/// The stamp of one file or directory, such as the working directory: `BOOT INODE DEVICE`.
 pub fn of_path(path: &Path) -> String {
     static BOOT: LazyLock<String> = LazyLock::new(boot_id);
     let (inode, device) = fs::metadata(path).map_or((0, 0), |stat| (stat.ino(), stat.dev()));
@@ -78,7 +78,7 @@ pub fn may_read(user: Option<User>, path: &Path) -> bool {
     may(user, path, Access::READ_OK)
 }
 
-/// Likewise, whether `user` may reach what is in the folder `path`.
+/// Likewise, whether `user` may reach what is in the directory `path`.
 pub fn may_enter(user: Option<User>, path: &Path) -> bool {
     may(user, path, Access::EXEC_OK)
 }
@@ -93,7 +93,7 @@ fn may(user: Option<User>, path: &Path, access: Access) -> bool {
         (false, false) => stat.mode() & bit != 0,
     };
     let may = |path: &Path, bit| user == 0 || fs::metadata(path).is_ok_and(|stat| has(stat, bit));
-    let may_reach = |path: &Path| path.ancestors().skip(1).all(|folder| may(folder, 1));
+    let may_reach = |path: &Path| path.ancestors().skip(1).all(|directory| may(directory, 1));
     may(path, access.bits())
         && may_reach(path)
         && fs::canonicalize(path).is_ok_and(|path| may_reach(&path))

@@ -20,16 +20,16 @@ struct Rig {
     store: Store,
     /// The program's files.
     own: PathBuf,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Rig {
     fn new(quota_bytes: u64) -> Self {
-        let folder = TempDir::new().unwrap();
-        let store = Store::open(&folder.path().join("blobs"), ClusterId::default(), quota_bytes);
+        let directory = TempDir::new().unwrap();
+        let store = Store::open(&directory.path().join("blobs"), ClusterId::default(), quota_bytes);
         let store = store.unwrap();
-        let shelf = Shelf::open(&folder.path().join("trees"), &store).unwrap();
-        Self { shelf, store, own: folder.path().canonicalize().unwrap().join("own"), folder }
+        let shelf = Shelf::open(&directory.path().join("trees"), &store).unwrap();
+        Self { shelf, store, own: directory.path().canonicalize().unwrap().join("own"), directory }
     }
 
     fn write(&self, path: &str, text: impl AsRef<[u8]>) {
@@ -71,7 +71,7 @@ impl Rig {
 
 impl Drop for Rig {
     fn drop(&mut self) {
-        super::shelf::remove(&self.folder.path().join("trees"));
+        super::shelf::remove(&self.directory.path().join("trees"));
     }
 }
 
@@ -171,7 +171,7 @@ fn copied_directory_tree_survives_a_restart_unless_a_task_has_changed_it() {
     rig.write("table", "1");
     let scan = rig.scan(&["table"], Kind::Own);
     drop(rig.bring(&scan).unwrap());
-    rig.shelf = Shelf::open(&rig.folder.path().join("trees"), &rig.store).unwrap();
+    rig.shelf = Shelf::open(&rig.directory.path().join("trees"), &rig.store).unwrap();
     let tree = rig.shelf.get(&digest(&scan.listing)).unwrap();
     fs::set_permissions(rig.path_in(&tree, "table"), fs::Permissions::from_mode(0o644)).unwrap();
     fs::write(rig.path_in(&tree, "table"), "2").unwrap();
@@ -197,12 +197,12 @@ fn malicious_file_listing_cannot_write_outside_the_target_directory() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "1");
     let mut scan = rig.scan(&["table"], Kind::Own);
-    scan.listing.folders.push("/../../escaped".into());
+    scan.listing.directories.push("/../../escaped".into());
     assert!(rig.bring(&scan).is_err());
-    scan.listing.folders.clear();
+    scan.listing.directories.clear();
     scan.listing.links = vec![("/up".into(), "../..".into()), ("/up/escaped".into(), "x".into())];
     assert!(rig.bring(&scan).is_err());
-    assert!(rig.folder.path().join("trees/escaped").symlink_metadata().is_err());
+    assert!(rig.directory.path().join("trees/escaped").symlink_metadata().is_err());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A folder of programs as a [`ChunkStore`], in front of the store for data.
+//! A directory of programs as a [`ChunkStore`], in front of the store for data.
 //!
 //! A program's chunks go straight into its file and are served from there. So a program is on the disk once, and takes no room
 //! from data.

@@ -110,8 +110,8 @@ mod tests {
         fn reads_from_a_file_include_writes_that_are_still_buffered(
             steps in prop::collection::vec((0usize..200_000, any::<u8>(), any::<(u16, u16)>()), 1..12),
         ) {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("file");
+            let directory = tempfile::tempdir().unwrap();
+            let path = directory.path().join("file");
             let file = Tailed::new(RealDisk.create(&path).unwrap());
             let mut model = Vec::new();
             for (length, byte, (from, until)) in steps {

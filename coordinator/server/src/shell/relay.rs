@@ -43,7 +43,7 @@ pub(crate) struct Relay {
     listen: SocketAddr,
     /// Where others reach this machine.
     reached_at: watch::Receiver<IpAddr>,
-    /// The coordinator's folder of programs.
+    /// The coordinator's directory of programs.
     programs: PathBuf,
     running: Option<Running>,
 }

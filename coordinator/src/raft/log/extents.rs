@@ -22,10 +22,10 @@ pub(super) const ENTRY_BYTES_MIN: u64 = 32 << 10;
 /// The other coordinators may commit an entry before this one has written it. Applying it waits at most so long after its append.
 const WRITE_PATIENCE: Duration = Duration::from_millis(250);
 
-/// Clones share their content. The default has no folder, and so no extents.
+/// The locations of large entries in the log's files. Clones share their state. The default value has no directory, and so no extents.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Extents {
-    folder: Option<Arc<Path>>,
+    directory: Option<Arc<Path>>,
     /// Raft's thread takes this lock, so it is never held while the disk works.
     known: Arc<Mutex<Known>>,
     /// The second names, by number. This lock is held while they change.
@@ -49,11 +49,11 @@ struct Appended {
 }
 
 impl Extents {
-    /// Keeps the second names in `folder`, and removes those of an earlier process.
-    pub(crate) fn open(folder: PathBuf) -> Self {
-        _ = fs::remove_dir_all(&folder);
-        let made = fs::create_dir(&folder).inspect_err(|error| warn(&folder, error));
-        Self { folder: made.is_ok().then(|| folder.into()), ..Self::default() }
+    /// Keeps the hard links in `directory`, and removes those of an earlier process.
+    pub(crate) fn open(directory: PathBuf) -> Self {
+        _ = fs::remove_dir_all(&directory);
+        let made = fs::create_dir(&directory).inspect_err(|error| warn(&directory, error));
+        Self { directory: made.is_ok().then(|| directory.into()), ..Self::default() }
     }
 
     /// The second name of the chunk file `number`, which is also at `from`. Blocks on the disk.
@@ -62,7 +62,7 @@ impl Extents {
         if let Some(file) = links.get(&number) {
             return Some(Arc::clone(file));
         }
-        let path = self.folder.as_ref()?.join(number.to_string());
+        let path = self.directory.as_ref()?.join(number.to_string());
         fs::hard_link(from, &path).inspect_err(|error| warn(&path, error)).ok()?;
         let file = Arc::new(LogFile { number, path });
         links.insert(number, Arc::clone(&file));

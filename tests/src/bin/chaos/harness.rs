@@ -14,7 +14,7 @@ use crate::plan::Round;
 use crate::program::Program;
 use crate::wait::sleep;
 
-/// Runs a cluster in the new directory `dir`, with the programs of the folder `programs`. `say` gets a line for each event.
+/// Runs a cluster in the new directory `dir`, with the programs of the directory `programs`. `say` gets a line for each event.
 ///
 /// # Errors
 /// A result was lost, duplicated or wrong, or the cluster did not recover in time.

@@ -1,4 +1,4 @@
-//! Limits the lookups that the tasks of one batch send through the leader. Beyond the limit, a folder stands for its files.
+//! Limits the lookups that the tasks of one batch send through the leader. Beyond the limit, a directory stands for its files.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,15 +10,15 @@ use super::Site;
 /// So many lookups are sent one by one. They take about a megabyte.
 const LOOKUPS_MAX: usize = 10_000;
 
-/// After so many folders, the program's directory stands for all others.
-const FOLDERS_MAX: usize = 1000;
+/// The most directories that are sent. After that, the program's directory stands for all others.
+const DIRECTORIES_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     period: u64,
     lookups: usize,
-    /// The folders for which a lookup beyond the limit was sent.
-    folders: BTreeSet<(Kind, PathBuf)>,
+    /// The directories for which a lookup beyond the limit was sent.
+    directories: BTreeSet<(Kind, PathBuf)>,
 }
 
 impl Budget {
@@ -29,7 +29,7 @@ impl Budget {
         }
     }
 
-    /// What is sent for `lookup`, if anything. `probed` makes the lookup that stands for a folder's files.
+    /// What is sent for `lookup`, if anything. `probed` makes the lookup that stands for a directory's files.
     pub(super) fn admit(
         &mut self,
         site: &Site,
@@ -40,17 +40,17 @@ impl Budget {
         let kind = match lookup.kind {
             _ if self.lookups <= LOOKUPS_MAX => return Some(lookup),
             Kind::Unseen | Kind::Library | Kind::Variable | Kind::Probed => return Some(lookup),
-            // The program's outputs fill while tasks run, so their folders always differ from the worker's.
+            // The program's outputs fill while tasks run, so their directories always differ from the worker's.
             _ if site.is_output(&lookup.path) => return None,
             Kind::Missing | Kind::Searched => Kind::Probed,
             kind @ (Kind::Foreign | Kind::Relocated | Kind::Written) => kind,
         };
-        let folder = match lookup.kind {
-            _ if self.folders.len() >= FOLDERS_MAX => &site.directory,
+        let directory = match lookup.kind {
+            _ if self.directories.len() >= DIRECTORIES_MAX => &site.directory,
             Kind::Searched => &lookup.path,
             _ => lookup.path.parent()?,
         };
-        self.folders.insert((kind, folder.into())).then_some(())?;
-        if kind == Kind::Probed { probed(folder) } else { Some(lookup) }
+        self.directories.insert((kind, directory.into())).then_some(())?;
+        if kind == Kind::Probed { probed(directory) } else { Some(lookup) }
     }
 }

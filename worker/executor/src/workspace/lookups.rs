@@ -32,7 +32,7 @@ const WORDS_MAX: usize = 100;
 const MISSED: u8 = 1;
 const USED: u8 = 2;
 const WROTE: u8 = 3;
-/// A folder, two slashes and a pattern.
+/// The tag of a search. Its record has a directory, two slashes and a pattern.
 const SEARCHED: u8 = 4;
 /// Why lookups are not seen.
 const UNSEEN: u8 = 5;
@@ -49,7 +49,7 @@ thread_local! {
 /// Whose files tasks find at a path and below it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// The folder is private, and stands for one of the program.
+    /// The directory is private, and stands for a directory of the program.
     Workspace,
     /// They are copies of the program's.
     Program,
@@ -65,7 +65,7 @@ pub(super) struct Lookups {
     owners: BTreeMap<PathBuf, Owner>,
     /// Where the worker relocates: the root, as it was given and without links.
     roots: Vec<PathBuf>,
-    /// The folders of the worker and of the interpreter, which have no file of the user's.
+    /// The directories of the worker and of the interpreter, which have no file of the user's.
     ignored: Vec<PathBuf>,
     is_native: bool,
 }
@@ -83,7 +83,7 @@ struct Place<'a> {
 }
 
 impl Lookups {
-    /// `installation` has the folders of the interpreter, if the program is one.
+    /// `installation` has the directories of the interpreter, if the program is one.
     pub(super) fn new(
         site: &Site,
         mut owners: BTreeMap<PathBuf, Owner>,
@@ -96,7 +96,7 @@ impl Lookups {
         let caches = variable("HOME").into_iter().flat_map(|home| CACHES.map(|it| home.join(it)));
         let ignored = of_worker.chain(variable("TMPDIR")).chain(caches);
         let ignored = ignored.chain(installation.iter().flatten().cloned());
-        let ignored = ignored.flat_map(|folder| with_real(&folder));
+        let ignored = ignored.flat_map(|directory| with_real(&directory));
         let roots = site.root.iter().filter(|_| site.relocates.is_some());
         owners.extend(site.outputs.iter().map(|output| (output.clone(), Owner::Workspace)));
         Ok(Self {
@@ -105,7 +105,7 @@ impl Lookups {
             budget: Mutex::default(),
             owners,
             roots: roots.flat_map(|root| with_real(root)).collect(),
-            ignored: ignored.filter(|folder| !site.directory.starts_with(folder)).collect(),
+            ignored: ignored.filter(|directory| !site.directory.starts_with(directory)).collect(),
             is_native: installation.is_none(),
         })
     }
@@ -127,7 +127,7 @@ impl Lookups {
             Some([]) => Path::new("/"),
             rest => Path::new(OsStr::from_bytes(rest.unwrap_or(bytes))),
         };
-        let owner = path.ancestors().find_map(|folder| self.owners.get(folder).copied());
+        let owner = path.ancestors().find_map(|directory| self.owners.get(directory).copied());
         let owner = owner.filter(|_| root.is_some() || self.roots.is_empty());
         let is_near = path.starts_with(&site.directory) && site.directory.parent().is_some();
         Place { here, path, owner: owner.unwrap_or(Owner::Worker), is_near }
@@ -144,7 +144,7 @@ impl Lookups {
         let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
         let is_of_machine = || file_system::is_of_machine(place.path);
         if (place.is_near || site.is_output(place.path) || !is_of_machine() && !is_hidden())
-            && !self.ignored.iter().any(|folder| place.path.starts_with(folder))
+            && !self.ignored.iter().any(|directory| place.path.starts_with(directory))
         {
             note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
         }
@@ -170,14 +170,14 @@ impl Lookups {
                 // `strays` and `outputs` find those in the workspace.
                 (place.owner == Owner::Worker).then(|| add(WROTE, place));
             }),
-            Call::Lists(folder) if !SKIPS_LISTING.take() && is_data(folder) => {
-                look(folder, MISSED);
-                self.search(site, folder, b"*");
+            Call::Lists(directory) if !SKIPS_LISTING.take() && is_data(directory) => {
+                look(directory, MISSED);
+                self.search(site, directory, b"*");
             }
             Call::Searches(path) if !has_wildcard(path) => look(path, MISSED),
             Call::Searches(pattern) => {
-                let (folder, pattern) = split_pattern(pattern);
-                self.search(site, folder, pattern);
+                let (directory, pattern) = split_pattern(pattern);
+                self.search(site, directory, pattern);
             }
             // An interpreter's libraries start commands to learn about the machine, so it tells itself.
             Call::Starts if self.is_native => self.note_command(site),
@@ -195,18 +195,18 @@ impl Lookups {
         }
     }
 
-    fn search(&self, site: &Site, folder: &[u8], pattern: &[u8]) {
-        self.at(site, folder, |place, exists| {
+    fn search(&self, site: &Site, directory: &[u8], pattern: &[u8]) {
+        self.at(site, directory, |place, exists| {
             if place.owner == Owner::Workspace || place.is_foreign() || !exists() {
                 self.journal.add(SEARCHED, &[place.here.as_os_str().as_bytes(), b"//", pattern]);
             }
         });
     }
 
-    /// Notes a search for a pattern of `glob`, which begins in `folder` unless it is absolute.
-    pub(super) fn note_pattern(&self, site: &Site, folder: &Path, pattern: &Path) {
+    /// Notes a search for a pattern of `glob`, which begins in `directory` unless it is absolute.
+    pub(super) fn note_pattern(&self, site: &Site, directory: &Path, pattern: &Path) {
         let (start, rest) = split_pattern(pattern.as_os_str().as_bytes());
-        let start = folder.join(OsStr::from_bytes(start));
+        let start = directory.join(OsStr::from_bytes(start));
         let start = start.as_os_str().as_bytes();
         if !rest.is_empty() && !start.contains(&0) && !rest.contains(&0) {
             self.search(site, start, rest);
@@ -242,18 +242,18 @@ impl Lookups {
                 LACKED => all.push(lookup(Kind::Variable, path)),
                 LOADED => all.extend(passed_over(path).iter().map(|it| lookup(Kind::Library, it))),
                 SEARCHED => {
-                    // The folder begins with a slash, and has no two in a row.
+                    // The directory begins with a slash, and has no two in a row.
                     let is_end = |at: &usize| bytes[*at..].starts_with(b"//");
                     let Some(end) = (1..bytes.len()).find(is_end) else { continue };
-                    let folder = Path::new(OsStr::from_bytes(&bytes[..end]));
+                    let directory = Path::new(OsStr::from_bytes(&bytes[..end]));
                     let pattern = String::from_utf8_lossy(&bytes[end + 2..]);
-                    all.extend(self.searched(site, folder, &pattern, &is_new));
+                    all.extend(self.searched(site, directory, &pattern, &is_new));
                 }
                 _ => all.extend(used(site, tag, self.place(site, path))),
             }
         }
-        let probed = |folder: &Path| {
-            let here = self.roots.first().map_or_else(|| folder.into(), |it| within(it, folder));
+        let probed = |directory: &Path| {
+            let here = self.roots.first().map_or_else(|| directory.into(), |it| within(it, directory));
             let mut lookup = self.searched(site, &here, "*", &is_new)?;
             if lookup.kind == Kind::Searched {
                 lookup.kind = Kind::Probed;
@@ -269,11 +269,11 @@ impl Lookups {
     fn searched(
         &self,
         site: &Site,
-        folder: &Path,
+        directory: &Path,
         pattern: &str,
         is_new: impl Fn(&Path) -> bool,
     ) -> Option<Lookup> {
-        let place = self.place(site, folder);
+        let place = self.place(site, directory);
         if place.owner == Owner::Worker && (place.here.exists() || has_moved(site, place)) {
             return used(site, SEARCHED, place);
         }
@@ -329,12 +329,12 @@ fn has_moved(site: &Site, Place { here, path, .. }: Place<'_>) -> bool {
 /// The lookup for a record of one path, by what is there now.
 fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
     let stat = place.here.metadata().ok();
-    let is_folder = stat.as_ref().is_some_and(|stat| stat.is_dir());
+    let is_directory = stat.as_ref().is_some_and(|stat| stat.is_dir());
     let is_left =
-        place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file() || is_folder);
+        place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file() || is_directory);
     let kind = match tag {
-        // Many look at the folders on their way.
-        CHECKED | MISSED | USED if is_folder => return None,
+        // Many programs check the parent directories of a path, which means nothing.
+        CHECKED | MISSED | USED if is_directory => return None,
         CHECKED if stat.is_some() && site.is_output(place.path) => return None,
         _ if has_moved(site, place) => Kind::Relocated,
         // A command may have written it.
@@ -351,9 +351,9 @@ fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
 
 /// Where the program's loader would have looked for a library, before the file that the task has got.
 fn passed_over(name: &Path) -> Vec<PathBuf> {
-    let (folders, loaded) =
+    let (directories, loaded) =
         (std::env::var_os(LIBRARY_PATH).unwrap_or_default(), loaded::libraries());
-    let paths = std::env::split_paths(&folders).map(|folder| folder.join(name));
+    let paths = std::env::split_paths(&directories).map(|directory| directory.join(name));
     let paths = paths.filter(|path| path.is_absolute() && !is_of_system(path));
     paths.take_while(|path| !loaded.contains(path)).collect()
 }

@@ -23,9 +23,8 @@ use allhands_store::tree::within;
 
 use super::{Site, TaskEnd, Warning};
 
-/// So many folders that tasks have made stay for later tasks, which may count on an initializer or an import. Each costs every
-/// task a look.
-const FOLDERS_KEPT_MAX: usize = 64;
+/// The most directories made by tasks that stay for later tasks, which may expect those of an initializer or an import. Each must be listed after every task.
+const DIRECTORIES_KEPT_MAX: usize = 64;
 
 /// The archive of a task's outputs.
 #[derive(Debug)]
@@ -37,16 +36,16 @@ pub(crate) enum Collected {
 /// The outputs of an executor.
 #[derive(Debug)]
 pub(super) struct Outputs {
-    /// What each task finds in them: the program's folders, and the named files that lie there.
+    /// The contents of the outputs at the start of each task: the program's directories, and the named files in them.
     known: BTreeMap<PathBuf, Version>,
-    folders_kept: usize,
+    directories_kept: usize,
     /// Takes the outputs of the running task's calls.
     receiver: Receiver,
     /// Its single calls whose outcomes have not come.
     unread: BTreeSet<BatchId>,
 }
 
-/// Changes whenever a file does. `None` for a folder.
+/// Changes whenever a file does. `None` for a directory.
 type Version = Option<(u64, u64, i64, i64)>;
 
 fn version(stat: &Metadata) -> Version {
@@ -57,16 +56,16 @@ impl Outputs {
     pub(super) fn new(site: &Site) -> io::Result<Self> {
         let known = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
         let (receiver, unread) = (receiver(site), BTreeSet::new());
-        Ok(Self { known, folders_kept: 0, receiver, unread })
+        Ok(Self { known, directories_kept: 0, receiver, unread })
     }
 
-    /// Counts the file or folder at `path` as one that was always there.
+    /// Counts the file or directory at `path` as one that was always there.
     pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
         let stat = within(root, path).symlink_metadata();
         self.known.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
     }
 
-    /// Whether each task finds this file or folder.
+    /// Whether this file or directory exists at the start of each task.
     pub(super) fn knows(&self, path: &Path) -> bool {
         self.known.contains_key(path)
     }
@@ -163,7 +162,7 @@ impl Outputs {
         restored.and(collected).map_err(bad)
     }
 
-    /// Removes what is `new`, but for a few folders. `is_sent`: the program gets those.
+    /// Removes the `new` files, but keeps a few directories. `is_sent` means that the program receives them.
     fn clear(
         &mut self,
         root: &Path,
@@ -173,11 +172,11 @@ impl Outputs {
         for (path, stat) in new {
             let place = within(root, path);
             let is_kept = stat.is_dir()
-                && self.folders_kept < FOLDERS_KEPT_MAX
+                && self.directories_kept < DIRECTORIES_KEPT_MAX
                 && !self.known.contains_key(*path);
             let removed = match stat.is_dir() {
                 true if is_kept && is_sent => {
-                    self.folders_kept += 1;
+                    self.directories_kept += 1;
                     self.known.insert(path.to_path_buf(), None);
                     Ok(())
                 }
@@ -185,7 +184,7 @@ impl Outputs {
                 true => fs::remove_dir_all(place),
                 false => fs::remove_file(place),
             };
-            // It has gone with its folder.
+            // The file may have been removed with its directory.
             removed.or_else(|error| {
                 if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
             })?;
@@ -193,7 +192,7 @@ impl Outputs {
         Ok(())
     }
 
-    /// Makes the file or folder again that tasks find at `path`, if any.
+    /// Recreates the file or directory at `path`, if it is in the baseline.
     fn restore(&mut self, root: &Path, path: &Path) -> io::Result<()> {
         let place = within(root, path);
         match self.known.get(path) {

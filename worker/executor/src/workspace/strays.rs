@@ -20,16 +20,16 @@ use super::{CACHES, Site, TaskEnd, Warning};
 /// Looking takes at most this part of the time, except after the last of some tasks.
 const SHARE_OF_TIME: u32 = 50;
 
-/// A look that takes longer is not made after the last task either. That needs thousands of private folders.
+/// If a scan takes longer than this, none is forced after the last task of a load. That takes thousands of private directories.
 const LOOK_MAX: Duration = Duration::from_millis(5);
 
-/// The time that a private folder is given. The kernel replaces it when the folder is changed.
+/// The modification time that marks a private directory as unchanged. The kernel replaces it when the directory changes.
 const UNTOUCHED: Duration = Duration::from_secs(315_705_600);
 
 #[derive(Debug)]
 pub(super) struct Strays {
-    /// The private folders outside the outputs, with what they are known to have.
-    folders: BTreeMap<PathBuf, Entries>,
+    /// The private directories outside the outputs, with what they are known to have.
+    directories: BTreeMap<PathBuf, Entries>,
     /// Whether a task can write to the named files, which then are copies.
     has_copies: bool,
     /// How many shared libraries were checked.
@@ -50,7 +50,7 @@ fn entries(place: &Path) -> Entries {
         Some((entry.file_name(), version))
     };
     let all = fs::read_dir(place).into_iter().flatten().flatten().filter_map(entry).collect();
-    // If that fails, the folder is listed at each look.
+    // If this fails, the directory is listed at each scan.
     _ = File::open(place).and_then(|it| it.set_modified(SystemTime::UNIX_EPOCH + UNTOUCHED));
     all
 }
@@ -61,12 +61,12 @@ fn modified(path: &Path) -> Option<SystemTime> {
 
 impl Strays {
     pub(super) fn new(site: &Site, private: Vec<PathBuf>) -> Self {
-        let private = private.into_iter().filter(|folder| !site.is_output(folder));
-        let folders =
+        let private = private.into_iter().filter(|directory| !site.is_output(directory));
+        let directories =
             private.filter_map(|it| Some((entries(&within(site.root.as_ref()?, &it)), it)));
         let relocates = site.relocates.is_some() && site.root.is_some();
         Self {
-            folders: folders.map(|(entries, folder)| (folder, entries)).collect(),
+            directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
             has_copies: relocates && rustix::process::geteuid().is_root(),
             libraries: 0,
             told: BTreeSet::new(),
@@ -74,18 +74,18 @@ impl Strays {
         }
     }
 
-    pub(super) fn watches(&self, folder: &Path) -> bool {
-        self.folders.contains_key(folder)
+    pub(super) fn watches(&self, directory: &Path) -> bool {
+        self.directories.contains_key(directory)
     }
 
-    /// Counts the file or folder at `path` as one that was always there.
+    /// Counts the file or directory at `path` as one that was always there.
     pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return };
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return };
         let Ok(stat) = within(root, path).symlink_metadata() else { return };
         let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
-        self.folders.entry(folder.into()).or_default().insert(name.into(), version);
+        self.directories.entry(directory.into()).or_default().insert(name.into(), version);
         if stat.is_dir() {
-            self.folders.entry(path.into()).or_default();
+            self.directories.entry(path.into()).or_default();
         }
     }
 
@@ -114,28 +114,28 @@ impl Strays {
         end: &TaskEnd<'_>,
         warnings: &mut Vec<Warning>,
     ) {
-        let is_changed = |folder: &&PathBuf| {
+        let is_changed = |directory: &&PathBuf| {
             self.has_copies
-                || modified(&within(root, folder)) != Some(SystemTime::UNIX_EPOCH + UNTOUCHED)
+                || modified(&within(root, directory)) != Some(SystemTime::UNIX_EPOCH + UNTOUCHED)
         };
-        let mut unseen: Vec<PathBuf> = self.folders.keys().filter(is_changed).cloned().collect();
-        while let Some(folder) = unseen.pop() {
-            let now = entries(&within(root, &folder));
-            let before = self.folders.insert(folder.clone(), now.clone()).unwrap_or_default();
+        let mut unseen: Vec<PathBuf> = self.directories.keys().filter(is_changed).cloned().collect();
+        while let Some(directory) = unseen.pop() {
+            let now = entries(&within(root, &directory));
+            let before = self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
             let is_cache = |name: &OsStr| CACHES.iter().any(|cache| name == *cache);
             for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
-                let path = folder.join(name);
+                let path = directory.join(name);
                 if is_cache(name) || site.is_output(&path) {
                     continue;
                 } else if version.is_none() {
                     unseen.push(path);
                     continue;
                 }
-                // The folder in the program's directory that has it, or else the file.
+                // Suggest the file's top-level directory within the program's directory, or else the file itself.
                 let shown = site.shown(&path);
                 let top =
                     shown.iter().next().filter(|_| shown.is_relative()).map_or(shown, Path::new);
-                let about = if top == shown { &folder } else { top };
+                let about = if top == shown { &directory } else { top };
                 let text = format!(
                     "a task has written {}, which is lost: its worker does not see the program's \
                      directory. To get it back, use {}",

@@ -16,8 +16,8 @@ use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 /// Most trees that are remembered. Each version of the listed files is one.
 const SOURCES_MAX: usize = 256;
 
-/// Most folders in the outputs that tasks find ready. They have to make others themselves.
-const OUTPUT_FOLDERS_MAX: usize = 1000;
+/// The maximum number of output subdirectories that are created for tasks in advance. Tasks must create any others.
+const OUTPUT_DIRECTORIES_MAX: usize = 1000;
 
 /// The most recently used is last.
 static SOURCES: Mutex<VecDeque<Arc<Source>>> = Mutex::new(VecDeque::new());
@@ -76,8 +76,7 @@ pub(super) fn libraries() -> Result<Option<String>, Error> {
     STAMP.clone().map_err(Error::files)
 }
 
-/// Names files and folders as they are now, with the working directory and the folders of the `outputs`. Returns the value of
-/// their variable, which changes when they do.
+/// Registers the current state of `paths`, with the working directory and the directories of the `outputs`. Returns their stamp, which changes when they do.
 ///
 /// # Errors
 /// One of them cannot be read.
@@ -85,46 +84,46 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
     let named = || {
         let mut selection = select(paths)?;
         let outputs = outputs.iter().map(path::absolute).collect::<io::Result<Vec<_>>>()?;
-        // A worker that sees these folders needs no copy, and one that does not gets the links on the way to them.
+        // A worker that sees these directories needs no copy. Any other worker gets the symbolic links in their paths.
         let existing = outputs.iter().filter_map(|path| path.ancestors().find(|it| it.is_dir()));
-        selection.roots.extend(existing.map(|folder| (folder.into(), Kind::Empty)));
+        selection.roots.extend(existing.map(|directory| (directory.into(), Kind::Empty)));
         let stamped = selection.clone();
-        selection.roots.extend(folders_in(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
+        selection.roots.extend(subdirectories(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
         Ok(stamp::of(add_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
 }
 
-/// The files and folders that this process has named for its tasks.
+/// The files and directories that this process has named for its tasks.
 pub(crate) fn named_files() -> BTreeSet<PathBuf> {
     let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     let roots = all.iter().filter(|it| it.is_of_files()).flat_map(|it| &it.selection.roots);
     roots.filter(|(_, kind)| *kind == Kind::Own).map(|(path, _)| path.into()).collect()
 }
 
-/// The folders below `outputs`, the highest first.
-fn folders_in(outputs: &[PathBuf]) -> Vec<PathBuf> {
+/// The subdirectories of `outputs`, in breadth-first order.
+fn subdirectories(outputs: &[PathBuf]) -> Vec<PathBuf> {
     let (mut all, mut next) = (outputs.to_vec(), 0);
-    while let Some(folder) = all.get(next).filter(|_| all.len() < OUTPUT_FOLDERS_MAX) {
-        // On most file systems, a folder has two links unless it has folders. It may have many files.
+    while let Some(directory) = all.get(next).filter(|_| all.len() < OUTPUT_DIRECTORIES_MAX) {
+        // On most file systems, a directory without subdirectories has two links. Skip listing it, since it may have many files.
         let listed =
-            folder.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(folder));
+            directory.metadata().is_ok_and(|it| it.nlink() != 2).then(|| fs::read_dir(directory));
         let entries = listed.into_iter().flatten().flatten().flatten();
         let entries = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        // Hidden folders, as of git, are none of a task's business.
+        // Tasks do not need hidden directories such as `.git`.
         let entries = entries.filter(|it| !it.file_name().as_encoded_bytes().starts_with(b"."));
-        let mut folders: Vec<_> = entries.map(|entry| entry.path()).collect();
-        folders.sort();
-        all.extend(folders);
+        let mut directories: Vec<_> = entries.map(|entry| entry.path()).collect();
+        directories.sort();
+        all.extend(directories);
         next += 1;
     }
-    all.into_iter().skip(outputs.len()).take(OUTPUT_FOLDERS_MAX).collect()
+    all.into_iter().skip(outputs.len()).take(OUTPUT_DIRECTORIES_MAX).collect()
 }
 
 /// The absolute paths of `outputs`, without links. They need not exist.
 ///
 /// # Errors
-/// One is the root folder, or leaves a missing folder by `..`.
+/// An output is the root directory, or has `..` after a directory that does not exist.
 pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     let resolve = |output: &Path| {
         let path = path::absolute(output).ok()?;
@@ -141,7 +140,7 @@ pub fn resolved(outputs: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     outputs.iter().map(|output| resolve(output).ok_or_else(|| refuse(output))).collect()
 }
 
-/// A digest of the paths and contents of files and folders. Blocks.
+/// A digest of the paths and contents of files and directories. Blocks.
 ///
 /// # Errors
 /// One of them cannot be read.

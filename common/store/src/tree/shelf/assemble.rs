@@ -11,23 +11,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use super::make_folder;
+use super::make_directory;
 use crate::tree::stamp::User;
 use crate::tree::{Listing, Style, cannot, pack, within};
 
-/// Fills the empty folder `root` from the unpacked `packs`, and makes it read-only. Returns the number of its folders.
+/// Fills the empty directory `root` from the unpacked `packs`, and makes it read-only. Returns the number of its directories.
 pub(super) fn link(
     listing: &Listing,
     style: Style,
     packs: &[PathBuf],
     root: &Path,
 ) -> io::Result<u64> {
-    let mut folders = Folders { root, made: BTreeSet::from([root.to_owned()]) };
+    let mut directories = TreeDirectories { root, made: BTreeSet::from([root.to_owned()]) };
     let mut with_paths = Vec::new();
     let is_relocated = style == Style::Relocated;
     for pack in packs {
         for (number, file) in pack::index(pack)?.into_iter().enumerate() {
-            let (from, to) = (pack.join(number.to_string()), folders.prepare(&file.path)?);
+            let (from, to) = (pack.join(number.to_string()), directories.prepare(&file.path)?);
             let has_paths = || has_paths(&to) || file.is_executable && is_script(&from, &to);
             if is_relocated && listing.selection.library_path.is_some() && has_paths() {
                 with_paths.push((from, file, File::create_new(&to).map_err(cannot("make", &to))?));
@@ -36,15 +36,15 @@ pub(super) fn link(
             }
         }
     }
-    for folder in &listing.folders {
-        let folder = folders.prepare(folder)?;
-        folders.make(&folder)?;
+    for directory in &listing.directories {
+        let directory = directories.prepare(directory)?;
+        directories.make(&directory)?;
     }
     let links = listing.links.iter().map(|(link, target)| {
         let target = Path::new(target);
         let moves =
             target.is_absolute() && (is_relocated || listing.stays_in_copy(link.as_ref(), target));
-        Ok((folders.prepare(link)?, if moves { within(root, target) } else { target.into() }))
+        Ok((directories.prepare(link)?, if moves { within(root, target) } else { target.into() }))
     });
     for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
         symlink(target, &link).map_err(cannot("make", &link))?;
@@ -52,7 +52,7 @@ pub(super) fn link(
     for (from, file, mut to) in with_paths {
         let text = fs::read(&from)?;
         to.write_all(&match Path::new(&file.path).parent() {
-            Some(folder) if folder.ends_with("bin") => relocated_script(&text, folder, root),
+            Some(directory) if directory.ends_with("bin") => relocated_script(&text, directory, root),
             _ => relocated(&text, root),
         })?;
         // A time of its own, for the sake of bytecode: the text differs from tree to tree.
@@ -60,29 +60,29 @@ pub(super) fn link(
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
         to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
     }
-    for folder in &folders.made {
-        fs::set_permissions(folder, Permissions::from_mode(0o555))?;
+    for directory in &directories.made {
+        fs::set_permissions(directory, Permissions::from_mode(0o555))?;
     }
-    Ok(folders.made.len() as u64)
+    Ok(directories.made.len() as u64)
 }
 
-/// Lets the tree in `folder` keep its bytecode with the other trees of `user`, in `all`. So after an installation only the new package is compiled.
-pub(super) fn share_bytecode(folder: &Path, all: &Path, user: Option<User>) -> io::Result<()> {
+/// Makes the tree in `directory` share a bytecode cache under `all` with the other trees of `user`. After an installation, only the new package is then compiled.
+pub(super) fn share_bytecode(directory: &Path, all: &Path, user: Option<User>) -> io::Result<()> {
     let shared = &all.join(user.map_or_else(|| "own".into(), |(user, _)| user.to_string()));
-    make_folder(all, 0o711)?;
-    make_folder(shared, 0o700)?;
+    make_directory(all, 0o711)?;
+    make_directory(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
-    let mut folders = Folders { root: folder, made: BTreeSet::from([folder.to_owned()]) };
-    symlink(shared, folders.prepare(within("/bytecode".as_ref(), folder.join("root")).as_ref())?)
+    let mut directories = TreeDirectories { root: directory, made: BTreeSet::from([directory.to_owned()]) };
+    symlink(shared, directories.prepare(within("/bytecode".as_ref(), directory.join("root")).as_ref())?)
 }
 
-struct Folders<'a> {
+struct TreeDirectories<'a> {
     root: &'a Path,
     made: BTreeSet<PathBuf>,
 }
 
-impl Folders<'_> {
-    /// The place of `path` in the tree. Makes the folders above it.
+impl TreeDirectories<'_> {
+    /// The place of `path` in the tree. Makes the directories above it.
     fn prepare(&mut self, path: &OsStr) -> io::Result<PathBuf> {
         if Path::new(path).components().any(|component| component == Component::ParentDir) {
             return Err(cannot("make", path.as_ref())(io::ErrorKind::InvalidFilename.into()));
@@ -93,12 +93,12 @@ impl Folders<'_> {
         Ok(place)
     }
 
-    fn make(&mut self, folder: &Path) -> io::Result<()> {
+    fn make(&mut self, directory: &Path) -> io::Result<()> {
         let missing: Vec<&Path> =
-            folder.ancestors().take_while(|one| !self.made.contains(*one)).collect();
-        for folder in missing.into_iter().rev() {
-            make_folder(folder, 0o755)?;
-            self.made.insert(folder.to_owned());
+            directory.ancestors().take_while(|one| !self.made.contains(*one)).collect();
+        for directory in missing.into_iter().rev() {
+            make_directory(directory, 0o755)?;
+            self.made.insert(directory.to_owned());
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Folders<'_> {
 /// Whether this is a file by which Python finds its library, or an editable package.
 fn has_paths(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let is_installed = || path.parent().is_some_and(|folder| bytes(folder).ends_with(b"-packages"));
+    let is_installed = || path.parent().is_some_and(|directory| bytes(directory).ends_with(b"-packages"));
     name == "pyvenv.cfg"
         || (name.ends_with(".pth") || name.ends_with(".py") && name.contains("editable"))
             && is_installed()
@@ -116,16 +116,16 @@ fn has_paths(path: &Path) -> bool {
 /// Whether `file`, which is to be at `place`, is a command that names its interpreter.
 fn is_script(file: &Path, place: &Path) -> bool {
     let mut start = [0; 2];
-    place.parent().is_some_and(|folder| folder.ends_with("bin"))
+    place.parent().is_some_and(|directory| directory.ends_with("bin"))
         && File::open(file).and_then(|mut file| file.read_exact(&mut start)).is_ok()
         && start == *b"#!"
 }
 
-/// The script with `root` before an interpreter that lies beside it, in `folder`. pip names a long one in the second line.
-fn relocated_script(text: &[u8], folder: &Path, root: &Path) -> Vec<u8> {
+/// Prefixes the script's interpreter path with `root`, if the interpreter is beside the script in `directory`. pip puts a long interpreter path in the second line.
+fn relocated_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     let head: usize = text.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
-    let folder = [bytes(folder), b"/"].concat();
-    match text[..head].windows(folder.len()).position(|part| part == folder) {
+    let directory = [bytes(directory), b"/"].concat();
+    match text[..head].windows(directory.len()).position(|part| part == directory) {
         Some(at) => [&text[..at], bytes(root), &text[at..]].concat(),
         None => text.into(),
     }
@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn paths_are_relocated_whatever_letters_they_and_the_tree_have() {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().join("Bob's");
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("Bob's");
         for path in ["Ann's näme=/usr", "usr"] {
             fs::create_dir_all(root.join(path)).unwrap();
         }

@@ -219,8 +219,8 @@ impl Cluster {
     }
 
     /// Writes the authority down, for another process of the same cluster.
-    pub(crate) fn save(&self, folder: &Path) {
-        self.0.save(folder).unwrap();
+    pub(crate) fn save(&self, directory: &Path) {
+        self.0.save(directory).unwrap();
     }
 
     pub(crate) fn worker(&self, name: &str, store: &Arc<TestStore>) -> TestNode {

@@ -21,7 +21,7 @@ use crate::segments::SEGMENT_BYTES_MAX;
 
 #[derive(Debug)]
 pub(super) struct Logged {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The keys are a [`Place`] and the key of its result: equal values of one segment share their bytes.
     places: Database<Bytes, Unit>,
     /// The files that may have unused space.
@@ -29,10 +29,10 @@ pub(super) struct Logged {
 }
 
 impl Logged {
-    pub(super) fn new(folder: PathBuf, places: Database<Bytes, Unit>) -> Self {
-        let files = fs::read_dir(&folder).into_iter().flatten().flatten();
+    pub(super) fn new(directory: PathBuf, places: Database<Bytes, Unit>) -> Self {
+        let files = fs::read_dir(&directory).into_iter().flatten().flatten();
         let numbers = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
-        Self { untrimmed: Mutex::new(numbers.collect()), folder, places }
+        Self { untrimmed: Mutex::new(numbers.collect()), directory, places }
     }
 
     pub(super) fn add(&self, txn: &mut RwTxn<'_>, place: Place, key: &[u8]) -> heed::Result<()> {
@@ -55,7 +55,7 @@ impl Logged {
     }
 
     fn path(&self, file: u64) -> PathBuf {
-        self.folder.join(file.to_string())
+        self.directory.join(file.to_string())
     }
 
     fn untrimmed(&self) -> MutexGuard<'_, BTreeSet<u64>> {
@@ -64,10 +64,10 @@ impl Logged {
 }
 
 impl Table {
-    /// Makes the folder for the log's files. Fails if its file system has no holes.
+    /// Creates the directory for links to the log's files. Fails if its file system cannot punch holes.
     pub(in crate::cache) fn prepare_links(&self) -> io::Result<()> {
-        fs::create_dir_all(&self.logged.folder)?;
-        let probe = self.logged.folder.join("probe");
+        fs::create_dir_all(&self.logged.directory)?;
+        let probe = self.logged.directory.join("probe");
         let file = File::create(&probe)?;
         fs::remove_file(probe)?;
         file.free(0..PAGE_BYTES)
@@ -78,7 +78,7 @@ impl Table {
         let path = self.logged.path(file.number);
         self.logged.untrimmed().insert(file.number);
         match fs::hard_link(&file.path, &path) {
-            Ok(()) => RealDisk.sync_directory(&self.logged.folder),
+            Ok(()) => RealDisk.sync_directory(&self.logged.directory),
             // In a restored backup, the two are no longer one file.
             Err(_) if fs::metadata(&path)?.ino() == fs::metadata(&file.path)?.ino() => Ok(()),
             Err(error) => Err(error),

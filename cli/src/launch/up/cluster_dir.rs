@@ -67,7 +67,7 @@ pub(super) struct Host {
 
 /// The directory, locked while this value lives.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct ClusterDir {
     pub(super) dir: PathBuf,
     pub(super) saved: Saved,
     _lock: File,
@@ -76,7 +76,7 @@ pub(super) struct Folder {
 impl UpDir {
     pub(super) fn path(&self) -> anyhow::Result<PathBuf> {
         let exported = std::env::var_os(CLUSTER_VARIABLE).map(PathBuf::from);
-        if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| Folder::is_at(dir))) {
+        if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| ClusterDir::is_at(dir))) {
             return Ok(dir);
         }
         let home = std::env::home_dir().context("cannot find your home directory: give --dir")?;
@@ -85,7 +85,7 @@ impl UpDir {
     }
 }
 
-impl Folder {
+impl ClusterDir {
     pub(super) fn is_at(dir: &Path) -> bool {
         dir.join(SAVED).exists()
     }
