@@ -1,15 +1,15 @@
 //! A coordinator's monitoring endpoints (`--http`): `/healthz` says whether it takes part in the cluster, and `/metrics` is for
 //! Prometheus.
 //!
-//! Metrics are computed on request from the answers to admin questions, so only the leader has the cluster-wide ones.
+//! Each scrape computes the metrics from admin responses, so only the leader has the cluster-wide ones.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use allhands_common::caching::{CacheAnswer, CacheQuestion, CachedNamespace};
-use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, Question, Status};
+use allhands_common::caching::{CacheAnswer, CacheRequest, CachedNamespace};
+use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, AdminRequest, Status};
 use allhands_common::wire::usage::Usage;
 use allhands_coordinator::Observer;
 use axum::Router;
@@ -87,16 +87,16 @@ impl Metrics {
         let help = "Index of the last log entry removed by compaction";
         metrics.number("raft_last_purged_index", help, part.purged);
         // Only the leader answers these; the others reply with who leads.
-        if let Some(Answer::Status(status)) = observer.ask(Question::Status).await {
+        if let Some(Answer::Status(status)) = observer.ask(AdminRequest::Status).await {
             metrics.status(&status);
         }
-        if let Some(Answer::Jobs(jobs)) = observer.ask(Question::Jobs).await {
+        if let Some(Answer::Jobs(jobs)) = observer.ask(AdminRequest::Jobs).await {
             metrics.jobs(&jobs);
         }
-        if let Some(Answer::Usage(usage)) = observer.ask(Question::Usage).await {
+        if let Some(Answer::Usage(usage)) = observer.ask(AdminRequest::Usage).await {
             metrics.usage(&usage);
         }
-        if let Some(Answer::Blobs(blobs)) = observer.ask(Question::Blobs).await {
+        if let Some(Answer::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.more;
             metrics.number(
                 "blobs",
@@ -104,9 +104,9 @@ impl Metrics {
                 all,
             );
         }
-        let question = Question::Cache(CacheQuestion::Functions);
+        let request = AdminRequest::Cache(CacheRequest::Functions);
         if let Some(Answer::Cache(CacheAnswer::Functions { namespaces, .. })) =
-            observer.ask(question).await
+            observer.ask(request).await
         {
             metrics.cache(&namespaces);
         }

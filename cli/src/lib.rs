@@ -33,7 +33,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_worker::helper;
 
 use crate::args::{Arguments, Command};
@@ -93,8 +93,7 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
 /// Asks the cluster of a directory that `allhands init` or `allhands dev` made.
 ///
 /// # Errors
-/// The addresses or the admin identity cannot be read, no leader answers within a few seconds, or the subject of the question
-/// does not exist.
-pub fn ask(directory: &Path, question: Question) -> anyhow::Result<Answer> {
-    query::ask(directory, &question)
+/// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or the subject of the request does not exist.
+pub fn ask(directory: &Path, request: AdminRequest) -> anyhow::Result<Answer> {
+    query::ask(directory, &request)
 }

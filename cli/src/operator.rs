@@ -17,13 +17,13 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
 use allhands_common::net::tunnel::Gateway;
-use allhands_common::wire::admin::{Answer, InspectRequest, InspectResponse, OwnView, Question};
+use allhands_common::wire::admin::{Answer, InspectRequest, InspectResponse, OwnView, AdminRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
-/// How long a coordinator may take to answer once it has the question.
+/// How long a coordinator may take to respond to a request.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a coordinator may take to accept a connection when it is probed.
@@ -32,7 +32,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 /// How long closing the connections may take.
 const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
 
-/// The pause between rounds of questions.
+/// The pause between rounds of requests.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// An admin's endpoint, and the coordinators that it asks.
@@ -162,15 +162,15 @@ impl Operator {
     }
 
     /// Returns the leader's answer. `Unknown` and `Refused` answers become errors.
-    pub(crate) async fn ask(&self, question: &Question) -> Result<Answer, AskError> {
+    pub(crate) async fn ask(&self, request: &AdminRequest) -> Result<Answer, AskError> {
         let start = Instant::now();
-        let answer = self.ask_from(start, question).await;
+        let answer = self.ask_from(start, request).await;
         // The time of a login does not count.
         if matches!(answer, Err(AskError::NoLeader { .. }))
             && let Some((opened, _)) = self.endpoint.tunnel().await
             && opened > start
         {
-            return self.ask_from(opened, question).await;
+            return self.ask_from(opened, request).await;
         }
         answer
     }
@@ -180,7 +180,7 @@ impl Operator {
         &self,
         selection: InspectRequest,
     ) -> Result<InspectResponse, AskError> {
-        self.ask(&Question::Inspect(selection)).await?.into_inspection().ok_or(AskError::Unexpected)
+        self.ask(&AdminRequest::Inspect(selection)).await?.into_inspection().ok_or(AskError::Unexpected)
     }
 
     /// Whether any coordinator accepts a connection. Any identity may ask that.
@@ -194,7 +194,7 @@ impl Operator {
         self.endpoint.gateway().await
     }
 
-    async fn ask_from(&self, start: Instant, question: &Question) -> Result<Answer, AskError> {
+    async fn ask_from(&self, start: Instant, request: &AdminRequest) -> Result<Answer, AskError> {
         let deadline = start + self.patience;
         let mut tried = Tried::default();
         let mut places = self.coordinators.clone();
@@ -204,8 +204,8 @@ impl Operator {
             let mut asking = JoinSet::new();
             for place in &places {
                 let (endpoint, place) = (self.endpoint.clone(), place.clone());
-                let (name, question) = (place.name().to_owned(), question.clone());
-                asking.spawn(async move { (name, ask_one(endpoint, place, question).await) });
+                let (name, request) = (place.name().to_owned(), request.clone());
+                asking.spawn(async move { (name, ask_one(endpoint, place, request).await) });
             }
             while let Ok(Some(Ok((name, answer)))) = timeout_at(deadline, asking.join_next()).await
             {
@@ -241,7 +241,7 @@ impl Operator {
 
     /// Asks a follower for the current members, and adds those that `places` lacks.
     async fn learn(&self, follower: Place, places: &mut Vec<Place>) {
-        let asked = ask_one(self.endpoint.clone(), follower, Question::Members).await;
+        let asked = ask_one(self.endpoint.clone(), follower, AdminRequest::Members).await;
         let Ok(Answer::Members(members)) = asked else { return };
         for one in members.all {
             if places.iter().all(|place| place.name() != one.place) {
@@ -256,7 +256,7 @@ impl Operator {
         others: impl Iterator<Item = Place>,
         within: Duration,
     ) -> BTreeMap<CoordinatorId, OwnView> {
-        let answers = self.ask_each(&Question::Own, others, within).await.into_iter();
+        let answers = self.ask_each(&AdminRequest::Own, others, within).await.into_iter();
         let views = answers.filter_map(|answer| match answer {
             Answer::Own(own) => Some((own.coordinator, own)),
             _ => None,
@@ -264,16 +264,16 @@ impl Operator {
         views.collect()
     }
 
-    /// Like [`Self::own_views`] for any question that each coordinator answers itself.
+    /// Like [`Self::own_views`] for any request that each coordinator answers itself.
     pub(crate) async fn ask_each(
         &self,
-        question: &Question,
+        request: &AdminRequest,
         others: impl Iterator<Item = Place>,
         within: Duration,
     ) -> Vec<Answer> {
         let mut asking = JoinSet::new();
         for place in self.coordinators.iter().cloned().chain(others) {
-            asking.spawn(timeout(within, ask_one(self.endpoint.clone(), place, question.clone())));
+            asking.spawn(timeout(within, ask_one(self.endpoint.clone(), place, request.clone())));
         }
         asking.join_all().await.into_iter().flatten().flatten().collect()
     }
@@ -301,13 +301,13 @@ pub(crate) async fn answering(
     looking.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
-async fn ask_one(endpoint: Endpoint, place: Place, question: Question) -> Result<Answer, OneError> {
+async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<Answer, OneError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
-    let (link, connection): (Link<Question, Answer>, _) = dialler.dial().await?;
-    let question = question.for_protocol(link.version());
+    let (link, connection): (Link<AdminRequest, Answer>, _) = dialler.dial().await?;
+    let request = request.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
-        sender.say(question).await?;
+        sender.say(request).await?;
         sender.flush().await?;
         receiver.hear().await?.ok_or(Down::Ended)
     };

@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSelection};
+use allhands_common::caching::{CacheAnswer, CacheLimits, CacheRequest, CacheSelection};
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::place::Place;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, InspectRequest, NotesView, Question};
+use allhands_common::wire::admin::{Answer, InspectRequest, NotesView, AdminRequest};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::ask_directory;
 use tokio::runtime::Builder;
@@ -56,7 +56,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
 pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let Answer::Status(status) = operator.ask(&Question::Status).await? else {
+        let Answer::Status(status) = operator.ask(&AdminRequest::Status).await? else {
             return Err(AskError::Unexpected.into());
         };
         // Ask at both the leader's addresses and ours: the leader's may be unreachable from here, and ours incomplete.
@@ -74,7 +74,7 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
     with_user(query, async |source| {
-        let Answer::Jobs(jobs) = source.ask(&Question::Jobs).await? else {
+        let Answer::Jobs(jobs) = source.ask(&AdminRequest::Jobs).await? else {
             return Err(AskError::Unexpected.into());
         };
         let (running, over) =
@@ -109,7 +109,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
         });
     }
-    with_user(query, async |source| match source.ask(&Question::Job(*job)).await {
+    with_user(query, async |source| match source.ask(&AdminRequest::Job(*job)).await {
         Err(error) => {
             let mut view = FinishedJobView::new(&history::summary(source, *job, error).await?);
             if query.json {
@@ -134,7 +134,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 
 /// The log lines and progress of a job's tasks.
 async fn notes_of(source: &Source<'_>, job: JobId) -> Result<NotesView, AskError> {
-    match source.ask(&Question::Notes(job)).await? {
+    match source.ask(&AdminRequest::Notes(job)).await? {
         Answer::Notes(notes) => Ok(notes),
         _ => Err(AskError::Unexpected),
     }
@@ -148,7 +148,7 @@ async fn recorded(source: &Source<'_>, job: JobId) -> Result<Record, AskError> {
 async fn pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AskError> {
     let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let Answer::Record(page) = source.ask(&Question::Record { job, from }).await? else {
+        let Answer::Record(page) = source.ask(&AdminRequest::Record { job, from }).await? else {
             return Err(AskError::Unexpected);
         };
         next = page.next;
@@ -164,7 +164,7 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
             batch: whole(source, batch).await?,
             index: range.map_or(0, |range| range.start),
         };
-        let Answer::Explanation(lines) = source.ask(&Question::Explain(task)).await? else {
+        let Answer::Explanation(lines) = source.ask(&AdminRequest::Explain(task)).await? else {
             return Err(AskError::Unexpected.into());
         };
         if range.is_none_or(|range| range.len() > 1) {
@@ -180,7 +180,7 @@ async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
         Batch::Whole(batch) => return Ok(batch),
         Batch::Short(prefix) => prefix,
     };
-    let Answer::Batches(found) = source.ask(&Question::Batches(prefix)).await? else {
+    let Answer::Batches(found) = source.ask(&AdminRequest::Batches(prefix)).await? else {
         return Err(AskError::Unexpected);
     };
     let short = prefix.map(|byte| format!("{byte:02x}")).concat();
@@ -197,22 +197,22 @@ async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
 }
 
 pub(crate) fn blobs(query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| match operator.ask(&Question::Blobs).await? {
+    with_operator(query, async |operator| match operator.ask(&AdminRequest::Blobs).await? {
         Answer::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
         _ => Err(AskError::Unexpected.into()),
     })
 }
 
 pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
-    let (question, of) = match asked {
-        Cache::Ls(of) | Cache::Stat(of) => (CacheQuestion::Functions, of),
-        Cache::Clear(clear) => (clear.question()?, &clear.of),
+    let (request, of) = match asked {
+        Cache::Ls(of) | Cache::Stat(of) => (CacheRequest::Functions, of),
+        Cache::Clear(clear) => (clear.request()?, &clear.of),
     };
     let (query, json) = (&of.query, of.query.json);
     let answer = match of.directory()? {
-        Some(directory) => ask_directory(&directory, question)?,
+        Some(directory) => ask_directory(&directory, request)?,
         None => with_operator(query, async |operator| {
-            match operator.ask(&Question::Cache(question)).await? {
+            match operator.ask(&AdminRequest::Cache(request)).await? {
                 Answer::Cache(answer) => Ok(answer),
                 _ => Err(AskError::Unexpected.into()),
             }
@@ -238,7 +238,7 @@ pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
 }
 
 impl Clear {
-    fn question(&self) -> anyhow::Result<CacheQuestion> {
+    fn request(&self) -> anyhow::Result<CacheRequest> {
         let namespace = self.namespace.clone();
         let which = match (&self.function, namespace) {
             (Some(function), namespace) => CacheSelection::Function {
@@ -251,7 +251,7 @@ impl Clear {
         let age_ms = self.older_than.map(|age| u64::try_from(age.as_millis())).transpose()?;
         let room = CacheLimits { results: self.keep, bytes: self.keep_bytes, age_ms };
         let room = if room == CacheLimits::default() { CacheLimits::NONE } else { room };
-        Ok(CacheQuestion::Reduce { which, room })
+        Ok(CacheRequest::Reduce { which, room })
     }
 }
 
@@ -260,30 +260,30 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
         anyhow::bail!("--group needs a job: give a job number from `allhands jobs`");
     }
     with_user(query, async |source| {
-        let question = match (*target, group) {
-            (Target::Job(job), None) => Question::CancelJob(job),
-            (Target::Job(job), Some(group)) => Question::CancelGroup(job, group.clone()),
+        let request = match (*target, group) {
+            (Target::Job(job), None) => AdminRequest::CancelJob(job),
+            (Target::Job(job), Some(group)) => AdminRequest::CancelGroup(job, group.clone()),
             (Target::Tasks(Tasks { batch, range }), _) => {
                 match (whole(source, batch).await?, range) {
-                    (batch, None) => Question::CancelBatch(batch),
+                    (batch, None) => AdminRequest::CancelBatch(batch),
                     (batch, Some(one)) if one.len() == 1 => {
-                        Question::CancelTask(TaskId { batch, index: one.start })
+                        AdminRequest::CancelTask(TaskId { batch, index: one.start })
                     }
-                    (batch, Some(range)) => Question::CancelTasks(batch, range),
+                    (batch, Some(range)) => AdminRequest::CancelTasks(batch, range),
                 }
             }
         };
-        match source.ask(&question).await? {
+        match source.ask(&request).await? {
             Answer::Done(done) => output::print(&DoneView { done }, query.json),
             _ => Err(AskError::Unexpected.into()),
         }
     })
 }
 
-/// One question to the cluster of a directory.
-pub(crate) fn ask(directory: &Path, question: &Question) -> anyhow::Result<Answer> {
+/// Sends one request to the cluster that `directory` describes.
+pub(crate) fn ask(directory: &Path, request: &AdminRequest) -> anyhow::Result<Answer> {
     let query = Query::of_directory(directory);
-    with_operator(&query, async |operator| Ok(operator.ask(question).await?))
+    with_operator(&query, async |operator| Ok(operator.ask(request).await?))
 }
 
 /// Runs `work` with an admin's identity.

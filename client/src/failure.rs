@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn question_mark_operator_converts_errors_to_the_failure_type() {
+    fn request_mark_operator_converts_errors_to_the_failure_type() {
         assert_eq!(parse().unwrap_err().to_string(), "invalid digit found in string");
     }
 }

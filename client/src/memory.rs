@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::caching::{
-    CacheAnswer, CacheLimits, CacheQuestion, CacheSelection, CachedFunction, CachedResult, Caching,
+    CacheAnswer, CacheLimits, CacheRequest, CacheSelection, CachedFunction, CachedResult, Caching,
 };
 use allhands_session::thread::PATIENCE;
 
@@ -128,7 +128,7 @@ impl Memory {
     /// The cluster does not answer.
     pub fn find<R>(&self, call: &Delayed<R>) -> Result<Option<CachedResult>> {
         let Some(key) = call.call.arguments.key() else { return Ok(None) };
-        match self.ask(CacheQuestion::Find(vec![key]))? {
+        match self.ask(CacheRequest::Find(vec![key]))? {
             CacheAnswer::Found(found) => Ok(found.into_iter().next().flatten()),
             CacheAnswer::Functions { .. } | CacheAnswer::Gone(_) | CacheAnswer::Failed { .. } => {
                 Err(unexpected())
@@ -165,7 +165,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn reduce(&self, which: CacheSelection, room: CacheLimits) -> Result<u64> {
-        match self.ask(CacheQuestion::Reduce { which, room })? {
+        match self.ask(CacheRequest::Reduce { which, room })? {
             CacheAnswer::Gone(gone) => Ok(gone),
             CacheAnswer::Functions { .. } | CacheAnswer::Found(_) | CacheAnswer::Failed { .. } => {
                 Err(unexpected())
@@ -179,7 +179,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn functions(&self) -> Result<Vec<CachedFunction>> {
-        match self.ask(CacheQuestion::Functions)? {
+        match self.ask(CacheRequest::Functions)? {
             CacheAnswer::Functions { functions, .. } => Ok(functions),
             CacheAnswer::Found(_) | CacheAnswer::Gone(_) | CacheAnswer::Failed { .. } => {
                 Err(unexpected())
@@ -187,11 +187,11 @@ impl Memory {
         }
     }
 
-    fn ask(&self, question: CacheQuestion) -> Result<CacheAnswer> {
-        if !matches!(question, CacheQuestion::Find(_)) {
+    fn ask(&self, request: CacheRequest) -> Result<CacheAnswer> {
+        if !matches!(request, CacheRequest::Find(_)) {
             self.cluster.session().count_recalled();
         }
-        Ok(self.cluster.session().ask_cache(question, PATIENCE)?)
+        Ok(self.cluster.session().ask_cache(request, PATIENCE)?)
     }
 }
 

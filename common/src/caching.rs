@@ -122,7 +122,7 @@ pub struct CachedNamespace {
 
 /// A request to the cache. A client's request covers its own results, an operator's covers all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CacheQuestion {
+pub enum CacheRequest {
     /// Statistics per function.
     Functions,
     /// Looks up keys. Only for clients.
@@ -136,10 +136,10 @@ pub enum CacheQuestion {
     },
 }
 
-/// The reply to a [`CacheQuestion`].
+/// The response to a [`CacheRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheAnswer {
-    /// To [`CacheQuestion::Functions`].
+    /// The response to [`CacheRequest::Functions`].
     Functions {
         /// Largest first; at most [`FUNCTIONS_SHOWN_MAX`].
         functions: Vec<CachedFunction>,
@@ -152,9 +152,9 @@ pub enum CacheAnswer {
         /// Now, by the cache's clock, in milliseconds.
         now_ms: u64,
     },
-    /// To [`CacheQuestion::Find`]: one entry per key.
+    /// The response to [`CacheRequest::Find`], with one entry per key.
     Found(Vec<Option<CachedResult>>),
-    /// To [`CacheQuestion::Reduce`]: the number of evicted results.
+    /// The response to [`CacheRequest::Reduce`], with the number of evicted results.
     Gone(u64),
     /// A disk error. The contents are unknown, or results that should be evicted may remain.
     Failed { cause: String },

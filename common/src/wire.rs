@@ -43,7 +43,7 @@ mod kinds {
         const KIND: Kind = Kind::CoordinatorToWorker;
     }
 
-    impl Message for admin::Question {
+    impl Message for admin::AdminRequest {
         const KIND: Kind = Kind::AdminRequest;
     }
 

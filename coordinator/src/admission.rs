@@ -33,7 +33,7 @@ use crate::raft::node::Node;
 use crate::raft::standing::Standing;
 use crate::raft::types::{Member, NodeId};
 
-/// Pause between two rounds of questions, and between two checks of the copy's progress.
+/// Pause between two rounds of requests, and between two checks of the copy's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pause between two rounds while waiting for an operator. Longer, because each round makes the leader ask a majority.

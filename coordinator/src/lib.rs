@@ -26,7 +26,7 @@ mod threads;
 
 pub use admission::Admission;
 pub use allhands_history::Retention;
-pub use allhands_server::Asker;
+pub use allhands_server::Requester;
 pub use config::Config;
 pub use directory::{DirectoryError, guard_founding};
 pub use observer::{Observer, RaftStatus};

@@ -13,8 +13,8 @@ use allhands_common::net::issuing::Issuing;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
 use allhands_common::net::renewal;
-use allhands_common::wire::admin::{Answer, Question};
-use allhands_server::{Asker, ServerHandle};
+use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
@@ -77,18 +77,18 @@ impl Acceptor {
     }
 
     /// Answers a command until its link ends.
-    async fn admin(self, asker: Asker, link: Link<Answer, Question>) {
+    async fn admin(self, requester: Requester, link: Link<Answer, AdminRequest>) {
         let observer = &self.peer_service.observer;
         let (mut sender, mut receiver) = link.split();
-        while let Ok(Some(question)) = receiver.hear().await {
-            let answer = match (question, &asker) {
+        while let Ok(Some(request)) = receiver.hear().await {
+            let answer = match (request, &requester) {
                 // Programs are told the members too: it is how anybody finds the leader.
-                (Question::Members, _) => Some(Answer::Members(observer.members())),
-                (Question::ChangeMembers(change), Asker::Operator(name)) => {
+                (AdminRequest::Members, _) => Some(Answer::Members(observer.members())),
+                (AdminRequest::ChangeMembers(change), Requester::Operator(name)) => {
                     Some(self.changer.change(name, &change).await)
                 }
-                (Question::Explain(task), _) => observer.explain(asker.clone(), task).await,
-                (question, _) => observer.answer(asker.clone(), question).await,
+                (AdminRequest::Explain(task), _) => observer.explain(requester.clone(), task).await,
+                (request, _) => observer.answer(requester.clone(), request).await,
             };
             let Some(answer) = answer else { return };
             if sender.say(answer.sent()).await.is_err() || sender.flush().await.is_err() {
@@ -181,9 +181,9 @@ impl Acceptor {
             },
             Purpose::Admin => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    let asker =
-                        if peer.role == Role::Admin { Asker::Operator } else { Asker::Owner };
-                    self.admin(asker(peer.name), link).await;
+                    let requester =
+                        if peer.role == Role::Admin { Requester::Operator } else { Requester::Owner };
+                    self.admin(requester(peer.name), link).await;
                     Ok(())
                 }
                 Err(error) => Err(error),

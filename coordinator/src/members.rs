@@ -11,9 +11,9 @@ use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::Place;
 use allhands_common::trust;
-use allhands_common::wire::admin::{Answer, MemberChange, Question};
+use allhands_common::wire::admin::{Answer, MemberChange, AdminRequest};
 use allhands_server::peers::name_of;
-use allhands_server::{Asker, ServerHandle};
+use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -290,8 +290,8 @@ impl MembershipChanger {
             return Err(MembershipError::Busy);
         }
         if let Some(gone) = change.remove {
-            let revoke = Question::Trust(trust::Change::Revoke { name: name_of(gone) });
-            match self.entrance.ask(Asker::Operator(operator.to_owned()), revoke).await {
+            let revoke = AdminRequest::Trust(trust::Change::Revoke { name: name_of(gone) });
+            match self.entrance.ask(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(Answer::Done(_)) => {}
                 Some(answer @ Answer::Refused(_)) => return Ok(answer),
                 _ => return Err(MembershipError::NotLeader { leader: None }),

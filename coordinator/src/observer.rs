@@ -1,14 +1,14 @@
-//! Answers questions about this coordinator and the cluster, for commands and for the dashboard in this process.
+//! Handles requests about this coordinator and the cluster, from commands and from the dashboard in this process.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{Answer, BatchPrefix, JOBS_SHOWN_MAX, OwnView, Question};
+use allhands_common::wire::admin::{Answer, BatchPrefix, JOBS_SHOWN_MAX, OwnView, AdminRequest};
 use allhands_common::wire::history::{Excerpt, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
-use allhands_server::{Asker, ServerHandle};
+use allhands_server::{Requester, ServerHandle};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -84,14 +84,14 @@ impl Observer {
         }
     }
 
-    /// Waits for the core loop to answer a question. Returns `false` if it has ended.
+    /// Waits for the core loop to answer a request. Returns `false` if it has ended.
     pub async fn is_responsive(&self) -> bool {
-        self.ask(Question::Job(JobId(0))).await.is_some()
+        self.ask(AdminRequest::Job(JobId(0))).await.is_some()
     }
 
     /// The answer that an operator would get here; `None` if the coordinator has ended.
-    pub async fn ask(&self, question: Question) -> Option<Answer> {
-        self.answer(Asker::Operator(String::new()), question).await
+    pub async fn ask(&self, request: AdminRequest) -> Option<Answer> {
+        self.answer(Requester::Operator(String::new()), request).await
     }
 
     /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
@@ -99,22 +99,22 @@ impl Observer {
         &self,
         at: CoordinatorId,
         name: &str,
-        question: Question,
+        request: AdminRequest,
     ) -> Option<Answer> {
         let name = name.to_owned();
         if at == self.id() {
-            return self.answer(Asker::Operator(name), question).await;
+            return self.answer(Requester::Operator(name), request).await;
         }
-        match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, question }).await? {
+        match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, request }).await? {
             PeerFrameBack::Answer(answer) => Some(answer.received()),
             _ => None,
         }
     }
 
     /// Asks the leader on behalf of `name`; `None` if no leader answers.
-    pub async fn ask_leader(&self, name: &str, question: Question) -> Option<Answer> {
+    pub async fn ask_leader(&self, name: &str, request: AdminRequest) -> Option<Answer> {
         let answer =
-            self.ask_at(CoordinatorId(self.node.heard_leader().await?), name, question).await;
+            self.ask_at(CoordinatorId(self.node.heard_leader().await?), name, request).await;
         answer.filter(|answer| !matches!(answer, Answer::NotLeader { .. }))
     }
 
@@ -144,63 +144,63 @@ impl Observer {
     }
 
     /// Redeems the ticket of a login link, and returns who has asked for it. A ticket works once.
-    pub fn redeem(&self, ticket: &str) -> Option<Asker> {
+    pub fn redeem(&self, ticket: &str) -> Option<Requester> {
         self.tickets.redeem(ticket)
     }
 
-    pub(crate) async fn answer(&self, asker: Asker, question: Question) -> Option<Answer> {
-        Some(match question {
-            Question::Own => Answer::Own(self.own().await),
-            Question::Dashboard { login } => {
+    pub(crate) async fn answer(&self, requester: Requester, request: AdminRequest) -> Option<Answer> {
+        Some(match request {
+            AdminRequest::Own => Answer::Own(self.own().await),
+            AdminRequest::Dashboard { login } => {
                 let link = self.url.get().and_then(|url| match login {
                     true => {
-                        Some(format!("{url}/login/{}", self.tickets.issue(asker, TICKET_LIFE)?))
+                        Some(format!("{url}/login/{}", self.tickets.issue(requester, TICKET_LIFE)?))
                     }
                     false => Some(url.clone()),
                 });
                 Answer::Dashboard { coordinator: self.id(), link }
             }
             // The leader's history is the newest.
-            Question::Over if self.part().leads => {
-                let is_seen = move |job: &Summary| asker.sees(&job.owner);
+            AdminRequest::Over if self.part().leads => {
+                let is_seen = move |job: &Summary| requester.sees(&job.owner);
                 Answer::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
             }
-            Question::History { job, from } if self.part().leads => {
-                Answer::History(Box::new(self.excerpt(asker, job, from).await?))
+            AdminRequest::History { job, from } if self.part().leads => {
+                Answer::History(Box::new(self.excerpt(requester, job, from).await?))
             }
-            Question::Batches(prefix) => self.batches(asker, prefix).await?,
-            question => self.entrance.ask(asker, question).await?,
+            AdminRequest::Batches(prefix) => self.batches(requester, prefix).await?,
+            request => self.entrance.ask(requester, request).await?,
         })
     }
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
-    async fn batches(&self, asker: Asker, prefix: BatchPrefix) -> Option<Answer> {
-        let answer = self.entrance.ask(asker.clone(), Question::Batches(prefix)).await?;
+    async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<Answer> {
+        let answer = self.entrance.ask(requester.clone(), AdminRequest::Batches(prefix)).await?;
         if answer != Answer::Batches(Vec::new()) {
             return Some(answer);
         }
         let Some((job, batch)) = self.history.find(prefix).await else { return Some(answer) };
         let is_seen =
-            matches!(self.entrance.ask(asker.clone(), Question::Job(job)).await?, Answer::Job(_))
-                || self.excerpt(asker, job, u64::MAX).await?.summary.is_some();
+            matches!(self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?, Answer::Job(_))
+                || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
         Some(if is_seen { Answer::Batches(vec![batch]) } else { answer })
     }
 
-    /// A page of a job's history. For a job that `asker` may not see it is empty, as for one that does not exist.
-    async fn excerpt(&self, asker: Asker, job: JobId, from: u64) -> Option<Excerpt> {
+    /// A page of a job's history. For a job that `requester` may not see it is empty, as for one that does not exist.
+    async fn excerpt(&self, requester: Requester, job: JobId, from: u64) -> Option<Excerpt> {
         // The history learns a job's owner only at its end. In this order, a job that ends meanwhile is found there.
-        let is_seen_live = match asker {
-            Asker::Operator(_) => true,
-            Asker::Owner(_) => {
+        let is_seen_live = match requester {
+            Requester::Operator(_) => true,
+            Requester::Owner(_) => {
                 matches!(
-                    self.entrance.ask(asker.clone(), Question::Job(job)).await?,
+                    self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?,
                     Answer::Job(_)
                 )
             }
         };
         let stored = self.history.stored(job).await;
         let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
-        let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| asker.sees(&job.owner));
+        let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.sees(&job.owner));
         Some(if is_seen {
             excerpt
         } else {
@@ -209,14 +209,14 @@ impl Observer {
     }
 
     /// Explains a task. Falls back to the history if the leader has forgotten the task.
-    pub(crate) async fn explain(&self, asker: Asker, task: TaskId) -> Option<Answer> {
-        let answer = self.answer(asker.clone(), Question::Explain(task)).await?;
+    pub(crate) async fn explain(&self, requester: Requester, task: TaskId) -> Option<Answer> {
+        let answer = self.answer(requester.clone(), AdminRequest::Explain(task)).await?;
         let Answer::Unknown(_) = answer else { return Some(answer) };
         let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(answer) };
-        let live = self.ask(Question::Live(job)).await?.into_live();
+        let live = self.ask(AdminRequest::Live(job)).await?.into_live();
         let stored = self.history.stored(job).await;
         let explain =
-            move || stored.run(live).filter(|run| asker.sees(&run.summary.owner))?.explain(task);
+            move || stored.run(live).filter(|run| requester.sees(&run.summary.owner))?.explain(task);
         Some(spawn_blocking(explain).await.ok()?.map_or(answer, Answer::Explanation))
     }
 

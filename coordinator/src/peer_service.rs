@@ -6,9 +6,9 @@ use std::sync::Arc;
 use allhands_common::bulk::Bulk;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::link::Link;
-use allhands_common::wire::admin::Question;
+use allhands_common::wire::admin::AdminRequest;
 use allhands_server::peers::{name_of, named};
-use allhands_server::{Asker, ServerHandle, piece_of_program};
+use allhands_server::{Requester, ServerHandle, piece_of_program};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -82,9 +82,9 @@ impl PeerService {
                     PeerFrameBack::HistoryTail(Bytes::from(tail).into())
                 }
                 // Logins are only for those who have shown their certificate to this coordinator.
-                PeerFrame::Ask { question: Question::Dashboard { login: true }, .. } => return,
-                PeerFrame::Ask { name, question } => {
-                    match self.observer.answer(Asker::Operator(name), question).await {
+                PeerFrame::Ask { request: AdminRequest::Dashboard { login: true }, .. } => return,
+                PeerFrame::Ask { name, request } => {
+                    match self.observer.answer(Requester::Operator(name), request).await {
                         Some(answer) => PeerFrameBack::Answer(answer.sent()),
                         None => return,
                     }

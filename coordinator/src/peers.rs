@@ -21,7 +21,7 @@ use allhands_common::net::handshake::open_link;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::{self, Place};
 use allhands_common::program::{Piece, ProgramId};
-use allhands_common::wire::admin::{Answer, OwnView, Question};
+use allhands_common::wire::admin::{Answer, OwnView, AdminRequest};
 use allhands_common::wire::members::Members;
 use allhands_history::{FileId, Listed};
 use allhands_server::peers::{Asked, Peers, name_of};
@@ -78,8 +78,8 @@ pub enum PeerFrame {
     HistoryFiles,
     /// The bytes of a history file from `offset` on.
     HistoryTail { file: FileId, offset: u64 },
-    /// A question of the user `name` on the sender's dashboard.
-    Ask { name: String, question: Question },
+    /// A request of the user `name` on the sender's dashboard.
+    Ask { name: String, request: AdminRequest },
 }
 
 /// The reply.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::id::TokenSecret;
 use allhands_common::net::random;
-use allhands_server::Asker;
+use allhands_server::Requester;
 
 /// Limit on valid secrets. Beyond it the oldest is dropped.
 const SECRETS_MAX: usize = 1024;
@@ -19,13 +19,13 @@ pub struct Secrets(Mutex<VecDeque<Issued>>);
 struct Issued {
     /// Hashes compare in constant time.
     hash: blake3::Hash,
-    holder: Asker,
+    holder: Requester,
     until: Instant,
 }
 
 impl Secrets {
     /// A new secret for `holder`; `None` if the system has no random bytes.
-    pub fn issue(&self, holder: Asker, life: Duration) -> Option<String> {
+    pub fn issue(&self, holder: Requester, life: Duration) -> Option<String> {
         let secret = TokenSecret(random::bytes().ok()?).to_string();
         let (hash, until) = (blake3::hash(secret.as_bytes()), Instant::now() + life);
         let mut valid = self.valid();
@@ -35,13 +35,13 @@ impl Secrets {
     }
 
     /// Whom a valid secret identifies.
-    pub fn holder(&self, secret: &str) -> Option<Asker> {
+    pub fn holder(&self, secret: &str) -> Option<Requester> {
         let hash = blake3::hash(secret.as_bytes());
         self.valid().iter().find(|one| one.hash == hash).map(|one| one.holder.clone())
     }
 
     /// Like [`Self::holder`], and invalidates the secret.
-    pub fn redeem(&self, secret: &str) -> Option<Asker> {
+    pub fn redeem(&self, secret: &str) -> Option<Requester> {
         let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.valid());
         let place = valid.iter().position(|one| one.hash == hash)?;
         valid.remove(place).map(|one| one.holder)
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn login_secret_is_single_use_and_expires() {
         let secrets = Secrets::default();
-        let ann = || Asker::Owner("ann".into());
+        let ann = || Requester::Owner("ann".into());
         let issue = |hours| secrets.issue(ann(), Duration::from_hours(hours)).unwrap();
         let (old, good) = (issue(0), issue(1));
         let redeemed = [&old, "another", &good, &good].map(|secret| secrets.redeem(secret));

@@ -95,7 +95,7 @@ fn is_message(bytes: &[u8]) -> bool {
         7 => read::<Refused>(bytes),
         8 => read::<JoinRequest>(bytes),
         9 => read::<JoinReply>(bytes),
-        10 => read::<admin::Question>(bytes),
+        10 => read::<admin::AdminRequest>(bytes),
         11 => read::<admin::Answer>(bytes),
         12 => read::<data::Ask>(bytes),
         13 => read::<data::Answer>(bytes),

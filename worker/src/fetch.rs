@@ -11,9 +11,7 @@
 //!                   └─ reporter: what has come and gone ─► shell ─► the leader's directory
 //! ```
 //!
-//! [`start`] returns a [`Fetcher`], for code that needs bytes, and a [`Plane`], through which the worker's loop relays the
-//! fetcher's messages to and from the leader. Open questions are resent to each new leader. A fetch gives up only after a
-//! timeout ([`FetchError`]).
+//! [`start`] returns a [`Fetcher`], for code that needs bytes, and a [`DataPlane`], through which the worker's loop relays the fetcher's messages to and from the leader. Open requests are resent to each new leader. A fetch gives up only after a timeout ([`FetchError`]).
 //!
 //! After a crash the store keeps the chunks that had arrived, and the next registration reports them.
 
@@ -253,7 +251,7 @@ impl Plane {
         StoreInfo { node: String::new(), addresses, blobs, results: Vec::new() }
     }
 
-    /// Messages for a leader that has accepted the registration: changes of the store since then, and all open questions.
+    /// Messages for a leader that has accepted the registration: changes of the store since then, and all open requests.
     pub(crate) fn registered(&self) -> Vec<FromWorker> {
         let mut messages = self.fetcher.reporter.registered();
         messages.extend(self.fetcher.wants.all_again());

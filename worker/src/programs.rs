@@ -31,9 +31,9 @@ pub(crate) struct Programs {
     platform: Platform,
     fetcher: Option<Fetcher>,
     reach: Reach,
-    /// The way to each download. The leader sends at most two messages for a question.
+    /// The channel to each download. It stays short, since the leader sends at most two messages for a request.
     downloads: BTreeMap<ProgramId, UnboundedSender<Heard>>,
-    /// The way back. A download has one open question at a time.
+    /// The channel from the downloads. Each has one open request at a time.
     steps: (UnboundedSender<Step>, UnboundedReceiver<Step>),
     /// Aborted on drop.
     tasks: JoinSet<()>,
@@ -121,7 +121,7 @@ impl Programs {
         }
     }
 
-    /// Makes the downloads repeat their open questions, which an earlier leader may have dropped.
+    /// Makes the downloads repeat their open requests, which an earlier leader may have dropped.
     pub(crate) fn ask_again(&self) {
         self.downloads.keys().for_each(|id| self.hear(*id, Heard::NewLeader));
     }

@@ -658,7 +658,7 @@ impl Shell {
         }
     }
 
-    /// Repeats the questions that an earlier leader has not answered.
+    /// Repeats the requests that an earlier leader has not answered.
     fn ask_again(&self) {
         self.programs.ask_again();
         let wanted = self.plane.as_ref().map(Plane::registered);

@@ -1,4 +1,4 @@
-//! `allhands host`: what `allhands up` runs on each host. It answers questions, and starts the [`keeper`] of the daemons.
+//! `allhands host`: what `allhands up` runs on each host. It serves the requests of `up`, and starts the [`supervision`] process that runs the daemons.
 //!
 //! ```text
 //! DIR/allhands-HASH, DIR/allhands   the command, and a link to it
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{self, ADMIN};
-use allhands_common::wire::admin::Question;
+use allhands_common::wire::admin::AdminRequest;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ const PLAN: &str = "plan.json";
 const TROUBLE: &str = "trouble";
 pub(crate) const STATE: &str = "state";
 
-/// How long a question may take: longer than an election.
+/// How long a request may take: longer than an election.
 const PATIENCE: Duration = Duration::from_secs(6);
 
 /// What a host says once it has the command.
@@ -102,7 +102,7 @@ pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<(
 /// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
 fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        operator(dir, &read_plan(dir)?, ADMIN)?.ask(&Question::Dismiss).await?;
+        operator(dir, &read_plan(dir)?, ADMIN)?.ask(&AdminRequest::Dismiss).await?;
         // A pool learns it at its next look.
         tokio::time::sleep(3 * scale::LOOK).await;
         Ok(())

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
@@ -35,9 +35,9 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
         return serve_programs(query.json);
     }
     let (view, way) = with_role(query, Role::Client, async |operator| {
-        let question = Question::Dashboard { login: true };
-        let first = operator.ask(&question).await?;
-        let all = operator.ask_each(&question, std::iter::empty(), OTHERS).await;
+        let request = AdminRequest::Dashboard { login: true };
+        let first = operator.ask(&request).await?;
+        let all = operator.ask_each(&request, std::iter::empty(), OTHERS).await;
         let links = all.into_iter().chain([first]).filter_map(|answer| match answer {
             Answer::Dashboard { coordinator, link } => Some((coordinator.0, link?)),
             _ => None,
@@ -92,7 +92,7 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
     }
     // `allhands up` and the playbooks name the coordinators' own hosts, in order.
     let (mut gateways, members) =
-        (Gateway::of(operator.identity(), drop), operator.ask(&Question::Members));
+        (Gateway::of(operator.identity(), drop), operator.ask(&AdminRequest::Members));
     match members.await? {
         Answer::Members(members) if members.all.len() == gateways.len() => {
             let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use allhands_common::wire::admin::{Answer, Question, WorkerView};
+use allhands_common::wire::admin::{Answer, AdminRequest, WorkerView};
 use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
@@ -20,14 +20,14 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let Answer::Status(status) = operator.ask(&Question::Status).await? else {
+        let Answer::Status(status) = operator.ask(&AdminRequest::Status).await? else {
             return Err(AskError::Unexpected.into());
         };
         let WorkerView { worker, name, .. } = find(&status.workers, worker)?;
-        let (question, until) =
-            (Question::Drain { worker: *worker, now: *now }, Instant::now() + PATIENCE);
+        let (request, until) =
+            (AdminRequest::Drain { worker: *worker, now: *now }, Instant::now() + PATIENCE);
         loop {
-            match operator.ask(&question).await? {
+            match operator.ask(&request).await? {
                 Answer::Done(what) => {
                     let done = format!("worker {name} {what}");
                     return output::print(&DoneView { done }, query.json);

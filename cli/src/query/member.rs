@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::wire::admin::{Answer, MemberChange, Question, Status};
+use allhands_common::wire::admin::{Answer, MemberChange, AdminRequest, Status};
 use allhands_common::wire::members::Members;
 use anyhow::ensure;
 use serde::Serialize;
@@ -52,11 +52,11 @@ pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
 /// Repeats the request, whichever coordinator leads, until the change is complete.
 fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let question = Question::ChangeMembers(change);
+        let request = AdminRequest::ChangeMembers(change);
         let (mut last, mut awaited, mut since) = (String::new(), false, Instant::now());
         let mut last_printed: Option<Instant> = None;
         loop {
-            let (now, awaits) = match operator.ask(&question).await? {
+            let (now, awaits) = match operator.ask(&request).await? {
                 Answer::Done(done) => return output::print(&DoneView { done }, query.json),
                 Answer::Underway(now) => (now, false),
                 Answer::Awaits(whom) => (whom, true),
@@ -118,7 +118,7 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
 }
 
 async fn look(operator: &Operator) -> Result<(Status, Members), AskError> {
-    match (operator.ask(&Question::Status).await?, operator.ask(&Question::Members).await?) {
+    match (operator.ask(&AdminRequest::Status).await?, operator.ask(&AdminRequest::Members).await?) {
         (Answer::Status(status), Answer::Members(members)) => Ok((status, members)),
         _ => Err(AskError::Unexpected),
     }

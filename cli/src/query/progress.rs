@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::now_ms;
 use allhands_history::progress::left_us;
@@ -33,14 +33,14 @@ impl Progress {
 
     /// Empty if the leader does not say.
     pub(super) async fn of_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
-        let Ok(Answer::Summaries(all)) = source.ask(&Question::Running).await else {
+        let Ok(Answer::Summaries(all)) = source.ask(&AdminRequest::Running).await else {
             return BTreeMap::new();
         };
         all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()
     }
 
     pub(super) async fn of(source: &Source<'_>, job: JobId) -> Option<Self> {
-        let live = source.ask(&Question::Live(job)).await.ok()?.into_live()?;
+        let live = source.ask(&AdminRequest::Live(job)).await.ok()?.into_live()?;
         Some(Self::new(&live.summary, live.details.clock_ms + live.now.0 / 1000))
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
 use allhands_common::resources::Size;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
 use allhands_history::words::{duration, short};
@@ -43,7 +43,7 @@ struct TaskView {
 impl RunningNow {
     /// Empty if the leader does not say.
     pub(super) async fn of(source: &Source<'_>, job: JobId) -> Self {
-        match source.ask(&Question::Tasks { job, take_stacks: false }).await {
+        match source.ask(&AdminRequest::Tasks { job, take_stacks: false }).await {
             Ok(Answer::Tasks(running)) => Self::new(running),
             _ => Self::default(),
         }
@@ -117,7 +117,7 @@ impl Display for Stacks<'_> {
 
 pub(crate) fn stack(QueryStack { job, query }: &QueryStack) -> anyhow::Result<()> {
     with_user(query, async |source| {
-        let ask = |question| async move { source.ask(&question).await };
+        let ask = |request| async move { source.ask(&request).await };
         let view = RunningNow::new(with_stacks(*job, ask).await?);
         output::print_as(&view, &Stacks(&view), query.json)
     })

@@ -1,7 +1,7 @@
-//! Who answers a user's questions about jobs: a cluster, or, if none is named, the programs that have run without one.
+//! The source of information about jobs: a cluster or, if none is named, the local history of programs that ran without one.
 
 use allhands_common::net::place::history_directory;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_history::programs::Programs;
 use anyhow::{Context as _, ensure};
 
@@ -15,10 +15,10 @@ pub(super) enum Source<'a> {
 
 impl Source<'_> {
     /// `Unknown` and `Refused` answers become errors.
-    pub(super) async fn ask(&self, question: &Question) -> Result<Answer, AskError> {
+    pub(super) async fn ask(&self, request: &AdminRequest) -> Result<Answer, AskError> {
         match self {
-            Self::Cluster(operator) => operator.ask(question).await,
-            Self::Programs(programs) => match programs.ask(question.clone()).await {
+            Self::Cluster(operator) => operator.ask(request).await,
+            Self::Programs(programs) => match programs.ask(request.clone()).await {
                 Answer::Unknown(what) => Err(AskError::Unknown { what }),
                 Answer::Refused(why) => Err(AskError::Refused { why }),
                 answer => Ok(answer),

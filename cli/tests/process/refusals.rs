@@ -147,15 +147,15 @@ fn query_fails_for_credentials_of_another_cluster_or_for_an_unknown_job() {
     assert_eq!(code, Some(4));
     assert!(error.contains("another cluster") && error.contains(addresses.trim()), "{error}");
 
-    for question in [["job", "17"], ["cancel", "17"]] {
-        let (code, out, error) = run(&mut dev.ask(question));
-        assert_eq!((code, out.as_str()), (Some(3), ""), "{question:?}");
+    for request in [["job", "17"], ["cancel", "17"]] {
+        let (code, out, error) = run(&mut dev.ask(request));
+        assert_eq!((code, out.as_str()), (Some(3), ""), "{request:?}");
         assert!(error.contains("job 17 does not exist"), "{error}");
     }
     let batch = "ab".repeat(16);
-    for question in [["cancel", &batch], ["explain", &format!("{batch}:0")]] {
-        let (code, out, error) = run(&mut dev.ask(question));
-        assert_eq!((code, out.as_str()), (Some(3), ""), "{question:?}");
+    for request in [["cancel", &batch], ["explain", &format!("{batch}:0")]] {
+        let (code, out, error) = run(&mut dev.ask(request));
+        assert_eq!((code, out.as_str()), (Some(3), ""), "{request:?}");
         assert!(error.contains(&batch), "{error}");
     }
     let (code, _, error) = run(&mut dev.ask(["explain", "17"]));

@@ -47,7 +47,7 @@ impl Client {
         }
     }
 
-    /// Repeats all questions for a new leader.
+    /// Repeats all requests for a new leader.
     pub(crate) fn ask_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if !self.awaits.asked.is_empty() {
             let all = self.awaits.asked.iter().copied().collect();

@@ -1,8 +1,8 @@
-//! Questions to the result cache. Each is resent to every new leader until it is answered.
+//! Requests to the result cache. Each is resent to every new leader until it is answered.
 
 use alloc::vec::Vec;
 
-use allhands_common::caching::{CacheAnswer, CacheQuestion};
+use allhands_common::caching::{CacheAnswer, CacheRequest};
 use allhands_common::wire::client::FromClient;
 
 use super::{Action, Client, Peer};
@@ -11,18 +11,18 @@ impl Client {
     pub(crate) fn ask_cache(
         &mut self,
         request: u64,
-        question: CacheQuestion,
+        query: CacheRequest,
         out: &mut Vec<Action>,
     ) {
-        self.cache_asked.insert(request, question.clone());
+        self.cache_asked.insert(request, query.clone());
         if let Some(peer) = self.leader {
-            self.send(peer, FromClient::AskCache { request, question }, out);
+            self.send(peer, FromClient::AskCache { request, query }, out);
         }
     }
 
     pub(crate) fn ask_cache_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        for (request, question) in self.cache_asked.clone() {
-            self.send(peer, FromClient::AskCache { request, question }, out);
+        for (request, query) in self.cache_asked.clone() {
+            self.send(peer, FromClient::AskCache { request, query }, out);
         }
     }
 

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::caching::{CacheAnswer, CacheQuestion};
+use allhands_common::caching::{CacheAnswer, CacheRequest};
 use allhands_common::end::End;
 use allhands_common::execution::{Awaited, Dependency, Given};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, TaskId, WorkerId};
@@ -110,11 +110,11 @@ pub enum Event {
         /// Asks for a relay, because the named holders cannot be reached.
         pass_on: bool,
     },
-    /// A question to the result cache.
+    /// A request to the result cache.
     AskCache {
         /// Identifies the answer.
         request: u64,
-        question: CacheQuestion,
+        request: CacheRequest,
     },
     /// The process has the blob, or no longer needs it.
     Unwant { blob: BlobId },

@@ -48,7 +48,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::caching::CacheQuestion;
+use allhands_common::caching::CacheRequest;
 use allhands_common::end::End;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{
@@ -137,8 +137,8 @@ pub struct Client {
     persisted: SortedMap<BlobId, PersistRequest>,
     /// Results whose holders this process has asked for, with their lengths.
     wanted: SortedMap<BlobId, u64>,
-    /// Unanswered questions to the result cache.
-    cache_asked: SortedMap<u64, CacheQuestion>,
+    /// Unanswered requests to the result cache.
+    cache_asked: SortedMap<u64, CacheRequest>,
     awaits: Awaits,
     keeps: Keeps,
     direct: Direct,
@@ -317,7 +317,7 @@ impl Client {
             Event::LetGo { blobs } => self.let_go(blobs, out),
             Event::Fetched { batch, tasks } => self.note_fetched(batch, tasks),
             Event::Want { blob, pass_on } => self.want(blob, pass_on, out),
-            Event::AskCache { request, question } => self.ask_cache(request, question, out),
+            Event::AskCache { request, request: query } => self.ask_cache(request, query, out),
             Event::Unwant { blob } => self.unwant(blob, out),
             Event::Read { batches } => self.read(batches, out),
             Event::StopReading => self.stop_reading(),

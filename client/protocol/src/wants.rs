@@ -23,7 +23,7 @@ impl Client {
         }
     }
 
-    /// Repeats all questions for a new leader.
+    /// Repeats all requests for a new leader.
     pub(crate) fn want_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs = self.wanted.iter().map(|(id, bytes)| BlobRef { id: *id, bytes: *bytes });
         let blobs: Vec<BlobRef> = blobs.collect();

@@ -1,11 +1,11 @@
-//! Questions to the result cache, and the callers that wait for the answers.
+//! Requests to the result cache, and the callers that wait for the answers.
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
-use allhands_common::caching::{CacheAnswer, CacheQuestion};
+use allhands_common::caching::{CacheAnswer, CacheRequest};
 use allhands_common::end::End;
 use allhands_protocol::Event;
 
@@ -14,7 +14,7 @@ use super::Session;
 /// A hit ends for the cluster with the next log entry. One that takes longer is being computed after all.
 const HITS_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The open questions of this process.
+/// The open requests of this process.
 #[derive(Debug, Default)]
 pub(super) struct Asking {
     table: Mutex<Table>,
@@ -55,8 +55,8 @@ impl Session {
     ///
     /// # Errors
     /// No answer arrives in time, the cache reports a failure, or the session has ended.
-    pub fn ask_cache(&self, question: CacheQuestion, patience: Duration) -> Result<CacheAnswer> {
-        if matches!(question, CacheQuestion::Reduce { .. }) {
+    pub fn ask_cache(&self, request: CacheRequest, patience: Duration) -> Result<CacheAnswer> {
+        if matches!(request, CacheRequest::Reduce { .. }) {
             // The leader looks for a hit once more when its call is in the log. It would run what it does not find then.
             self.wait_for_hits(HITS_PATIENCE);
         }
@@ -64,7 +64,7 @@ impl Session {
         let mut table = self.asking.table();
         let request = table.next;
         table.next += 1;
-        table.events.push(Event::AskCache { request, question });
+        table.events.push(Event::AskCache { request, request });
         self.bell.notify_one();
         loop {
             match table.answers.remove(&request) {

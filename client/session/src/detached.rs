@@ -81,7 +81,7 @@ enum Arrival {
     Rest { batch: BatchId, left: RangeSet, end: End },
 }
 
-/// Why a question about a job has no answer.
+/// Why a request about a job has failed.
 #[derive(Debug)]
 pub enum Unknown {
     /// There is no such job for this session.

@@ -6,8 +6,7 @@
 //!       └────── wants, fetched ───────┘
 //! ```
 //!
-//! The session's loop orders fetches, and relays their questions to the leader and its answers. The loop is notified however
-//! a fetch or this thread ends, so no caller waits for ever.
+//! The session's loop starts fetches, and relays their requests to the leader and its responses. The loop is notified however a fetch or this thread ends, so no caller waits forever.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,7 +38,7 @@ pub(super) enum FetchOrder {
     Cancel(BlobId),
     /// The leader has named the holders of `blob`.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
-    /// The open questions were repeated to a new leader.
+    /// The pending requests for holders were resent to a new leader.
     AskedAnew,
 }
 

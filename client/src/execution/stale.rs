@@ -22,7 +22,7 @@ use crate::payload::Codec;
 /// A call whose cached result may be stale.
 #[derive(Debug)]
 pub(super) struct Recheck {
-    /// `None` once the question is settled.
+    /// The call to repeat. `None` once its outcome needs no more checking.
     call: Mutex<Option<Call>>,
     /// The promise of the repeated call.
     again: OnceLock<Arc<Promise>>,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheQuestion, CachedFunction, Caching, RUN_PREFIX,
+    CacheAnswer, CacheKey, CacheRequest, CachedFunction, Caching, RUN_PREFIX,
 };
 use allhands_session::notice::notice;
 use allhands_session::program;
@@ -135,7 +135,7 @@ impl Earlier {
     fn list(&mut self, cluster: &Cluster) -> bool {
         // A cache that cannot answer has no results for the calls either, and the session warns of that.
         let Ok(CacheAnswer::Functions { mut functions, more, now_ms, .. }) =
-            cluster.session().ask_cache(CacheQuestion::Functions, PATIENCE)
+            cluster.session().ask_cache(CacheRequest::Functions, PATIENCE)
         else {
             return false;
         };

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, Carries};
-use crate::caching::{CacheAnswer, CacheQuestion};
+use crate::caching::{CacheAnswer, CacheRequest};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
@@ -27,7 +27,7 @@ pub use inspect::{InspectRequest, InspectResponse, WorkerDetails};
 
 /// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Question {
+pub enum AdminRequest {
     /// Coordinators, workers, totals.
     Status,
     /// All jobs.
@@ -55,7 +55,7 @@ pub enum Question {
     /// The latest log lines and the progress of a job's tasks.
     Notes(JobId),
     /// A request to the result cache.
-    Cache(CacheQuestion),
+    Cache(CacheRequest),
     /// The status of the asked coordinator itself. Any coordinator answers.
     Own,
     /// Adds or removes a token, or revokes an identity.
@@ -123,16 +123,16 @@ pub struct MemberChange {
     pub remove: Option<CoordinatorId>,
 }
 
-/// The reply to a [`Question`].
+/// The reply to a [`AdminRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Answer {
-    /// To [`Question::Status`].
+    /// To [`AdminRequest::Status`].
     Status(Status),
-    /// To [`Question::Jobs`].
+    /// To [`AdminRequest::Jobs`].
     Jobs(Jobs),
-    /// To [`Question::Job`].
+    /// To [`AdminRequest::Job`].
     Job(JobView),
-    /// To [`Question::Explain`]: lines of text, the most general first.
+    /// To [`AdminRequest::Explain`]: lines of text, the most general first.
     Explanation(Vec<String>),
     /// The command was carried out, or had nothing to change.
     Done(String),
@@ -143,49 +143,49 @@ pub enum Answer {
         /// The leader to ask instead, if known.
         leader: Option<CoordinatorId>,
     },
-    /// To [`Question::Blobs`].
+    /// To [`AdminRequest::Blobs`].
     Blobs(Blobs),
-    /// To [`Question::Record`].
+    /// To [`AdminRequest::Record`].
     Record(Box<Page>),
-    /// To [`Question::Notes`].
+    /// To [`AdminRequest::Notes`].
     Notes(NotesView),
-    /// To [`Question::Cache`].
+    /// To [`AdminRequest::Cache`].
     Cache(CacheAnswer),
-    /// To [`Question::Own`].
+    /// To [`AdminRequest::Own`].
     Own(OwnView),
     /// The request was understood and refused. The text says why.
     Refused(String),
-    /// To [`Question::Tokens`].
+    /// To [`AdminRequest::Tokens`].
     Tokens(Vec<(TokenId, Token)>),
-    /// To [`Question::Identities`].
+    /// To [`AdminRequest::Identities`].
     Identities(Identities),
-    /// To [`Question::Members`].
+    /// To [`AdminRequest::Members`].
     Members(Members),
     /// One step was taken and more remain. The text describes the step.
     Underway(String),
     /// The next step needs a node that does not answer yet. The text names it and says what to do.
     Awaits(String),
-    /// To [`Question::Running`] and [`Question::Over`].
+    /// To [`AdminRequest::Running`] and [`AdminRequest::Over`].
     Summaries(Summaries),
-    /// To [`Question::Live`].
+    /// To [`AdminRequest::Live`].
     Live(Box<Live>),
-    /// To [`Question::History`].
+    /// To [`AdminRequest::History`].
     History(Box<Excerpt>),
-    /// To [`Question::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
+    /// To [`AdminRequest::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
     Dashboard { coordinator: CoordinatorId, link: Option<String> },
-    /// To [`Question::Batches`].
+    /// To [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
     /// An answer with the report of each of its summaries. It exists only on links: see [`Self::sent`].
     Reported(Summarised, Vec<Report>),
-    /// To [`Question::Usage`].
+    /// To [`AdminRequest::Usage`].
     Usage(Usage),
-    /// To [`Question::Tasks`].
+    /// To [`AdminRequest::Tasks`].
     Tasks(RunningTasks),
-    /// To [`Question::Demand`]. `None` after [`Question::Dismiss`].
+    /// To [`AdminRequest::Demand`]. `None` after [`AdminRequest::Dismiss`].
     Demand(Option<Demand>),
-    /// To [`Question::Paths`]. A worker that has not said it is left out.
+    /// To [`AdminRequest::Paths`]. A worker that has not said it is left out.
     Paths(Vec<(WorkerId, super::measured::Paths)>),
-    /// To [`Question::Inspect`].
+    /// To [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
 }
 
@@ -245,7 +245,7 @@ impl Answer {
         }
     }
 
-    /// The job, if this is the answer to [`Question::Live`] and the leader has it.
+    /// The job, if this is the answer to [`AdminRequest::Live`] and the leader has it.
     pub fn into_live(self) -> Option<Live> {
         match self {
             Self::Live(live) => Some(*live),
@@ -492,7 +492,7 @@ pub struct BatchView {
     pub stopped: bool,
 }
 
-impl Carries for Question {
+impl Carries for AdminRequest {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::bulk::{Bulk, Carries};
-use crate::caching::{CacheAnswer, CacheQuestion};
+use crate::caching::{CacheAnswer, CacheRequest};
 use crate::execution::{Awaited, Dependency, Given};
 use crate::failure::Failed;
 use crate::id::{
@@ -142,7 +142,7 @@ pub enum FromClient {
     AskCache {
         /// Repeated in the answer.
         request: u64,
-        question: CacheQuestion,
+        query: CacheRequest,
     },
     /// Attaches to a detached job. Answered by [`ToClient::JobAttached`] or [`ToClient::Refused`].
     AttachJob {

@@ -1,8 +1,6 @@
 //! The chunk protocol, between a node that lacks chunks and a node that has some.
 //!
-//! The node that opens the link asks, and the other answers. Two nodes that ask each other have two links on one
-//! connection. The asker numbers its requests, and answers come in any order. Chunks and the ids of a manifest travel
-//! as bulk, outside the codec.
+//! The node that opens the link sends requests, and the other responds. Two nodes that fetch from each other have two links on one connection. Requests are numbered, and responses come in any order. Chunks and the ids of a manifest travel as bulk, outside the codec.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -62,9 +60,9 @@ pub struct Holder {
 /// A request to a holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// First on the link: tells the holder where other nodes can be redirected to reach the asker.
+    /// The first message on the link. It gives the requester's addresses, so that the holder can redirect other nodes to it.
     Here {
-        /// The addresses of the asker's bulk endpoint; empty if it cannot be dialled.
+        /// The addresses of the requester's bulk endpoint; empty if it cannot be dialled.
         addresses: Vec<SocketAddr>,
     },
     /// Asks for a page of a blob's chunk ids.
@@ -79,7 +77,7 @@ pub enum Ask {
         request: u64,
         blob: BlobId,
         chunk: u32,
-        /// Holders that failed to deliver it. The asker is not redirected to them again.
+        /// Holders that failed to deliver it. The requester is not redirected to them again.
         failed: Vec<Node>,
     },
     /// Withdraws a request.

@@ -1,7 +1,6 @@
 //! How a worker gets a *tree*, a set of the program's files, such as its Python environment.
 //!
-//! An [option](crate::options::Tree) of the batch names the tree. The program makes blobs of it only when a worker asks, so a shared file system
-//! costs nothing. The leader passes the messages on and keeps no record: a worker repeats its question until it has all.
+//! An [option](crate::options::Tree) of the batch names the tree. The program packs it into blobs only when a worker asks, so a shared file system costs nothing. The leader only forwards the messages: a worker repeats its request until it has all packs.
 
 use alloc::string::String;
 use alloc::vec::Vec;

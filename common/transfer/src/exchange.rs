@@ -4,9 +4,7 @@
 //! thread or randomness, and never sees the bytes of a chunk. The shell (`node`) and the simulator (`tests/nodes/sim.rs`) drive the same
 //! code. Its state is lost in a crash: chunks stay in the store, and callers repeat their wants.
 //!
-//! It has two halves. `fetch` finds holders for wanted chunks; `serve` answers *askers*, the peers that request chunks from
-//! this node. They meet in one place: a requested chunk that this node is still fetching is forwarded as soon as it arrives, so
-//! a broadcast flows through all nodes at once.
+//! It has two halves. `fetch` finds holders for wanted chunks, and `serve` handles the chunk requests of other peers. They meet in one place: a requested chunk that this node is still fetching is forwarded as soon as it arrives, so a broadcast flows through all nodes at once.
 
 mod action;
 mod config;

@@ -23,21 +23,21 @@ pub const WITHIN: Duration = Duration::from_secs(3600);
 /// How many sets of holders from the leader are tried before a fetch fails.
 pub const ROUNDS_MAX: u32 = 3;
 
-/// The interval for repeating the question. The leader reports new holders unasked; repeating covers a lost question, and a
+/// The interval for repeating the request. The leader reports new holders unasked; repeating covers a lost request, and a
 /// leader that believes that nobody waits any more.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The leader's latest answer.
 #[derive(Debug, Clone)]
 struct LeaderAnswer {
-    /// The latest question has no answer yet.
+    /// The latest request has no answer yet.
     unanswered: bool,
     /// The number of leaders that were asked before this one.
     leader: u64,
     holders: Vec<(Holder, bool)>,
 }
 
-/// The sending side of a question about one blob, owned by the code that talks to the leader.
+/// The sending side of a request about one blob, owned by the code that talks to the leader.
 #[derive(Debug)]
 pub struct Inquiry(watch::Sender<LeaderAnswer>);
 
@@ -99,7 +99,7 @@ impl Inquiry {
         self.0.send_modify(|latest| (latest.unanswered, latest.holders) = (false, holders));
     }
 
-    /// Marks the question as unanswered, because it goes to a new leader.
+    /// Marks the request as unanswered, because it goes to a new leader.
     pub fn asked_anew(&self) {
         self.0.send_modify(|latest| (latest.unanswered, latest.leader) = (true, latest.leader + 1));
     }
@@ -188,7 +188,7 @@ mod tests {
         vec![(Holder { node, addresses: Vec::new() }, true)]
     }
 
-    /// Waits on a leader that first names no holder, then reacts to each repeated question. Returns the end, and its second.
+    /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns the end, and its second.
     async fn wait_on(leader: impl Fn(&Inquiry, u64)) -> (Result<NextStep, NoHolder>, u64) {
         let (inquiry, began) = (Inquiry::default(), Instant::now());
         let mut answers = inquiry.answers();

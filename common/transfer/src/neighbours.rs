@@ -30,8 +30,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockop
 use tokio::net::UnixListener;
 use tokio::task::{JoinSet, spawn_blocking};
 
-/// The most askers that are answered at a time.
-const ASKERS_MAX: usize = 16;
+/// The most requests that are served at a time.
+const REQUESTERS_MAX: usize = 16;
 
 /// The most neighbours that are asked for one blob. Each takes some ten microseconds.
 const ASKED_MAX: usize = 64;
@@ -166,11 +166,11 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
     let mut answers = JoinSet::new();
     loop {
         while answers.try_join_next().is_some() {}
-        if answers.len() >= ASKERS_MAX {
+        if answers.len() >= REQUESTERS_MAX {
             answers.join_next().await;
         }
-        let asker = match listener.accept().await {
-            Ok((asker, _)) => asker.into_std(),
+        let requester = match listener.accept().await {
+            Ok((requester, _)) => requester.into_std(),
             Err(error) => {
                 // Out of file descriptors. Accepting works again once one is closed.
                 tracing::warn!(%error, "cannot accept blob requests from other allhands processes on this machine");
@@ -180,26 +180,26 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
         };
         let lender = Arc::clone(&lender);
         answers.spawn_blocking(move || {
-            if let Err(error) = asker.and_then(|asker| answer(asker, &*lender)) {
+            if let Err(error) = requester.and_then(|requester| answer(requester, &*lender)) {
                 tracing::debug!(%error, "cannot answer a blob request from another allhands process on this machine");
             }
         });
     }
 }
 
-fn answer(mut asker: UnixStream, lender: &dyn Lender) -> io::Result<()> {
-    asker.set_nonblocking(false)?;
-    set_timeouts(&asker)?;
-    if !is_own(asker.as_fd())? {
+fn answer(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
+    requester.set_nonblocking(false)?;
+    set_timeouts(&requester)?;
+    if !is_own(requester.as_fd())? {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let mut blob = BlobId([0; 32]);
-    asker.read_exact(&mut blob.0)?;
+    requester.read_exact(&mut blob.0)?;
     let Some(Lent { manifest, file, stored }) = lender.lend(blob) else { return Ok(()) };
     let mut head = [u8::from(stored); HEAD_BYTES];
     head[1..].copy_from_slice(&manifest.bytes().to_le_bytes());
-    passing::send(&asker, &head, &[file.as_fd()])?;
-    asker.write_all(&manifest.chunks().iter().flat_map(|chunk| chunk.0).collect::<Vec<_>>())
+    passing::send(&requester, &head, &[file.as_fd()])?;
+    requester.write_all(&manifest.chunks().iter().flat_map(|chunk| chunk.0).collect::<Vec<_>>())
 }
 
 /// Asks the neighbour at `socket` for all of a blob.

@@ -16,8 +16,7 @@ use crate::store::Hold;
 pub trait Asks {
     type Error: From<FetchError>;
 
-    /// Sends the question once. `pass_on` means that some named holders are unreachable, so a coordinator should relay the
-    /// blob.
+    /// Sends the request once. `use_relay` means that some named holders are unreachable, so a coordinator should relay the blob.
     ///
     /// # Errors
     /// The link to the leader has ended for good.

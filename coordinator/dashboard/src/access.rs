@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::role::Role;
-use allhands_coordinator::Asker;
+use allhands_coordinator::Requester;
 use axum::Extension;
 use axum::extract::{Path, Request, State};
 use axum::http::header::{self, HeaderName};
@@ -68,8 +68,8 @@ pub(crate) async fn admit(
         Role::Coordinator | Role::Worker => None,
     });
     let logged_in = logins.next().map(|holder| match holder {
-        Asker::Operator(name) => Viewer::Operator(name),
-        Asker::Owner(name) => Viewer::Owner(name),
+        Requester::Operator(name) => Viewer::Operator(name),
+        Requester::Owner(name) => Viewer::Owner(name),
     });
     let authenticated = logged_in.or(certified);
     let viewer = match authenticated.filter(|viewer| !site.is_revoked(viewer.name())) {

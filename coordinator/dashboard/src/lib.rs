@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tls::{self, TlsError};
-use allhands_coordinator::{Asker, Observer, Secrets};
+use allhands_coordinator::{Requester, Observer, Secrets};
 use allhands_history::programs::Programs;
 use axum::Router;
 use axum::http::header::CONTENT_TYPE;
@@ -98,7 +98,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
 pub async fn serve_programs(programs: Programs, announce: impl FnOnce(String)) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let (address, tickets) = (listener.local_addr()?, Secrets::default());
-    let ticket = tickets.issue(Asker::Operator(String::new()), TICKET_LIFE);
+    let ticket = tickets.issue(Requester::Operator(String::new()), TICKET_LIFE);
     let ticket =
         ticket.ok_or_else(|| io::Error::other("cannot get random bytes from the system"))?;
     announce(format!("http://{address}/login/{ticket}"));

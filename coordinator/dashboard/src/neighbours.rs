@@ -1,7 +1,7 @@
 //! Loads the jobs that ran beside a job, to tell when they had the slots that it waited for.
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::history::{Live, Summary};
 use allhands_history::neighbour::{Neighbour, overlap};
 use allhands_history::{Run, Stored};
@@ -11,7 +11,7 @@ use crate::site::{Site, Viewer};
 /// Limit on the finished jobs that are looked at, the newest first.
 const FINISHED_MAX: usize = 1000;
 
-/// Limit on the running jobs that are read. Each is a question to the leader.
+/// Limit on the running jobs that are read. Each is a request to the leader.
 const RUNNING_MAX: usize = 16;
 
 /// Limit on the details that are read, of all of them: a quarter of the longest job's.
@@ -26,7 +26,7 @@ type Attempts = (Stored, Option<Live>);
 impl Neighbours {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
         let history = site.history();
-        let mut all = match site.ask(viewer, Question::Running).await {
+        let mut all = match site.ask(viewer, AdminRequest::Running).await {
             Ok(Answer::Summaries(running)) => running.jobs,
             _ => Vec::new(),
         };
@@ -39,7 +39,7 @@ impl Neighbours {
         let mut lives = Vec::new();
         for other in all.iter().take(RUNNING_MAX) {
             lives.push(
-                site.ask(viewer, Question::Live(other.job)).await.ok().and_then(Answer::into_live),
+                site.ask(viewer, AdminRequest::Live(other.job)).await.ok().and_then(Answer::into_live),
             );
         }
         if !lives.is_empty() {

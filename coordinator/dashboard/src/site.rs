@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::history::Summary;
-use allhands_coordinator::{Asker, Observer, Secrets};
+use allhands_coordinator::{Requester, Observer, Secrets};
 use allhands_history::programs::Programs;
 use allhands_history::{History, Run};
 use axum::http::StatusCode;
@@ -94,7 +94,7 @@ impl Site {
     }
 
     /// Who has asked for the link with this ticket. A ticket works once.
-    pub(crate) fn redeem(&self, ticket: &str) -> Option<Asker> {
+    pub(crate) fn redeem(&self, ticket: &str) -> Option<Requester> {
         match &self.source {
             Source::Cluster(observer, _) => observer.redeem(ticket),
             Source::Programs(_, tickets) => tickets.redeem(ticket),
@@ -106,12 +106,12 @@ impl Site {
     }
 
     /// Asks the leader on behalf of `viewer`.
-    pub(crate) async fn ask(&self, viewer: &Viewer, question: Question) -> Result<Answer, Problem> {
+    pub(crate) async fn ask(&self, viewer: &Viewer, request: AdminRequest) -> Result<Answer, Problem> {
         match &self.source {
             Source::Cluster(observer, _) => {
-                observer.ask_leader(viewer.name(), question).await.ok_or_else(Problem::no_leader)
+                observer.ask_leader(viewer.name(), request).await.ok_or_else(Problem::no_leader)
             }
-            Source::Programs(programs, _) => Ok(programs.ask(question).await),
+            Source::Programs(programs, _) => Ok(programs.ask(request).await),
         }
     }
 
@@ -120,7 +120,7 @@ impl Site {
     pub(crate) async fn catch_up(&self) {
         match &self.source {
             Source::Cluster(observer, _) => _ = timeout(CATCH_UP, observer.catch_up()).await,
-            Source::Programs(programs, _) => _ = programs.ask(Question::Over).await,
+            Source::Programs(programs, _) => _ = programs.ask(AdminRequest::Over).await,
         }
     }
 
@@ -132,7 +132,7 @@ impl Site {
         make: impl FnOnce(&Run, &Viewer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let permit = Arc::clone(&self.readers).acquire_owned().await;
-        let answer = self.ask(&viewer, Question::Live(job)).await;
+        let answer = self.ask(&viewer, AdminRequest::Live(job)).await;
         let missing = answer.as_ref().err().cloned().unwrap_or_else(|| {
             Problem::not_found(format!(
                 "There is no job {job}, or it is too old to be in the job history."

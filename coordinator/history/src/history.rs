@@ -167,12 +167,12 @@ impl History {
 
     async fn ask<T: Default + Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Journal) -> T + Send + 'static,
+        query: impl FnOnce(&mut Journal) -> T + Send + 'static,
     ) -> T {
         let (tell, told) = oneshot::channel();
         let request = |journal: &mut Journal| {
             // The requester may have given up.
-            _ = tell.send(question(journal));
+            _ = tell.send(query(journal));
             Ok(())
         };
         _ = self.requests.send(Box::new(request)).await;

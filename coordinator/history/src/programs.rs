@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, Question};
+use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, AdminRequest};
 use allhands_common::wire::history::Summaries;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -36,46 +36,46 @@ impl Programs {
         History::open(directory, CoordinatorId(0), everything).map(Self)
     }
 
-    /// As of the last question.
+    /// The programs' history, as it was loaded for the last request.
     pub const fn history(&self) -> &History {
         &self.0
     }
 
-    pub async fn ask(&self, question: Question) -> Answer {
+    pub async fn ask(&self, request: AdminRequest) -> Answer {
         let running = self.0.follow_programs().await;
-        let of_all = async |question: Question| {
+        let of_all = async |request: AdminRequest| {
             let mut answers = Vec::new();
             for (job, socket) in &running {
-                answers.extend(ask(*job, socket, &question).await);
+                answers.extend(ask(*job, socket, &request).await);
             }
             answers.into_iter()
         };
-        let mut own = question.clone();
+        let mut own = request.clone();
         match &mut own {
-            Question::Jobs => {
-                let jobs = of_all(question).await.flat_map(|answer| match answer {
+            AdminRequest::Jobs => {
+                let jobs = of_all(request).await.flat_map(|answer| match answer {
                     Answer::Jobs(all) => all.jobs,
                     _ => Vec::new(),
                 });
                 Answer::Jobs(Jobs { jobs: jobs.collect(), more: 0 })
             }
-            Question::Running => {
-                let jobs = of_all(question).await.rev().flat_map(|answer| match answer {
+            AdminRequest::Running => {
+                let jobs = of_all(request).await.rev().flat_map(|answer| match answer {
                     Answer::Summaries(all) => all.jobs,
                     _ => Vec::new(),
                 });
                 Answer::Summaries(Summaries { jobs: jobs.collect(), more: 0 })
             }
-            Question::Over => Answer::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
-            Question::History { job, from } => {
+            AdminRequest::Over => Answer::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
+            AdminRequest::History { job, from } => {
                 Answer::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
             }
-            Question::Job(job)
-            | Question::Notes(job)
-            | Question::Live(job)
-            | Question::Record { job, .. }
-            | Question::Tasks { job, .. }
-            | Question::CancelJob(job) => {
+            AdminRequest::Job(job)
+            | AdminRequest::Notes(job)
+            | AdminRequest::Live(job)
+            | AdminRequest::Record { job, .. }
+            | AdminRequest::Tasks { job, .. }
+            | AdminRequest::CancelJob(job) => {
                 let job = std::mem::replace(job, OWN_JOB);
                 let Some((_, socket)) = running.iter().find(|(number, _)| *number == job) else {
                     return Answer::Unknown(format!(
@@ -86,9 +86,9 @@ impl Programs {
                     || Answer::Unknown(format!("the program of job {job} does not answer"));
                 ask(job, socket, &own).await.unwrap_or_else(silent)
             }
-            Question::Batches(prefix) => {
+            AdminRequest::Batches(prefix) => {
                 let found =
-                    of_all(question).await.find(|answer| *answer != Answer::Batches(Vec::new()));
+                    of_all(request).await.find(|answer| *answer != Answer::Batches(Vec::new()));
                 match found {
                     Some(found) => found,
                     None => Answer::Batches(
@@ -96,11 +96,11 @@ impl Programs {
                     ),
                 }
             }
-            Question::Explain(task) | Question::CancelTask(task) => {
-                let is_question = matches!(question, Question::Explain(_));
-                match of_all(question).await.find(|answer| !matches!(answer, Answer::Unknown(_))) {
+            AdminRequest::Explain(task) | AdminRequest::CancelTask(task) => {
+                let is_explain = matches!(request, AdminRequest::Explain(_));
+                match of_all(request).await.find(|answer| !matches!(answer, Answer::Unknown(_))) {
                     Some(found) => found,
-                    None if is_question
+                    None if is_explain
                         && let Some(lines) = self.explain(*task, &running).await =>
                     {
                         Answer::Explanation(lines)
@@ -117,7 +117,7 @@ impl Programs {
     async fn explain(&self, task: TaskId, running: &[(JobId, PathBuf)]) -> Option<Vec<String>> {
         let (job, _) = self.0.find(task.batch.0).await?;
         let live = match running.iter().find(|(number, _)| *number == job) {
-            Some((_, socket)) => ask(job, socket, &Question::Live(OWN_JOB)).await?.into_live(),
+            Some((_, socket)) => ask(job, socket, &AdminRequest::Live(OWN_JOB)).await?.into_live(),
             None => None,
         };
         self.0.stored(job).await.run(live)?.explain(task)
@@ -125,9 +125,9 @@ impl Programs {
 }
 
 /// Asks the program of `job`. The answer has that number in place of the program's own.
-async fn ask(job: JobId, socket: &Path, question: &Question) -> Option<Answer> {
+async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<Answer> {
     let mut bytes = Vec::new();
-    codec::encode(question, &mut bytes).ok()?;
+    codec::encode(request, &mut bytes).ok()?;
     let exchange = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(&bytes).await?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use tokio::time::{Instant, sleep};
 
@@ -24,12 +24,12 @@ pub const NO_STACK: &str = "no stack trace: the task may have just started, be b
 /// Those of `ask`.
 pub async fn with_stacks<E, F: Future<Output = Result<Answer, E>>>(
     job: JobId,
-    ask: impl Fn(Question) -> F,
+    ask: impl Fn(AdminRequest) -> F,
 ) -> Result<RunningTasks, E> {
     let began = Instant::now();
-    let mut question = Question::Tasks { job, take_stacks: true };
+    let mut request = AdminRequest::Tasks { job, take_stacks: true };
     loop {
-        let Answer::Tasks(mut running) = ask(question).await? else {
+        let Answer::Tasks(mut running) = ask(request).await? else {
             return Ok(RunningTasks::default());
         };
         let waited = began.elapsed();
@@ -42,7 +42,7 @@ pub async fn with_stacks<E, F: Future<Output = Result<Answer, E>>>(
             return Ok(running);
         }
         sleep(ASK_EVERY).await;
-        question = Question::Tasks { job, take_stacks: false };
+        request = AdminRequest::Tasks { job, take_stacks: false };
     }
 }
 

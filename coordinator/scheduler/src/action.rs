@@ -16,7 +16,7 @@ use crate::{Command, OutcomeSegment};
 
 /// A worker or client that wants a blob or a resident value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Asker {
+pub enum Requester {
     Worker(WorkerId),
     Session(SessionId),
 }
@@ -50,10 +50,10 @@ pub enum Action {
         /// The file that was changed.
         path: String,
     },
-    /// Relay a blob, chunk by chunk, to an asker that cannot reach its holders, and name the relay to the asker
+    /// Relay a blob, chunk by chunk, to a requester that cannot reach its holders, and name the relay to the requester
     /// (`ToWorker::Holders`, `ToClient::Holders`).
     PassOn {
-        to: Asker,
+        to: Requester,
         blob: BlobRef,
         /// Workers that hold the blob, and whether each has all of it.
         from: Vec<(WorkerId, Holder, bool)>,
@@ -96,7 +96,7 @@ pub enum Action {
     /// Ask a keeper for resident values (`ToWorker::WantValues`).
     WantValues { worker: WorkerId, ids: Vec<ValueId> },
     /// Send a reader the value that is stored in `segment`, or the answer that it is lost (`ToReader::Value`).
-    GiveValue { to: Asker, id: ValueId, segment: Option<SegmentId> },
+    GiveValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
     /// Let a drained worker go (`ToWorker::MayLeave`).
     MayLeave { worker: WorkerId },
     /// Ask a worker for a whole heartbeat (`ToWorker::WantInventory`).

@@ -49,7 +49,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
-use allhands_common::wire::admin::Question;
+use allhands_common::wire::admin::AdminRequest;
 
 use self::values::Values;
 use crate::{Action, Command, Event, Exception, State};
@@ -246,9 +246,9 @@ impl Dispatcher {
                 self.handle_worker(now, state, worker, message, out)
             }
             Event::WorkerGone { worker } => self.worker_gone(worker),
-            Event::Operator { name, question } => {
-                operator(state, &name, &question, out);
-                if let Question::CancelJob(job) = question
+            Event::Operator { name, request } => {
+                operator(state, &name, &request, out);
+                if let AdminRequest::CancelJob(job) = request
                     && let Some(job) = state.jobs.get(&job)
                 {
                     self.clients.note_cancelled(job.session, name);
@@ -298,60 +298,60 @@ impl Dispatcher {
     }
 }
 
-/// Turns an operator's cancel request into a proposal. Ignores all other questions.
-fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action>) {
+/// Turns an operator's cancel request into a proposal. Ignores all other requests.
+fn operator(state: &State, name: &str, request: &AdminRequest, out: &mut Vec<Action>) {
     let rest = cancelled(alloc::format!("by {name}"));
-    match question {
-        Question::CancelJob(job) if state.jobs.contains_key(job) => {
+    match request {
+        AdminRequest::CancelJob(job) if state.jobs.contains_key(job) => {
             out.push(Action::Propose(Command::StopJob { job: *job, rest }));
         }
-        Question::CancelBatch(batch) if state.batches.contains_key(batch) => {
+        AdminRequest::CancelBatch(batch) if state.batches.contains_key(batch) => {
             out.push(Action::Propose(Command::Stop { batch: *batch, rest }));
         }
-        Question::CancelTask(TaskId { batch, index }) if state.batches.contains_key(batch) => {
+        AdminRequest::CancelTask(TaskId { batch, index }) if state.batches.contains_key(batch) => {
             let (batch, range, failed) = (*batch, TaskRange::new(*index, *index + 1), rest);
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
-        Question::CancelTasks(batch, range) if state.batches.contains_key(batch) => {
+        AdminRequest::CancelTasks(batch, range) if state.batches.contains_key(batch) => {
             let (batch, range, failed) = (*batch, *range, rest);
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
-        Question::CancelGroup(job, group) => {
+        AdminRequest::CancelGroup(job, group) => {
             let (job, group, failed) = (*job, group.clone(), rest);
             out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
         }
-        Question::CancelJob(_)
-        | Question::CancelBatch(_)
-        | Question::CancelTask(_)
-        | Question::CancelTasks(..)
-        | Question::Batches(_)
-        | Question::Usage
-        | Question::Demand(_)
-        | Question::DemandOn { .. }
-        | Question::Dismiss
-        | Question::Drain { .. }
-        | Question::Paths
-        | Question::Inspect(_)
-        | Question::Tasks { .. }
-        | Question::Status
-        | Question::Jobs
-        | Question::Job(_)
-        | Question::Explain(_)
-        | Question::Record { .. }
-        | Question::Notes(_)
-        | Question::Cache(_)
-        | Question::Blobs
-        | Question::Own
-        | Question::Trust(_)
-        | Question::Tokens
-        | Question::Identities
-        | Question::Members
-        | Question::Running
-        | Question::Live(_)
-        | Question::Over
-        | Question::History { .. }
-        | Question::Dashboard { .. }
-        | Question::ChangeMembers(_) => {}
+        AdminRequest::CancelJob(_)
+        | AdminRequest::CancelBatch(_)
+        | AdminRequest::CancelTask(_)
+        | AdminRequest::CancelTasks(..)
+        | AdminRequest::Batches(_)
+        | AdminRequest::Usage
+        | AdminRequest::Demand(_)
+        | AdminRequest::DemandOn { .. }
+        | AdminRequest::Dismiss
+        | AdminRequest::Drain { .. }
+        | AdminRequest::Paths
+        | AdminRequest::Inspect(_)
+        | AdminRequest::Tasks { .. }
+        | AdminRequest::Status
+        | AdminRequest::Jobs
+        | AdminRequest::Job(_)
+        | AdminRequest::Explain(_)
+        | AdminRequest::Record { .. }
+        | AdminRequest::Notes(_)
+        | AdminRequest::Cache(_)
+        | AdminRequest::Blobs
+        | AdminRequest::Own
+        | AdminRequest::Trust(_)
+        | AdminRequest::Tokens
+        | AdminRequest::Identities
+        | AdminRequest::Members
+        | AdminRequest::Running
+        | AdminRequest::Live(_)
+        | AdminRequest::Over
+        | AdminRequest::History { .. }
+        | AdminRequest::Dashboard { .. }
+        | AdminRequest::ChangeMembers(_) => {}
     }
 }
 

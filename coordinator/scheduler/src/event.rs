@@ -7,7 +7,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
 use allhands_common::id::{BatchId, BlobId, SessionId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::wire::admin::Question;
+use allhands_common::wire::admin::AdminRequest;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::FromWorker;
 
@@ -56,10 +56,10 @@ pub enum Event {
     Worker { worker: WorkerId, message: FromWorker },
     /// A worker's connection broke. It counts as lost when it does not come back in time.
     WorkerGone { worker: WorkerId },
-    /// An operator's command. Read-only questions do not come here.
+    /// An operator's command. Read-only requests do not come here.
     Operator {
         /// The name in the certificate.
         name: String,
-        question: Question,
+        request: AdminRequest,
     },
 }

@@ -23,7 +23,7 @@ mod state;
 
 use allhands_common::planted::planted;
 
-pub use action::{Action, Asker};
+pub use action::{Action, Requester};
 pub use command::{Charge, Command, Entry};
 pub use dispatch::{Config, Dispatcher, Ending, Explanation};
 pub use effect::Effect;

@@ -41,7 +41,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheLimits, CacheQuestion, CacheSelection, Caching, RUN_PREFIX,
+    CacheAnswer, CacheKey, CacheLimits, CacheRequest, CacheSelection, Caching, RUN_PREFIX,
 };
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
 use allhands_common::names::blobs_of;
@@ -496,11 +496,11 @@ pub fn has_results(directory: &Path) -> bool {
     Table::path(directory).is_dir()
 }
 
-/// Answers a question directly from the table in `directory`, for all owners. Embedded programs may use it meanwhile.
+/// Serves a request directly from the table in `directory`, for all owners. Embedded programs may use the table meanwhile.
 ///
 /// # Errors
 /// The table cannot be opened.
-pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheAnswer, OpenError> {
+pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheAnswer, OpenError> {
     // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
     let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
@@ -510,14 +510,14 @@ pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheA
     let (answer, answered) = mpsc::channel();
     let responder = Responder::new(move |reply| _ = answer.send(reply));
     let now_ms = machine_ms();
-    match question {
-        CacheQuestion::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),
-        CacheQuestion::Reduce { which, room } => {
+    match request {
+        CacheRequest::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),
+        CacheRequest::Reduce { which, room } => {
             let (since, responder) = (SegmentId(0), Some(responder));
             cache.ask(Request::Reduce { owner: None, which, room, now_ms, since, responder });
         }
         // Keys need an owner.
-        CacheQuestion::Find(_) => {}
+        CacheRequest::Find(_) => {}
     }
     drop(cache);
     Ok(answered.recv().unwrap_or(CacheAnswer::Found(Vec::new())))

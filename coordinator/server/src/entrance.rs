@@ -14,14 +14,14 @@ use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{self, Down, Event};
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::net::link::{Link, LinkError};
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::asker::Asker;
+use crate::requester::Requester;
 use crate::shell::LinkEvent;
 use crate::shell::links::LinkId;
 
@@ -46,7 +46,7 @@ impl<Out, In> From<Channel<Out, In>> for Transport<Out, In> {
     }
 }
 
-/// A handle that passes links and questions to the loop.
+/// A handle that passes links and requests to the loop.
 #[derive(Debug, Clone)]
 pub struct ServerHandle {
     link_events: mpsc::Sender<LinkEvent>,
@@ -110,10 +110,10 @@ impl ServerHandle {
         tell(Event::Down(down)).await;
     }
 
-    /// Answers a question; `None` if the loop has ended.
-    pub async fn ask(&self, asker: Asker, question: Question) -> Option<Answer> {
+    /// Sends an administrative request to the loop and returns its response; `None` if the loop has ended.
+    pub async fn ask(&self, requester: Requester, request: AdminRequest) -> Option<Answer> {
         let (answer, reply) = oneshot::channel();
-        self.link_events.send(LinkEvent::Ask { asker, question, answer }).await.ok()?;
+        self.link_events.send(LinkEvent::Ask { requester, request, answer }).await.ok()?;
         reply.await.ok()
     }
 

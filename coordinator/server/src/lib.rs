@@ -14,7 +14,7 @@
 //! Segments and the coordinator's log are on disk, and survive a crash. Apart from the replicated state, the loop holds only
 //! soft state, which peers send again when they reconnect.
 
-mod asker;
+mod requester;
 pub mod cache;
 mod durability;
 mod entrance;
@@ -25,7 +25,7 @@ pub mod segments;
 mod shell;
 mod start;
 
-pub use asker::Asker;
+pub use requester::Requester;
 pub use durability::Durability;
 pub use entrance::{ServerHandle, Transport};
 pub use shell::history::Recorder;

@@ -30,7 +30,7 @@ use allhands_common::limit::ENTRIES_IN_FLIGHT_MAX;
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::time::Instant;
 use allhands_common::trust::Change;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
@@ -39,7 +39,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::asker::Asker;
+use crate::requester::Requester;
 use crate::cache::{Cache, Request, Table};
 use crate::extent::Extent;
 use crate::log::{
@@ -81,8 +81,8 @@ pub(crate) enum LinkEvent {
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.
     Down { link: LinkId },
-    /// A question of a command or of the dashboard.
-    Ask { asker: Asker, question: Question, answer: oneshot::Sender<Answer> },
+    /// An administrative request from the command line or the dashboard.
+    Ask { requester: Requester, request: AdminRequest, answer: oneshot::Sender<Answer> },
     /// A request to trade a token for a certificate.
     Join { request: JoinRequest, answer: oneshot::Sender<JoinReply> },
     /// All coordinators speak this protocol.

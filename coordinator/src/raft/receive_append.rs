@@ -99,14 +99,14 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
     loop {
         tokio::select! {
             answer = answers.next(), if !asked.is_empty() => {
-                let Some(asker) = asked.pop_front() else { return };
+                let Some(requester) = asked.pop_front() else { return };
                 let (reply, ends) = match answer {
                     Some(Ok(result)) => (PeerReply::Append(result.clone().map_err(Into::into)), result.is_err()),
                     Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe(&fatal) }), true),
                     None => (overtaken("the stream of log entries from the leader was closed"), true),
                 };
-                // The asker may have given up; the entries are appended all the same.
-                drop(asker.send(reply));
+                // The requester may have given up; the entries are appended all the same.
+                drop(requester.send(reply));
                 if ends {
                     return;
                 }

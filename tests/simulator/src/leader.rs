@@ -12,7 +12,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::resident::{FromReader, ToReader, Value};
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
-use allhands_scheduler::Asker;
+use allhands_scheduler::Requester;
 use allhands_scheduler::{Action, Command, Dispatcher, Entry, Event, Located};
 use bytes::Bytes;
 
@@ -126,7 +126,7 @@ impl World {
                 let jobs = replica.state.jobs.keys().copied().collect();
                 self.send_worker(term, worker, ToWorker::Jobs(jobs));
                 self.send_worker(term, worker, ToWorker::AllowDirect);
-                self.tell_reader(term, Asker::Worker(worker), ToReader::Allow);
+                self.tell_reader(term, Requester::Worker(worker), ToReader::Allow);
             }
             Action::Holders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
@@ -259,7 +259,7 @@ impl World {
         match message {
             FromWorker::WantPartner(job) => self.tell_partner(term, number, job),
             FromWorker::Reader(FromReader::WantAddress(of)) => {
-                self.tell_address(term, Asker::Worker(worker), of)
+                self.tell_address(term, Requester::Worker(worker), of)
             }
             FromWorker::Pulse { .. } => self.stats.count("heartbeats without an inventory"),
             FromWorker::WantLink { job } => self.want_link(term, number, job),
@@ -299,10 +299,10 @@ impl World {
         match message {
             FromClient::Attach { .. } => {
                 self.send_client(term, session, ToClient::AllowDirect);
-                self.tell_reader(term, Asker::Session(session), ToReader::Allow);
+                self.tell_reader(term, Requester::Session(session), ToReader::Allow);
             }
             FromClient::Reader(FromReader::WantAddress(of)) => {
-                self.tell_address(term, Asker::Session(session), of)
+                self.tell_address(term, Requester::Session(session), of)
             }
             FromClient::Arguments(worker, ref arguments) => {
                 self.stats.count("arguments passed on by the leader");

@@ -8,7 +8,7 @@ use allhands_common::resident::{Keeper, Resident, ValueId, complete};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::resident::{FromKeeper, ToKeeper, ToReader};
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::Asker;
+use allhands_scheduler::Requester;
 use allhands_scheduler::{Fate, Place};
 use bytes::Bytes;
 
@@ -76,16 +76,16 @@ impl World {
         self.workers[number].agent.is_some() && self.process(number) == keeper
     }
 
-    pub(crate) fn tell_reader(&mut self, term: Term, to: Asker, message: ToReader) {
+    pub(crate) fn tell_reader(&mut self, term: Term, to: Requester, message: ToReader) {
         if self.replicas[self.leaders[term.0 as usize - 1].replica].state.allows_residents() {
             match to {
-                Asker::Worker(id) => self.send_worker(term, id, ToWorker::Reader(message)),
-                Asker::Session(id) => self.send_client(term, id, ToClient::Reader(message)),
+                Requester::Worker(id) => self.send_worker(term, id, ToWorker::Reader(message)),
+                Requester::Session(id) => self.send_client(term, id, ToClient::Reader(message)),
             }
         }
     }
 
-    pub(crate) fn tell_address(&mut self, term: Term, to: Asker, of: WorkerId) {
+    pub(crate) fn tell_address(&mut self, term: Term, to: Requester, of: WorkerId) {
         self.tell_reader(term, to, ToReader::Address(of, Some(holder(number_of(of)))));
     }
 

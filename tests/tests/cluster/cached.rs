@@ -22,14 +22,14 @@ const PROGRAMS: usize = 4;
 /// It takes long enough for everybody to ask, and for a leader to be killed meanwhile.
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
 #[allhands::task(cache(ignore(tally)))]
-fn answer(question: u64, tally: &Path) -> u64 {
+fn answer(request: u64, tally: &Path) -> u64 {
     std::thread::sleep(Duration::from_millis(1500));
     let mut file = std::fs::OpenOptions::new().create(true).append(true).open(tally).unwrap();
     std::io::Write::write_all(&mut file, b".").unwrap();
-    question * 6
+    request * 6
 }
 
-/// Asks the same question again and again, all at the same time.
+/// Asks the same request again and again, all at the same time.
 pub(crate) fn be_caller(directory: &str, tally: &str) {
     let cluster = connect_to(directory);
     let asked: Vec<_> = (0..CALLERS)

@@ -1,5 +1,4 @@
-//! What an operator sees of a program's job, and how he ends it: each answer gives the words of the next
-//! question.
+//! How an operator inspects and ends a program's job. The output of each command has the arguments for the next.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use allhands::prelude::*;
-use allhands_common::caching::CacheQuestion;
+use allhands_common::caching::CacheRequest;
 use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::Dialler;
@@ -12,7 +12,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::{local, place};
 use allhands_common::trust::Change;
-use allhands_common::wire::admin::{Answer, InspectRequest, MemberChange, Question};
+use allhands_common::wire::admin::{Answer, InspectRequest, MemberChange, AdminRequest};
 use serde_json::Value;
 
 use crate::batch::{connect_to, wait_for};
@@ -45,8 +45,8 @@ fn owners(user: &Path) -> [Vec<Value>; 2] {
         .map(|list| jobs[list].as_array().unwrap().iter().map(|job| job["owner"].clone()).collect())
 }
 
-/// Asks the only coordinator without the command, which refuses some questions by itself.
-fn ask_directly(user: &Path, question: Question) -> Answer {
+/// Asks the only coordinator without the command, which refuses some requests by itself.
+fn ask_directly(user: &Path, request: AdminRequest) -> Answer {
     let identity = Identity::load(&user.join("client")).unwrap();
     let places =
         place::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();
@@ -54,9 +54,9 @@ fn ask_directly(user: &Path, question: Question) -> Answer {
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
         let dialler =
             Dialler { endpoint, place: places[0].clone(), purpose: Purpose::Admin, build: "test" };
-        let (link, _connection): (Link<Question, Answer>, _) = dialler.dial().await.unwrap();
+        let (link, _connection): (Link<AdminRequest, Answer>, _) = dialler.dial().await.unwrap();
         let (mut sender, mut receiver) = link.split();
-        sender.say(question).await.unwrap();
+        sender.say(request).await.unwrap();
         sender.flush().await.unwrap();
         Answer::received(receiver.hear().await.unwrap().unwrap())
     })
@@ -95,13 +95,13 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
             assert!(error.contains("does not belong to bob"), "{line}: {error}");
         }
         assert!(owners(&bob).concat().is_empty());
-        let history = |user| match ask_directly(user, Question::History { job: JobId(0), from: 0 })
+        let history = |user| match ask_directly(user, AdminRequest::History { job: JobId(0), from: 0 })
         {
             Answer::History(excerpt) => excerpt.details,
             other => panic!("{other:?}"),
         };
         assert!(!history(&ann).is_empty() && history(&bob).is_empty());
-        let running = ask_directly(&bob, Question::Running);
+        let running = ask_directly(&bob, AdminRequest::Running);
         assert!(matches!(&running, Answer::Summaries(all) if all.jobs.is_empty()), "{running:?}");
     };
 
@@ -122,18 +122,18 @@ pub(crate) fn user_may_not_query_cluster_state() {
     let ann = join(&dev, "ann");
     let (code, _, error) = ask(&ann, "status");
     assert!(code == Some(1) && error.contains("only an admin"), "{error}");
-    for question in [
-        Question::Status,
-        Question::Inspect(InspectRequest::default()),
-        Question::Blobs,
-        Question::Tokens,
-        Question::Identities,
-        Question::Cache(CacheQuestion::Functions),
-        Question::Trust(Change::Revoke { name: "admin".into() }),
-        Question::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
+    for request in [
+        AdminRequest::Status,
+        AdminRequest::Inspect(InspectRequest::default()),
+        AdminRequest::Blobs,
+        AdminRequest::Tokens,
+        AdminRequest::Identities,
+        AdminRequest::Cache(CacheRequest::Functions),
+        AdminRequest::Trust(Change::Revoke { name: "admin".into() }),
+        AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {
-        let answer = ask_directly(&ann, question.clone());
+        let answer = ask_directly(&ann, request.clone());
         let is_refused = matches!(&answer, Answer::Refused(why) if why.contains("only an admin"));
-        assert!(is_refused, "{question:?}: {answer:?}");
+        assert!(is_refused, "{request:?}: {answer:?}");
     }
 }

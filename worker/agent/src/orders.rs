@@ -111,7 +111,7 @@ impl Agent {
             Order::Spread { attempt, slots } => self.spread(attempt, slots),
             Order::Cancel { attempt } => self.cancel(now, attempt, out),
             Order::Committed { attempt, range } => self.settle(attempt, range),
-            Order::Give { owner, given } => self.supply_askers(owner, given, out),
+            Order::Give { owner, given } => self.supply_requesters(owner, given, out),
             Order::NotYet { of } => {
                 let looks = self.looks.remove(&of).unwrap_or_default();
 

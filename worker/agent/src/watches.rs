@@ -1,5 +1,4 @@
-//! Outcomes that tasks watch or poll for without blocking. The leader answers a watch when the outcome exists, and a poll (a
-//! *look*) at once. Answers can be lost, so all open questions are repeated after a registration, and a few at each heartbeat.
+//! Outcomes that tasks watch or poll for without blocking. The leader responds to a watch when the outcome exists, and to a poll at once. Responses can be lost, so all open requests are resent after a registration, and a few at each heartbeat.
 
 use alloc::vec::Vec;
 

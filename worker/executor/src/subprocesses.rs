@@ -68,7 +68,7 @@ impl Subprocesses {
     fn check(&self, now_ms: i64) -> bool {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let had_child = || self.has_child(now_ms) || children::page_faults() != counts.page_faults;
-        // Both a child and a kill are needed, so the cheaper question comes first.
+        // Both a child and a kill are needed, so the cheaper check comes first.
         let is_slow = now_ms < self.slow_until_ms.load(Ordering::Relaxed);
         if is_slow || now_ms - counts.at_ms >= RECOUNT_MS || had_child() {
             let newer = Counts::read();

@@ -1,7 +1,6 @@
 //! Blobs that this worker waits for, and the leader's answers about their holders.
 //!
-//! All waiters for one blob share one question. It is asked for the first waiter, of each new leader, and again
-//! if the named holders fail.
+//! All waiters for one blob share one request. It is sent for the first waiter, to each new leader, and again if the named holders fail.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,15 +15,15 @@ use tokio::sync::{mpsc, watch};
 use super::error::FetchError;
 use super::reporter::BlobReporter;
 
-/// This worker's open questions about holders.
+/// This worker's open requests about holders.
 #[derive(Debug, Clone)]
 pub(super) struct Wants {
-    open: Arc<Mutex<BTreeMap<BlobId, OpenQuestion>>>,
+    open: Arc<Mutex<BTreeMap<BlobId, OpenRequest>>>,
     pub(super) to_leader: mpsc::Sender<FromWorker>,
 }
 
 #[derive(Debug, Default)]
-struct OpenQuestion {
+struct OpenRequest {
     /// The blob's length, according to the first waiter's handle.
     bytes: u64,
     /// The number of waiters.
@@ -49,7 +48,7 @@ impl Wants {
         Self { open: Arc::default(), to_leader }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenQuestion>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenRequest>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -61,7 +60,7 @@ impl Wants {
     ) -> Result<Want, FetchError> {
         let (mut want, first) = {
             let mut open = self.open();
-            let new = || OpenQuestion { bytes: blob.bytes, ..OpenQuestion::default() };
+            let new = || OpenRequest { bytes: blob.bytes, ..OpenRequest::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
             entry.waiting += 1;
             let (answers, changed) = (entry.inquiry.answers(), entry.changed.subscribe());
@@ -88,9 +87,9 @@ impl Wants {
         self.to_leader.send(message).await
     }
 
-    /// All open questions, for a new leader.
+    /// All open requests, for a new leader.
     pub(super) fn all_again(&self) -> Vec<FromWorker> {
-        let again = |(blob, open): (&BlobId, &OpenQuestion)| {
+        let again = |(blob, open): (&BlobId, &OpenRequest)| {
             open.inquiry.asked_anew();
             let blob = BlobRef { id: *blob, bytes: open.bytes };
             FromWorker::WantBlob { blob, pass_on: false }

@@ -30,7 +30,7 @@ pub(crate) enum Heard {
     Holders(Holders),
     Piece(Piece, Bytes),
     Unknown,
-    /// A leader has accepted this worker, and knows none of its questions.
+    /// A leader has accepted this worker, and knows none of its requests.
     NewLeader,
 }
 
@@ -133,7 +133,7 @@ impl Download {
 
     /// Asks the leader for a piece. Also returns the holders that it names with a manifest.
     async fn ask(&mut self, piece: Piece) -> Result<(Bytes, Holders), DownloadError> {
-        // What has come meanwhile concerns earlier questions.
+        // Discard the responses to earlier requests.
         while self.heard.try_recv().is_ok() {}
         loop {
             self.steps.send(Step::Want(self.id, piece)).map_err(|_| DownloadError::Stopped)?;
@@ -142,7 +142,7 @@ impl Download {
                 match self.heard.recv().await.ok_or(DownloadError::Stopped)? {
                     Heard::Holders(named) => holders = named,
                     Heard::Piece(number, bytes) if number == piece => return Ok((bytes, holders)),
-                    // The second answer to a repeated question.
+                    // This is a duplicate response to a request that was resent.
                     Heard::Piece(..) => {}
                     Heard::Unknown => return Err(DownloadError::Unknown),
                     Heard::NewLeader => break,

@@ -29,7 +29,7 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
     }
 }
 
-/// Fetches from a leader that gives what `give` says; the last step and the questions.
+/// Fetches from a leader that gives what `give` says; the last step and the requests.
 async fn fetch_from(
     programs: &mut Programs,
     wanted: Program,
@@ -54,7 +54,7 @@ async fn fetch(programs: &mut Programs, bytes: &[u8]) -> (Step, Vec<Piece>) {
     fetch_from(programs, program(bytes), |piece| piece_of(bytes, piece)).await
 }
 
-async fn question(programs: &mut Programs) -> Piece {
+async fn request(programs: &mut Programs) -> Piece {
     match programs.next().await {
         Step::Want(_, piece) => piece,
         other => panic!("{other:?}"),
@@ -93,10 +93,10 @@ async fn partial_download_resumes_after_a_restart() {
     let mut before = store(directory.path());
     before.fetch(wanted.clone());
     for piece in [Piece::Manifest, Piece::Chunk(0)] {
-        assert_eq!(question(&mut before).await, piece);
+        assert_eq!(request(&mut before).await, piece);
         before.hear(wanted.id, Heard::Piece(piece, piece_of(bytes, piece)));
     }
-    assert_eq!(question(&mut before).await, Piece::Chunk(1));
+    assert_eq!(request(&mut before).await, Piece::Chunk(1));
     drop(before);
     let (step, asked) = fetch(&mut store(directory.path()), bytes).await;
     assert!(matches!(step, Step::Ready(_)));
@@ -159,13 +159,13 @@ async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_prog
     let (mut programs, wanted) = (store(directory.path()), program(b"abc"));
     programs.fetch(wanted.clone());
     let manifest = || Heard::Piece(Piece::Manifest, piece_of(b"abc", Piece::Manifest));
-    assert_eq!(question(&mut programs).await, Piece::Manifest);
+    assert_eq!(request(&mut programs).await, Piece::Manifest);
     programs.hear(wanted.id, manifest());
-    assert_eq!(question(&mut programs).await, Piece::Chunk(0));
+    assert_eq!(request(&mut programs).await, Piece::Chunk(0));
     // A second answer is ignored.
     programs.hear(wanted.id, manifest());
     programs.ask_again();
-    assert_eq!(question(&mut programs).await, Piece::Chunk(0));
+    assert_eq!(request(&mut programs).await, Piece::Chunk(0));
     programs.hear(wanted.id, Heard::Unknown);
     let Step::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
     assert!(message.contains("no coordinator has the program"), "{message}");

@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep_until};
 use super::{TreeError, Trees, blocking};
 use crate::fetch::Fetcher;
 
-/// The first and the longest pause between questions.
+/// The first and the longest pause between requests.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
 
 /// Most packs on their way. Most are short, and each takes several round trips.
 const PACKS_MAX: usize = 32;
 
-/// Most packs in one question. It is repeated, by each worker.
+/// The limit on packs in one request, which every worker sends repeatedly.
 const ASKED_MAX: usize = 256;
 
 pub(super) struct Download<'a> {
@@ -96,7 +96,7 @@ impl<'a> Download<'a> {
                     here.push(item);
                     missing_bytes -= bytes;
                 }
-                // A question for nothing tells the program of the progress.
+                // Even a request for no packs is sent, because it reports progress to the program.
                 asked = self.ask(wanted, missing_bytes) => match asked {
                     Err(_) if is_kept => {}
                     asked => asked?,

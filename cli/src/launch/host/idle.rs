@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::place::ADMIN;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use tokio::time::{Instant, sleep};
 
 use super::{Plan, operator};
@@ -67,11 +67,11 @@ fn end(unused: Duration, timeout: Duration) -> End {
 /// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it keeps results. `None` without
 /// a leader.
 async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
-    let Ok(Answer::Jobs(jobs)) = operator.ask(&Question::Jobs).await else { return None };
+    let Ok(Answer::Jobs(jobs)) = operator.ask(&AdminRequest::Jobs).await else { return None };
     if !jobs.jobs.is_empty() {
         return Some(true);
     }
-    let Ok(Answer::Summaries(over)) = operator.ask(&Question::Over).await else { return None };
+    let Ok(Answer::Summaries(over)) = operator.ask(&AdminRequest::Over).await else { return None };
     let latest = over.jobs.iter().map(|job| job.job).max();
     Some(std::mem::replace(last_job, latest) != latest)
 }

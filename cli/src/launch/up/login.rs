@@ -123,9 +123,9 @@ impl Login {
 
     pub(super) fn ask<T: DeserializeOwned>(
         &mut self,
-        question: &impl Serialize,
+        request: &impl Serialize,
     ) -> anyhow::Result<T> {
-        self.write(format!("{}\n", serde_json::to_string(question)?).as_bytes());
+        self.write(format!("{}\n", serde_json::to_string(request)?).as_bytes());
         self.hear(&[])
     }
 

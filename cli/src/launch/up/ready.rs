@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{self, ADMIN};
-use allhands_common::wire::admin::{Answer, Question, Status};
+use allhands_common::wire::admin::{Answer, AdminRequest, Status};
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
@@ -17,7 +17,7 @@ use crate::output;
 /// How long the hosts may take.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long one question may take. Then the hosts are asked whether a daemon has failed.
+/// How long one request may take. Then the hosts are asked whether a daemon has failed.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
         let (start, mut joined) = (Instant::now(), 0);
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
-            let status = match operator.ask(&Question::Status).await {
+            let status = match operator.ask(&AdminRequest::Status).await {
                 Ok(Answer::Status(status)) => Ok(status),
                 Ok(_) => Err(AskError::Unexpected),
                 Err(error) => Err(error),

@@ -1,4 +1,4 @@
-//! The history of a program without a cluster: one file in the user's cache directory, and a socket for questions while it runs.
+//! The history of a program without a cluster: one file in the user's cache directory, and a socket for requests while it runs.
 //!
 //! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked while the program runs. Its name
 //! has the number by which people know the job, which in this process is job 0. A thread writes it, so tasks never wait for it.
@@ -13,10 +13,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use allhands_common::codec;
 use allhands_common::id::JobId;
 use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::{Exit, Report};
-use allhands_server::{Asker, Recorder, ServerHandle};
+use allhands_server::{Requester, Recorder, ServerHandle};
 use allhands_store::frames::{self, DETAILS, INTERIM, REPORT, SOCKET, SUMMARY};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
@@ -39,7 +39,7 @@ const INTERIM_PAUSE: Duration = Duration::from_secs(1);
 /// How long an ending program waits for the disk.
 const END_MAX: Duration = Duration::from_secs(1);
 
-const QUESTION_BYTES_MAX: u64 = 64 << 10;
+const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
 const OWN_JOB: JobId = JobId(0);
 
@@ -78,7 +78,7 @@ impl History {
         thread.ok().map(|_| Self(records))
     }
 
-    /// Answers questions on `socket`, and writes interim summaries, for as long as the cluster runs.
+    /// Serves requests on `socket`, and writes interim summaries, for as long as the cluster runs.
     pub(super) fn serve(&self, socket: &Path, server: &ServerHandle) {
         if let Ok(listener) = UnixListener::bind(socket) {
             let server = server.clone();
@@ -113,7 +113,7 @@ impl History {
 
     /// `None` if the job is over.
     async fn add_interim(&self, server: &ServerHandle) -> Option<()> {
-        let live = ask(server, Question::Live(OWN_JOB)).await?.into_live()?;
+        let live = ask(server, AdminRequest::Live(OWN_JOB)).await?.into_live()?;
         self.add(Record::Interim(live.summary));
         Some(())
     }
@@ -142,14 +142,14 @@ impl Recorder for History {
     }
 }
 
-async fn ask(server: &ServerHandle, question: Question) -> Option<Answer> {
-    server.ask(Asker::Operator("its user".into()), question).await
+async fn ask(server: &ServerHandle, request: AdminRequest) -> Option<Answer> {
+    server.ask(Requester::Operator("its user".into()), request).await
 }
 
-/// Answers the one question of a connection. The socket's directory admits only this user.
+/// Serves the single request of a connection. Only this user can access the socket's directory.
 async fn answer(mut stream: UnixStream, server: ServerHandle) -> Option<()> {
     let mut bytes = Vec::new();
-    (&mut stream).take(QUESTION_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
+    (&mut stream).take(REQUEST_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
     let answer = ask(&server, codec::decode(&bytes).ok()?).await?;
     bytes.clear();
     codec::encode(&answer.sent(), &mut bytes).ok()?;

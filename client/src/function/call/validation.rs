@@ -4,7 +4,7 @@ use std::fmt;
 use std::slice;
 use std::sync::Arc;
 
-use allhands_common::caching::{CacheAnswer, CacheKey, CacheQuestion, CachedResult};
+use allhands_common::caching::{CacheAnswer, CacheKey, CacheRequest, CachedResult};
 use allhands_executor as executor;
 use allhands_session::thread::PATIENCE;
 
@@ -71,7 +71,7 @@ pub(crate) fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Opti
         return Ok(Vec::new());
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    match cluster.session().ask_cache(CacheQuestion::Find(keys), PATIENCE)? {
+    match cluster.session().ask_cache(CacheRequest::Find(keys), PATIENCE)? {
         CacheAnswer::Found(found) => Ok(found),
         CacheAnswer::Functions { .. } | CacheAnswer::Gone(_) | CacheAnswer::Failed { .. } => {
             Ok(Vec::new())

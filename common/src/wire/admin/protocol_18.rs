@@ -1,10 +1,10 @@
 //! Lets a command inspect a coordinator of protocol 18, which has a separate request for each part
 //! of an [`InspectRequest`].
 
-use super::{Answer, InspectRequest, InspectResponse, Question, WorkerDetails};
+use super::{Answer, InspectRequest, InspectResponse, AdminRequest, WorkerDetails};
 use crate::frame::INSPECT_VERSION;
 
-impl Question {
+impl AdminRequest {
     /// The form in which a link of protocol `version` can carry this. Protocol 18 gives either the
     /// demand or the workers' paths, and the other fields of the response are then missing.
     #[must_use]
@@ -25,7 +25,7 @@ impl Question {
 }
 
 impl Answer {
-    /// The reply to [`Question::Inspect`], in whichever protocol it has come.
+    /// The reply to [`AdminRequest::Inspect`], in whichever protocol it has come.
     pub fn into_inspection(self) -> Option<InspectResponse> {
         match self {
             Self::Inspect(inspection) => Some(inspection),
@@ -64,11 +64,11 @@ mod tests {
             InspectRequest { pool_resources: Some(offer.clone()), ..InspectRequest::default() };
         let arm_pool = InspectRequest { pool_arch: Some("aarch64".into()), ..pool.clone() };
         for (selection, old) in [
-            (workers, Question::Paths),
-            (pool, Question::Demand(offer.clone())),
-            (arm_pool, Question::DemandOn { offer, arch: "aarch64".into() }),
+            (workers, AdminRequest::Paths),
+            (pool, AdminRequest::Demand(offer.clone())),
+            (arm_pool, AdminRequest::DemandOn { offer, arch: "aarch64".into() }),
         ] {
-            let new = Question::Inspect(selection);
+            let new = AdminRequest::Inspect(selection);
             assert_eq!(new.clone().for_protocol(18), old);
             assert_eq!(new.clone().for_protocol(INSPECT_VERSION), new);
         }

@@ -39,15 +39,15 @@ pub struct Config {
     pub redirect: Duration,
     /// How long a request may wait for a chunk that this node is still fetching.
     pub park: Duration,
-    /// The most chunks being read or sent for one asker.
-    pub asker_sends_max: u32,
-    /// The same limit over all askers: 64 MiB.
+    /// The most chunks being read or sent for one requester.
+    pub requester_sends_max: u32,
+    /// The same limit over all requesters: 64 MiB.
     pub total_sends_max: u32,
-    /// The most queued or parked requests of one asker. Several times what a well-behaved asker sends.
-    pub asker_waiting_max: usize,
+    /// The most queued or parked requests of one requester. Several times what a well-behaved requester sends.
+    pub requester_waiting_max: usize,
     /// How long newly arrived chunks are collected before followers are told.
     pub tell: Duration,
-    /// The most blobs that one asker may follow.
+    /// The most blobs that one requester may follow.
     pub follows_max: usize,
 }
 
@@ -68,9 +68,9 @@ impl Default for Config {
             holders_max: 32,
             redirect: Duration::from_secs(1),
             park: Duration::from_secs(2),
-            asker_sends_max: 4,
+            requester_sends_max: 4,
             total_sends_max: 64,
-            asker_waiting_max: 64,
+            requester_waiting_max: 64,
             tell: Duration::from_millis(5),
             follows_max: 256,
         }

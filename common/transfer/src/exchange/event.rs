@@ -70,15 +70,15 @@ pub enum Event {
     /// `peer` cannot be asked: there is no link, or it has ended.
     HolderGone { peer: Peer },
 
-    /// An asker has connected.
-    AskerCame {
+    /// A requester has connected.
+    RequesterConnected {
         peer: Peer,
         /// Whether other nodes can be redirected to it.
         reachable: bool,
     },
-    /// An asker has disconnected.
-    AskerGone { peer: Peer },
-    /// An asker requests a chunk.
+    /// A requester has disconnected.
+    RequesterGone { peer: Peer },
+    /// A requester requests a chunk.
     Asked {
         ticket: Ticket,
         blob: BlobId,
@@ -86,7 +86,7 @@ pub enum Event {
         /// Peers that failed to deliver the chunk.
         failed: Vec<Peer>,
     },
-    /// An asker has cancelled a request.
+    /// A requester has cancelled a request.
     Withdrawn { ticket: Ticket },
     /// A chunk was read and handed to the transport, or it was not here.
     Served {
@@ -94,9 +94,9 @@ pub enum Event {
         /// Whether the chunk was here.
         found: bool,
     },
-    /// An asker subscribes to the chunks that this node has of a blob.
+    /// A requester subscribes to the chunks that this node has of a blob.
     Followed { peer: Peer, blob: BlobId },
-    /// An asker ends that subscription.
+    /// A requester ends that subscription.
     Unfollowed { peer: Peer, blob: BlobId },
     /// The answer to [`Action::LookUp`](super::Action::LookUp).
     Present {

@@ -35,7 +35,7 @@ pub struct Wanted {
     pub local: Option<LocalChunks>,
     /// When the want fails as late.
     pub deadline: Instant,
-    /// The want replaces a damaged chunk. Askers are not parked for that chunk, because it may have to come from them.
+    /// Whether the want replaces a damaged chunk. Requests for that chunk are not parked, because it may have to come from their senders.
     pub repair: bool,
     /// The named holders may be fetching the blob themselves. Chunks are then requested from front to back, as they arrive
     /// there, and from no other node.
@@ -127,7 +127,7 @@ impl Fetcher {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
-    /// Whether an asker may be parked until this chunk arrives. None may while a write hangs: it would wait for ever.
+    /// Whether a request may be parked until this chunk arrives. False while a disk write hangs, since the request would wait for ever.
     pub(super) fn is_promised(
         &self,
         config: &Config,

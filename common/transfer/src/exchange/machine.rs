@@ -20,7 +20,7 @@ pub struct Exchange {
 pub struct Violation(pub(super) String);
 
 impl Exchange {
-    /// Starts without wants, holders or askers.
+    /// Starts without wants, holders or requesters.
     pub fn new(config: Config) -> Self {
         Self { config, fetcher: Fetcher::new(), server: Server::new() }
     }
@@ -52,8 +52,8 @@ impl Exchange {
             }
             Event::Coming { peer } => fetcher.coming(now, peer),
             Event::HolderGone { peer } => fetcher.holder_gone(config, now, peer),
-            Event::AskerCame { peer, reachable } => server.came(peer, reachable),
-            Event::AskerGone { peer } => server.gone(peer),
+            Event::RequesterConnected { peer, reachable } => server.came(peer, reachable),
+            Event::RequesterGone { peer } => server.gone(peer),
             Event::Asked { ticket, blob, chunk, failed } => {
                 server.asked(config, now, ticket, (blob, chunk), failed, out);
             }

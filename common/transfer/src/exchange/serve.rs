@@ -1,8 +1,6 @@
 //! The serving half of the exchange.
 //!
-//! A chunk that was just sent is not sent again: later askers are redirected to earlier ones, forming a binary tree (see
-//! `recent`). So a chunk that all nodes want leaves this node about once a second. A request for a chunk that this node is
-//! still fetching is *parked* until the chunk arrives.
+//! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones, forming a binary tree (see `redirects`). So a chunk that all nodes want leaves this node about once a second. A request for a chunk that this node is still fetching is *parked* until the chunk arrives.
 
 mod adverts;
 mod recent;
@@ -24,7 +22,7 @@ type ChunkKey = (BlobId, u32);
 
 /// A connected peer that may request chunks.
 #[derive(Debug)]
-struct Asker {
+struct Requester {
     /// Whether other nodes can be redirected to it.
     reachable: bool,
     /// Queued requests, oldest first.
@@ -48,7 +46,7 @@ struct Parked {
     until: Instant,
 }
 
-impl Asker {
+impl Requester {
     /// Whether a request with this id is still unanswered.
     fn has_asked(&self, request: u64) -> bool {
         self.sending.contains_key(&request)
@@ -59,8 +57,8 @@ impl Asker {
 
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    askers: BTreeMap<Peer, Asker>,
-    /// Askers with queued requests, in round-robin order.
+    requesters: BTreeMap<Peer, Requester>,
+    /// Requesters with queued requests, in round-robin order.
     turn: VecDeque<Peer>,
     /// Parked requests, by the chunk that they wait for.
     parked: BTreeMap<ChunkKey, BTreeSet<Ticket>>,
@@ -82,20 +80,20 @@ impl Server {
     pub(super) fn came(&mut self, peer: Peer, reachable: bool) {
         self.gone(peer);
         let (queue, sending, parked) = (VecDeque::new(), BTreeMap::new(), BTreeMap::new());
-        self.askers.insert(peer, Asker { reachable, queue, sending, parked });
+        self.requesters.insert(peer, Requester { reachable, queue, sending, parked });
     }
 
     pub(super) fn gone(&mut self, peer: Peer) {
         self.adverts.gone(peer);
-        let Some(asker) = self.askers.remove(&peer) else { return };
+        let Some(requester) = self.requesters.remove(&peer) else { return };
         self.turn.retain(|other| *other != peer);
-        self.sending -= u32::try_from(asker.sending.len()).unwrap_or(u32::MAX);
-        for (request, parked) in &asker.parked {
+        self.sending -= u32::try_from(requester.sending.len()).unwrap_or(u32::MAX);
+        for (request, parked) in &requester.parked {
             unpark(&mut self.parked, parked.key, Ticket { peer, request: *request });
         }
-        let queued = asker.queue.into_iter().map(|(_, key)| key);
-        let sending = asker.sending.into_values().map(|sending| sending.key);
-        let parked = asker.parked.into_values().map(|parked| parked.key);
+        let queued = requester.queue.into_iter().map(|(_, key)| key);
+        let sending = requester.sending.into_values().map(|sending| sending.key);
+        let parked = requester.parked.into_values().map(|parked| parked.key);
         let waiting = queued.chain(sending).chain(parked);
         waiting.for_each(|key| self.recent.withdraw(key, peer));
     }
@@ -109,20 +107,20 @@ impl Server {
         failed: Vec<Peer>,
         out: &mut Vec<Action>,
     ) {
-        let askers = &self.askers;
-        let Some(asker) = askers.get(&ticket.peer) else { return };
-        if asker.has_asked(ticket.request) {
-            // The asker reused a request id. It gets one answer.
+        let requesters = &self.requesters;
+        let Some(requester) = requesters.get(&ticket.peer) else { return };
+        if requester.has_asked(ticket.request) {
+            // The requester reused a request id. It gets one answer.
             return;
         }
         let usable = |peer: Peer| {
-            !failed.contains(&peer) && askers.get(&peer).is_some_and(|asker| asker.reachable)
+            !failed.contains(&peer) && requesters.get(&peer).is_some_and(|requester| requester.reachable)
         };
         if let Some(to) = self.recent.redirect_target(now, key, ticket.peer, &usable) {
             out.push(Action::Redirect { ticket, to });
             return;
         }
-        if asker.queue.len() + asker.parked.len() >= config.asker_waiting_max {
+        if requester.queue.len() + requester.parked.len() >= config.requester_waiting_max {
             out.push(Action::Refuse { ticket, why: Refused::Busy });
             return;
         }
@@ -133,25 +131,25 @@ impl Server {
     }
 
     fn queue(&mut self, ticket: Ticket, key: ChunkKey) {
-        let Some(asker) = self.askers.get_mut(&ticket.peer) else { return };
-        asker.queue.push_back((ticket.request, key));
+        let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
+        requester.queue.push_back((ticket.request, key));
         if !self.turn.contains(&ticket.peer) {
             self.turn.push_back(ticket.peer);
         }
     }
 
     pub(super) fn withdrawn(&mut self, ticket: Ticket) {
-        let Some(asker) = self.askers.get_mut(&ticket.peer) else { return };
-        if let Some(parked) = asker.parked.remove(&ticket.request) {
+        let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
+        if let Some(parked) = requester.parked.remove(&ticket.request) {
             unpark(&mut self.parked, parked.key, ticket);
             self.recent.withdraw(parked.key, ticket.peer);
         }
         // A chunk that is already being sent is not recalled.
-        if let Some(at) = asker.queue.iter().position(|(request, _)| *request == ticket.request)
-            && let Some((_, key)) = asker.queue.remove(at)
+        if let Some(at) = requester.queue.iter().position(|(request, _)| *request == ticket.request)
+            && let Some((_, key)) = requester.queue.remove(at)
         {
             self.recent.withdraw(key, ticket.peer);
-            if asker.queue.is_empty() {
+            if requester.queue.is_empty() {
                 self.turn.retain(|peer| *peer != ticket.peer);
             }
         }
@@ -166,8 +164,8 @@ impl Server {
         coming: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
-        let Some(asker) = self.askers.get_mut(&ticket.peer) else { return };
-        let Some(Sending { key, came }) = asker.sending.remove(&ticket.request) else { return };
+        let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
+        let Some(Sending { key, came }) = requester.sending.remove(&ticket.request) else { return };
         self.sending -= 1;
         if found {
             self.recent.served(key, ticket.peer, now + config.redirect);
@@ -175,7 +173,7 @@ impl Server {
             self.queue(ticket, key);
         } else if coming(key.0, key.1) {
             let until = now + config.park;
-            asker.parked.insert(ticket.request, Parked { key, until });
+            requester.parked.insert(ticket.request, Parked { key, until });
             self.parked.entry(key).or_default().insert(ticket);
         } else {
             self.recent.withdraw(key, ticket.peer);
@@ -187,11 +185,11 @@ impl Server {
     pub(super) fn arrived(&mut self, config: &Config, now: Instant, blob: BlobId, chunk: u32) {
         self.adverts.arrived(now + config.tell, blob, chunk);
         // A read that is under way may have just missed it.
-        let sending = self.askers.values_mut().flat_map(|asker| asker.sending.values_mut());
+        let sending = self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
         sending.filter(|one| one.key == (blob, chunk)).for_each(|one| one.came = true);
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
-            if let Some(asker) = self.askers.get_mut(&ticket.peer) {
-                asker.parked.remove(&ticket.request);
+            if let Some(requester) = self.requesters.get_mut(&ticket.peer) {
+                requester.parked.remove(&ticket.request);
             }
             self.queue(ticket, (blob, chunk));
         }
@@ -205,10 +203,10 @@ impl Server {
         blob: BlobId,
         out: &mut Vec<Action>,
     ) {
-        let askers = &self.askers;
-        let Some(asker) = askers.get(&peer) else { return };
-        let reachable = |peer: Peer| askers.get(&peer).is_some_and(|asker| asker.reachable);
-        if self.adverts.followed(config, now, peer, blob, asker.reachable, &reachable) {
+        let requesters = &self.requesters;
+        let Some(requester) = requesters.get(&peer) else { return };
+        let reachable = |peer: Peer| requesters.get(&peer).is_some_and(|requester| requester.reachable);
+        if self.adverts.followed(config, now, peer, blob, requester.reachable, &reachable) {
             out.push(Action::LookUp { blob, peer });
         }
     }
@@ -242,41 +240,40 @@ impl Server {
         let mut skipped = 0;
         while self.sending < config.total_sends_max && skipped < self.turn.len() {
             let Some(peer) = self.turn.pop_front() else { break };
-            let Some(asker) = self.askers.get_mut(&peer) else { continue };
-            if asker.sending.len() >= config.asker_sends_max as usize {
+            let Some(requester) = self.requesters.get_mut(&peer) else { continue };
+            if requester.sending.len() >= config.requester_sends_max as usize {
                 self.turn.push_back(peer);
                 skipped += 1;
                 continue;
             }
             skipped = 0;
-            let Some((request, key)) = asker.queue.pop_front() else { continue };
-            asker.sending.insert(request, Sending { key, came: false });
+            let Some((request, key)) = requester.queue.pop_front() else { continue };
+            requester.sending.insert(request, Sending { key, came: false });
             self.sending += 1;
             let ticket = Ticket { peer, request };
             out.push(Action::Serve { ticket, blob: key.0, chunk: key.1 });
-            if !asker.queue.is_empty() {
+            if !requester.queue.is_empty() {
                 self.turn.push_back(peer);
             }
         }
-        let parked = self.askers.values().flat_map(|asker| asker.parked.values());
+        let parked = self.requesters.values().flat_map(|requester| requester.parked.values());
         let parked = parked.map(|parked| parked.until);
         self.wake = parked.chain(self.adverts.due()).min();
     }
 
-    /// Refuses requests that were parked for too long, because a silent node is taken for dead. If the chunk is still being
-    /// fetched the answer is `Busy`, and the asker tries again.
+    /// Refuses requests that were parked for too long, because the requester would take further silence for a failure. If the chunk is still being fetched, the response is `Busy`, and the requester tries again.
     fn unpark_overdue(
         &mut self,
         now: Instant,
         coming: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
-        for (peer, asker) in &mut self.askers {
-            let over = asker.parked.iter().filter(|(_, parked)| parked.until <= now);
+        for (peer, requester) in &mut self.requesters {
+            let over = requester.parked.iter().filter(|(_, parked)| parked.until <= now);
             let over: Vec<(u64, ChunkKey)> =
                 over.map(|(request, parked)| (*request, parked.key)).collect();
             for (request, key) in over {
-                asker.parked.remove(&request);
+                requester.parked.remove(&request);
                 let ticket = Ticket { peer: *peer, request };
                 unpark(&mut self.parked, key, ticket);
                 self.recent.withdraw(key, *peer);
@@ -288,25 +285,25 @@ impl Server {
 
     pub(super) fn check(&self, config: &Config) -> Result<(), Violation> {
         let wrong = |what: &str| Err(Violation(what.to_owned()));
-        let sending: usize = self.askers.values().map(|asker| asker.sending.len()).sum();
+        let sending: usize = self.requesters.values().map(|requester| requester.sending.len()).sum();
         if sending != self.sending as usize || self.sending > config.total_sends_max {
             return wrong(
                 "the counter of chunks being sent differs from their actual number, or exceeds \
                  the limit",
             );
         }
-        let parked: usize = self.askers.values().map(|asker| asker.parked.len()).sum();
+        let parked: usize = self.requesters.values().map(|requester| requester.parked.len()).sum();
         if parked != self.parked.values().map(BTreeSet::len).sum::<usize>() {
             return wrong(
                 "the per-peer and per-chunk lists of waiting requests differ in their total \
                  length",
             );
         }
-        for (peer, asker) in &self.askers {
-            if asker.sending.len() > config.asker_sends_max as usize {
+        for (peer, requester) in &self.requesters {
+            if requester.sending.len() > config.requester_sends_max as usize {
                 return wrong("too many chunks are in flight to one peer");
             }
-            if asker.queue.is_empty() == self.turn.contains(peer) {
+            if requester.queue.is_empty() == self.turn.contains(peer) {
                 return wrong(
                     "a peer must be in the round-robin send queue if and only if it has queued \
                      requests",

@@ -58,16 +58,16 @@ impl Lender for InPlace {
 async fn store_gets_a_blob_from_another_store_on_the_same_machine() {
     let machine = tempfile::tempdir().unwrap();
     let start = |cluster, quota| start(&machine, cluster, quota, of_store);
-    let (lender, asker) = (start(CLUSTER, 1 << 30), start(CLUSTER, 1 << 30));
+    let (lender, requester) = (start(CLUSTER, 1 << 30), start(CLUSTER, 1 << 30));
     let (small, stranger) = (start(CLUSTER, 2 * CHUNK), start(ClusterId([8; 16]), 1 << 30));
     let blob = BlobRef { id: lender.store.put_bytes(&content()).unwrap().id(), bytes: BYTES };
     assert!(stranger.neighbours.fetch(blob, 0..BYTES).await.is_none());
     let longer = BlobRef { bytes: BYTES + 1, ..blob };
-    assert!(asker.neighbours.fetch(longer, 0..BYTES).await.is_none(), "its handle lies");
+    assert!(requester.neighbours.fetch(longer, 0..BYTES).await.is_none(), "its handle lies");
     // Where there is no room for all of it there is for what is wanted.
     let part = small.neighbours.fetch(blob, 5..CHUNK).await.unwrap();
     assert_eq!(part.blob().present().into_iter().flatten().collect::<Vec<_>>(), [0]);
-    let all = asker.neighbours.fetch(blob, 5..CHUNK).await.unwrap();
+    let all = requester.neighbours.fetch(blob, 5..CHUNK).await.unwrap();
     drop(lender);
     assert!(*all.blob().map(0..BYTES).unwrap() == content());
 }
@@ -79,11 +79,11 @@ async fn blob_in_a_writable_file_on_the_same_machine_is_copied_instead_of_hard_l
     file.write_all_at(&content(), 0).unwrap();
     let lender = Arc::new(InPlace(file.try_clone().unwrap()));
     let lender = start(&machine, CLUSTER, 1 << 30, |_| lender);
-    let asker = start(&machine, CLUSTER, 1 << 30, of_store);
+    let requester = start(&machine, CLUSTER, 1 << 30, of_store);
     let blob = BlobRef { id: Manifest::of(&content()).unwrap().id(), bytes: BYTES };
-    let part = asker.neighbours.fetch(blob, CHUNK..2 * CHUNK).await.unwrap();
+    let part = requester.neighbours.fetch(blob, CHUNK..2 * CHUNK).await.unwrap();
     file.write_all_at(b"changed", 0).unwrap();
-    assert!(asker.neighbours.fetch(blob, 0..5).await.is_none());
+    assert!(requester.neighbours.fetch(blob, 0..5).await.is_none());
     assert!(
         *part.blob().map(CHUNK..2 * CHUNK).unwrap()
             == content()[CHUNK as usize..][..CHUNK as usize]
@@ -94,24 +94,24 @@ async fn blob_in_a_writable_file_on_the_same_machine_is_copied_instead_of_hard_l
 #[tokio::test]
 async fn unresponsive_store_on_the_same_machine_is_asked_only_once() {
     let machine = tempfile::tempdir().unwrap();
-    let mut asker = start(&machine, CLUSTER, 1 << 30, of_store);
+    let mut requester = start(&machine, CLUSTER, 1 << 30, of_store);
     // The system takes the connections of a process that is stopped, and nobody answers.
     let stopped = [(); 2].map(|()| {
         let directory = Directory::within(machine.path()).unwrap();
-        let socket = directory.path().join(&asker.neighbours.socket);
+        let socket = directory.path().join(&requester.neighbours.socket);
         (std::os::unix::net::UnixListener::bind(socket).unwrap(), directory)
     });
     let unknown = BlobRef { id: BlobId([1; 32]), bytes: 3 };
-    asker.neighbours.silence = Duration::from_millis(100);
-    assert!(asker.neighbours.fetch(unknown, 0..3).await.is_none());
-    asker.neighbours.silence = AMPLE;
+    requester.neighbours.silence = Duration::from_millis(100);
+    assert!(requester.neighbours.fetch(unknown, 0..3).await.is_none());
+    requester.neighbours.silence = AMPLE;
     let lender = start(&machine, CLUSTER, 1 << 30, of_store);
     for content in [&b"one"[..], b"two"] {
         let blob = lender.store.put_bytes(content).unwrap();
         let reference = BlobRef { id: blob.id(), bytes: 3 };
-        assert!(asker.neighbours.fetch(reference, 0..3).await.is_some());
+        assert!(requester.neighbours.fetch(reference, 0..3).await.is_some());
     }
-    assert!(asker.neighbours.fetch(unknown, 0..3).await.is_none());
+    assert!(requester.neighbours.fetch(unknown, 0..3).await.is_none());
     for (listener, _) in &stopped {
         listener.set_nonblocking(true).unwrap();
         listener.accept().unwrap();

@@ -125,7 +125,7 @@ pub(super) async fn keep_manifest(
     }
 }
 
-/// Reads a chunk for an asker. A read error counts as absent.
+/// Reads a chunk for a requester. A read error counts as absent.
 pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found {
     let read = blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
@@ -142,7 +142,7 @@ pub(super) async fn present(store: Store, blob: BlobId) -> ChunkSet {
     })
 }
 
-/// Reads a page of a manifest for an asker: the blob's length, and chunk ids from `first` on.
+/// Reads a page of a manifest for a requester: the blob's length, and chunk ids from `first` on.
 pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Option<(u64, Bytes)> {
     let page = blocking(move || {
         let Some(manifest) = store.manifest(blob)? else { return Ok(None) };

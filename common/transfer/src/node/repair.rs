@@ -1,6 +1,6 @@
 //! Refetches a chunk that was found damaged while serving it.
 //!
-//! The asker will soon get the chunk from another holder, so this node requests it from the asker. In case that fails, the
+//! The requester will soon get the chunk from another holder, so this node requests it from the requester. In case that fails, the
 //! damage is also reported: the report's reader may know other holders ([`Transfer::fetch`](super::Transfer)).
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use super::{Fetch, WantIds};
 /// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
 const REPAIRS_MAX: usize = 64;
 
-/// How often the chunk is requested, a second apart: the asker has to get it first.
+/// How often the chunk is requested, a second apart: the requester has to get it first.
 const TRIES_MAX: u32 = 10;
 
 const PAUSE: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use super::shell::Input;
 use super::traffic::Counter;
 use crate::exchange::{Event, Peer, Ticket};
 
-/// The capacity of a link's answer queue. The exchange bounds chunks; adverts, redirects and refusals come on top. An asker
+/// The capacity of a link's answer queue. The exchange bounds chunks; adverts, redirects and refusals come on top. A requester
 /// that lets the queue fill up is dropped.
 pub(super) const ANSWERS_MAX: usize = 1024;
 
@@ -93,7 +93,7 @@ pub(super) async fn connection(
             ),
         }
     }
-    // This closes the links' answer queues, which tells the loop that their askers are gone.
+    // This closes the links' answer queues, which tells the loop that their requesters are gone.
     links.shutdown().await;
     // Fails only if the loop has ended.
     let _ = inputs.send(Input::Disconnected(peer)).await;
@@ -116,7 +116,7 @@ async fn link(
     };
     if let Some(answers) = name.upgrade() {
         // Fails only if the loop has ended.
-        let _ = inputs.send(Input::AskerEnded { peer, answers }).await;
+        let _ = inputs.send(Input::RequesterLinkEnded { peer, answers }).await;
     }
     ended.map_err(Into::into)
 }
@@ -130,7 +130,7 @@ async fn read(
     let name = answers.downgrade();
     let mut first = Some(answers);
     while let Some(ask) = receiver.hear().await? {
-        // The loop drops the sender if the asker does not read its answers, or has opened another link.
+        // The loop drops the sender if the requester does not read its answers, or has opened another link.
         let Some(answers) = first.take().or_else(|| name.upgrade()) else { break };
         if inputs.send(Input::Asked { peer, ask, answers }).await.is_err() {
             break;

@@ -70,7 +70,7 @@ pub(super) enum Input {
     Reserved { want: Want, blob: BlobId, reserved: Result<Opened, StoreError> },
 
     Asked { peer: Peer, ask: Ask, answers: mpsc::Sender<Outgoing> },
-    AskerEnded { peer: Peer, answers: mpsc::Sender<Outgoing> },
+    RequesterLinkEnded { peer: Peer, answers: mpsc::Sender<Outgoing> },
     ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: Found },
     ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
     Repaired { blob: BlobId, chunk: u32 },
@@ -78,7 +78,7 @@ pub(super) enum Input {
     Happened(Event),
 }
 
-/// The link on which a request arrived. An asker may reconnect during a read, and reuse request ids on its new link.
+/// The link on which a request arrived. A requester may reconnect during a read, and reuse request ids on its new link.
 type ReplyLink = mpsc::WeakSender<Outgoing>;
 
 /// An open link to a holder.
@@ -157,14 +157,14 @@ pub(super) struct Shell {
     asking: BTreeMap<Peer, Asking>,
     /// Peers whose last dial failed.
     undialled: BTreeSet<Peer>,
-    askers: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
+    requesters: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
     links: u64,
     /// Receives the direct links that peers open.
     direct: Option<mpsc::Sender<Applicant>>,
     repairs: Repairs,
     want_ids: WantIds,
     counter: Counter,
-    /// The number of manifest pages being read for askers.
+    /// The number of manifest pages being read for requesters.
     manifests_read: usize,
     /// Running [`Action::LookUp`]s.
     look_ups: BTreeSet<(Peer, BlobId)>,
@@ -198,7 +198,7 @@ impl Shell {
             blobs: BTreeMap::new(),
             asking: BTreeMap::new(),
             undialled: BTreeSet::new(),
-            askers: BTreeMap::new(),
+            requesters: BTreeMap::new(),
             links: 0,
             direct: None,
             repairs: Repairs::default(),

@@ -208,7 +208,7 @@ async fn client_may_not_fetch_from_a_client() {
     assert!(matches!(source, Refusal::Role { opener: Role::Client, .. }), "{source}");
 }
 
-/// Who has started again numbers its questions anew: it gets nothing of what was read for it before.
+/// Who has started again numbers its requests anew: it gets nothing of what was read for it before.
 #[tokio::test(flavor = "multi_thread")]
 async fn reconnected_peer_gets_no_answers_to_its_earlier_requests() {
     let cluster = Cluster::new();

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use allhands_common::caching::{CacheAnswer, CacheQuestion};
-use allhands_common::wire::admin::{Answer, OwnView, Question, Status};
+use allhands_common::caching::{CacheAnswer, CacheRequest};
+use allhands_common::wire::admin::{Answer, OwnView, AdminRequest, Status};
 use allhands_coordinator::Observer;
 use allhands_history::words::{count, duration};
 use axum::Extension;
@@ -27,7 +27,7 @@ pub(super) async fn workers(
     check(&site, &viewer)?;
     let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
     status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
-    let loads: BTreeMap<_, _> = match site.ask(&viewer, Question::Usage).await {
+    let loads: BTreeMap<_, _> = match site.ask(&viewer, AdminRequest::Usage).await {
         Ok(Answer::Usage(usage)) => {
             usage.workers.into_iter().map(|(id, _, load)| (id, load)).collect()
         }
@@ -70,11 +70,11 @@ pub(super) async fn data(
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
     check(&site, &viewer)?;
-    let Answer::Blobs(mut all) = site.ask(&viewer, Question::Blobs).await? else {
+    let Answer::Blobs(mut all) = site.ask(&viewer, AdminRequest::Blobs).await? else {
         return Err(Problem::no_leader());
     };
     all.blobs.sort_by_key(|blob| Reverse(blob.bytes));
-    let cache = site.ask(&viewer, Question::Cache(CacheQuestion::Functions)).await?;
+    let cache = site.ask(&viewer, AdminRequest::Cache(CacheRequest::Functions)).await?;
     let body = html! {
         h2 { "Arrays and large results" small { (count(all.blobs.len() as u64 + all.more)) " in all" } }
         (table(&["Blob", "#Size", "On workers", "Offered by", "#Workers waiting"], html! {
@@ -118,7 +118,7 @@ pub(super) async fn coordinators(
     let observer = check(&site, &viewer)?;
     let members = observer.members().all;
     let own = members.iter().map(async |one| {
-        match observer.ask_at(one.coordinator, viewer.name(), Question::Own).await? {
+        match observer.ask_at(one.coordinator, viewer.name(), AdminRequest::Own).await? {
             Answer::Own(own) => Some(own),
             _ => None,
         }
@@ -159,7 +159,7 @@ fn state(own: &OwnView) -> &'static str {
 }
 
 async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
-    match site.ask(viewer, Question::Status).await {
+    match site.ask(viewer, AdminRequest::Status).await {
         Ok(Answer::Status(status)) => Some(status),
         _ => None,
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::Question;
+use allhands_common::wire::admin::AdminRequest;
 use allhands_history::Run;
 use allhands_history::progress::exit_text;
 use allhands_history::words::count;
@@ -101,7 +101,7 @@ pub(super) async fn cancel(
     Path(job): Path<JobId>,
 ) -> Result<Redirect, Problem> {
     site.with_run(viewer.clone(), job, |_, viewer| may_cancel(viewer)).await??;
-    site.ask(&viewer, Question::CancelJob(job)).await?;
+    site.ask(&viewer, AdminRequest::CancelJob(job)).await?;
     Ok(Redirect::to(&format!("/jobs/{job}")))
 }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::progress::exit_text;
 use allhands_history::words::{count, headline, short};
@@ -53,7 +53,7 @@ pub(super) async fn page(
     Extension(viewer): Extension<Viewer>,
     Query(params): Query<Params>,
 ) -> Page {
-    let (mut jobs, problem) = match site.ask(&viewer, Question::Running).await {
+    let (mut jobs, problem) = match site.ask(&viewer, AdminRequest::Running).await {
         Ok(Answer::Summaries(running)) => {
             site.catch_up().await;
             (

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use allhands_common::id::JobId;
 use allhands_common::resources::Size;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
 use allhands_history::words::{duration, short};
@@ -21,7 +21,7 @@ const ROWS: usize = 12;
 
 /// Empty if the leader does not say. The caller checks that `viewer` may see the job.
 pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
-    match site.ask(viewer, Question::Tasks { job, take_stacks: false }).await {
+    match site.ask(viewer, AdminRequest::Tasks { job, take_stacks: false }).await {
         Ok(Answer::Tasks(running)) => running,
         _ => RunningTasks::default(),
     }
@@ -45,7 +45,7 @@ pub(super) async fn stacks(
 ) -> Result<Page, Problem> {
     // Only who sees the job may disturb its tasks.
     site.with_run(viewer.clone(), job, |_, _| ()).await?;
-    let running = with_stacks(job, |question| site.ask(&viewer, question)).await?;
+    let running = with_stacks(job, |request| site.ask(&viewer, request)).await?;
     let body = html! {
         h2 { "Stacks" small { "innermost call first" @if running.is_cut { "; only the oldest tasks are shown" } } }
         @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use allhands_common::id::{JobId, TaskId};
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::history::{QueuedFor, Span};
 use allhands_history::phase::bars;
 use allhands_history::words::{count, headline};
@@ -29,7 +29,7 @@ pub(super) async fn page(
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Page, Problem> {
     let task = task.parse().map_err(|_| unknown())?;
-    let answer = site.ask(&viewer, Question::Explain(task)).await;
+    let answer = site.ask(&viewer, AdminRequest::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
         // Use the leader's answer only for a task of this job: the viewer may not be allowed to see others.
         let recorded = run.explain(task).ok_or_else(unknown)?;
@@ -102,7 +102,7 @@ pub(super) async fn cancel(
     if site.with_run(viewer.clone(), job, move |run, _| run.tries(task).is_empty()).await? {
         return Err(unknown());
     }
-    site.ask(&viewer, Question::CancelTask(task)).await?;
+    site.ask(&viewer, AdminRequest::CancelTask(task)).await?;
     Ok(Redirect::to(&task_link(job, task)))
 }
 

@@ -40,7 +40,7 @@ use bytes::Bytes;
 
 use super::clients::Clients;
 use super::handlers::BlobHandler;
-use crate::{Action, Asker};
+use crate::{Action, Requester};
 use keeps::ClaimedBlob;
 use locations::ChunkLocations;
 use needs::Needs;
@@ -83,7 +83,7 @@ pub(super) struct Blobs {
     /// Per node name, the workers that received corrupt bytes from it.
     corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
     /// Nodes that cannot reach holders, and until when their blobs are relayed.
-    relayed_until: SortedMap<Asker, Instant>,
+    relayed_until: SortedMap<Requester, Instant>,
     /// When a node that others may have tried to reach was last lost.
     last_loss: Option<Instant>,
     /// Which chunks went to which worker with its tasks.

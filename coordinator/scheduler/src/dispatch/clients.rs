@@ -22,7 +22,7 @@ use super::timers::{Silence, Timers};
 use super::view::messages::MessageBudget;
 use super::{Config, Dispatcher, Timer, cancelled};
 use crate::state::Batch;
-use crate::{Action, Asker, Command, State};
+use crate::{Action, Requester, Command, State};
 use deliver::Delivery;
 
 /// The clients, and what each of them is owed.
@@ -452,7 +452,7 @@ impl Dispatcher {
                 Command::DropValues { batch, tasks }
             }
             FromClient::Reader(FromReader::Want(ids)) => {
-                return self.values.want(state, (Asker::Session(session), Some(&owner)), ids, out);
+                return self.values.want(state, (Requester::Session(session), Some(&owner)), ids, out);
             }
             FromClient::Append { .. }
             | FromClient::Dropped { .. }
@@ -469,7 +469,7 @@ impl Dispatcher {
             // The shell answers this.
             FromClient::AskCache { .. } => return,
             FromClient::WantBlob { blob, pass_on } => {
-                if !self.blob_handler().try_relay(now, Asker::Session(session), blob, pass_on, out)
+                if !self.blob_handler().try_relay(now, Requester::Session(session), blob, pass_on, out)
                 {
                     self.blob_handler().session_wants(session, blob, out);
                 }

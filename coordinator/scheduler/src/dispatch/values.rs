@@ -19,7 +19,7 @@ use allhands_common::wire::worker::Order;
 
 use super::timers::{Timer, Timers};
 use super::workers::Workers;
-use crate::action::{Action, Asker};
+use crate::action::{Action, Requester};
 use crate::command::Command;
 use crate::state::{LongValue, Place, State};
 
@@ -38,7 +38,7 @@ pub(super) struct Values {
     /// Keepers that have answered without the value.
     lacking: BTreeSet<(TaskId, Keeper)>,
     /// Who waits for a value to be stored.
-    readers: BTreeMap<ValueId, SortedSet<Asker>>,
+    readers: BTreeMap<ValueId, SortedSet<Requester>>,
     /// The workers that have fetched a long value for their tasks.
     fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
     /// Whether [`Self::tend`] may find something to do.
@@ -139,7 +139,7 @@ impl Values {
     pub(super) fn want(
         &mut self,
         state: &State,
-        (to, owner): (Asker, Option<&str>),
+        (to, owner): (Requester, Option<&str>),
         ids: Vec<ValueId>,
         out: &mut Vec<Action>,
     ) {

@@ -81,7 +81,7 @@ impl State {
     }
 }
 
-/// The failure for an unfinished task, which is located only if the asker would wait for itself.
+/// The failure for an unfinished task. Such a task is located only when the requester would wait for itself.
 fn circle(task: TaskId) -> Located {
     let what = match task.segment_number() {
         Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),

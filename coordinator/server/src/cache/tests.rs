@@ -25,7 +25,7 @@ fn config(directory: &Path, bytes_max: u64) -> Config {
     Config { directory, bytes_max, namespace_bytes_max: u64::MAX, local_store: None }
 }
 
-/// What the cache says next that is an answer to a question.
+/// Waits for the cache's next lookup result.
 fn next(cache: &mut Cache) -> LookedUp {
     loop {
         if let Answer::LookedUp(answer) = cache.answers.blocking_recv().unwrap() {
@@ -448,7 +448,7 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &(0..100).collect::<Vec<_>>(), 1, 0);
-    // Both questions are there before he takes the first.
+    // Both requests are there before he takes the first.
     let (gate, wait) = mpsc::channel::<()>();
     let responder = Responder::new(move |_| _ = wait.recv());
     cache.ask(Request::Count { owner: None, now_ms: 0, responder });

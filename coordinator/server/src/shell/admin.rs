@@ -1,10 +1,10 @@
-//! Answers to the questions of operators, and of the owners of jobs.
+//! Responses to the administrative requests of operators and of the owners of jobs.
 
 use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::admin::{
-    Answer, BatchPrefix, Demand, InspectRequest, InspectResponse, Question,
+    Answer, BatchPrefix, Demand, InspectRequest, InspectResponse, AdminRequest,
 };
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Batch, Ending, Explanation};
@@ -12,17 +12,17 @@ use allhands_scheduler::{Batch, Ending, Explanation};
 use crate::shell::{Log, Shell};
 
 impl Shell {
-    pub(crate) fn answer(&mut self, name: String, question: Question) -> Answer {
+    pub(crate) fn answer(&mut self, name: String, request: AdminRequest) -> Answer {
         // The caller may read the history next.
-        if let Question::Live(_) | Question::Explain(_) | Question::Batches(_) = question {
+        if let AdminRequest::Live(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) = request {
             self.record();
         }
         let Some(dispatcher) = &self.dispatcher else {
             return self.not_leader();
         };
         let state = &self.state;
-        match &question {
-            Question::Status => {
+        match &request {
+            AdminRequest::Status => {
                 let mut status = dispatcher.status(self.now(), state);
                 if let Log::Replicated(log) = &self.log {
                     // Show operators the raft term.
@@ -31,29 +31,29 @@ impl Shell {
                 }
                 Answer::Status(status)
             }
-            Question::Jobs => Answer::Jobs(dispatcher.jobs(state, None)),
-            Question::Job(id) => match dispatcher.job(state, *id) {
+            AdminRequest::Jobs => Answer::Jobs(dispatcher.jobs(state, None)),
+            AdminRequest::Job(id) => match dispatcher.job(state, *id) {
                 Some(job) => Answer::Job(job),
                 None => self.unknown_job(*id),
             },
-            Question::Explain(task) => {
+            AdminRequest::Explain(task) => {
                 let group = state.batches.get(&task.batch);
                 let group = group.and_then(|batch| batch.spec.policy.group.as_deref());
                 let now_ms = dispatcher.cluster_time(self.now()).0;
                 explained(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
             }
-            Question::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
+            AdminRequest::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
                 Some(notes) => Answer::Notes(notes),
                 None => self.unknown_job(*job),
             },
-            Question::Record { job, from } => {
+            AdminRequest::Record { job, from } => {
                 match dispatcher.record(self.now(), state, *job, *from) {
                     Some(page) => Answer::Record(Box::new(page)),
                     None => self.unknown_job(*job),
                 }
             }
-            Question::Running => self.running(None),
-            Question::Live(job) => {
+            AdminRequest::Running => self.running(None),
+            AdminRequest::Live(job) => {
                 let live = dispatcher.live(self.now(), state, *job, self.recording.clock_ms);
                 let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
@@ -61,45 +61,45 @@ impl Shell {
                 live.summary.report.used = used;
                 Answer::Live(Box::new(live))
             }
-            Question::Batches(prefix) => self.batches_like(*prefix, None),
-            Question::Usage => Answer::Usage(dispatcher.usage(self.now(), state)),
-            Question::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
-            Question::Tasks { job, take_stacks } => {
+            AdminRequest::Batches(prefix) => self.batches_like(*prefix, None),
+            AdminRequest::Usage => Answer::Usage(dispatcher.usage(self.now(), state)),
+            AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
+            AdminRequest::Tasks { job, take_stacks } => {
                 if *take_stacks {
                     self.links.take_stacks(*job);
                 }
                 Answer::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
-            Question::Inspect(selection) => Answer::Inspect(self.inspect(selection)),
-            Question::Demand(offer) => Answer::Demand(self.demand(offer, None)),
-            Question::DemandOn { offer, arch } => Answer::Demand(self.demand(offer, Some(arch))),
-            Question::Dismiss => {
+            AdminRequest::Inspect(selection) => Answer::Inspect(self.inspect(selection)),
+            AdminRequest::Demand(offer) => Answer::Demand(self.demand(offer, None)),
+            AdminRequest::DemandOn { offer, arch } => Answer::Demand(self.demand(offer, Some(arch))),
+            AdminRequest::Dismiss => {
                 self.links.dismiss();
                 Answer::Done(
                     "all `allhands scale` commands and the workers that they started are stopping"
                         .into(),
                 )
             }
-            Question::Drain { worker, now } => self.drain(&name, *worker, *now),
-            Question::Paths => Answer::Paths(dispatcher.paths()),
-            Question::Blobs => Answer::Blobs(dispatcher.blobs()),
-            Question::Tokens => {
+            AdminRequest::Drain { worker, now } => self.drain(&name, *worker, *now),
+            AdminRequest::Paths => Answer::Paths(dispatcher.paths()),
+            AdminRequest::Blobs => Answer::Blobs(dispatcher.blobs()),
+            AdminRequest::Tokens => {
                 let tokens = state.trust.tokens.iter();
                 Answer::Tokens(tokens.map(|(id, token)| (*id, token.clone())).collect())
             }
-            Question::Identities => Answer::Identities(self.identities()),
+            AdminRequest::Identities => Answer::Identities(self.identities()),
             // A leader handles this in `trust.rs`.
-            Question::Trust(_) => Answer::NotLeader { leader: None },
+            AdminRequest::Trust(_) => Answer::NotLeader { leader: None },
             // A leader handles this in `recall.rs`.
-            Question::Cache(_) => Answer::NotLeader { leader: None },
+            AdminRequest::Cache(_) => Answer::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
-            Question::Own
-            | Question::Members
-            | Question::ChangeMembers(_)
-            | Question::Over
-            | Question::History { .. }
-            | Question::Dashboard { .. } => Answer::NotLeader { leader: None },
-            Question::CancelJob(id) => {
+            AdminRequest::Own
+            | AdminRequest::Members
+            | AdminRequest::ChangeMembers(_)
+            | AdminRequest::Over
+            | AdminRequest::History { .. }
+            | AdminRequest::Dashboard { .. } => Answer::NotLeader { leader: None },
+            AdminRequest::CancelJob(id) => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job(*id) };
                 if let Some(cancelled) = &job.cancelled {
                     return Answer::Done(format!("job {id} is already over ({})", cancelled.cause));
@@ -109,10 +109,10 @@ impl Shell {
                     return Answer::Done(format!("job {id} has no tasks left to cancel"));
                 }
                 let text = format!("job {id} is being cancelled");
-                self.handle_operator(name, question);
+                self.handle_operator(name, request);
                 Answer::Done(text)
             }
-            Question::CancelGroup(id, group) => {
+            AdminRequest::CancelGroup(id, group) => {
                 if !state.jobs.contains_key(id) {
                     return self.unknown_job(*id);
                 }
@@ -124,10 +124,10 @@ impl Shell {
                     ));
                 }
                 let text = format!("group {group} of job {id} is being cancelled");
-                self.handle_operator(name, question);
+                self.handle_operator(name, request);
                 Answer::Done(text)
             }
-            Question::CancelTask(task) => {
+            AdminRequest::CancelTask(task) => {
                 let Some(batch) = state.batches.get(&task.batch) else {
                     return match state.shrunk_job(*task) {
                         Some(_) => nothing_left(*task),
@@ -146,10 +146,10 @@ impl Shell {
                     return nothing_left(*task);
                 }
                 let text = format!("execution {task} is being cancelled");
-                self.handle_operator(name, question);
+                self.handle_operator(name, request);
                 Answer::Done(text)
             }
-            Question::CancelTasks(id, range) => {
+            AdminRequest::CancelTasks(id, range) => {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
                 if range.is_empty() || range.end > batch.tasks {
                     return Answer::Unknown(format!(
@@ -161,10 +161,10 @@ impl Shell {
                 if batch.over() || batch.unfinished(*range).is_empty() {
                     return Answer::Done(format!("{tasks} have ended: nothing is left to cancel"));
                 }
-                self.handle_operator(name, question);
+                self.handle_operator(name, request);
                 Answer::Done(format!("{tasks} are being cancelled"))
             }
-            Question::CancelBatch(id) => {
+            AdminRequest::CancelBatch(id) => {
                 let batch = state.batches.get(id);
                 if batch.is_none() && state.job_by_batch(id).is_none() {
                     return unknown_batch(*id);
@@ -177,57 +177,57 @@ impl Shell {
                     return Answer::Done(format!("batch {id} is already over ({how})"));
                 }
                 let text = format!("batch {id} is being cancelled");
-                self.handle_operator(name, question);
+                self.handle_operator(name, request);
                 Answer::Done(text)
             }
         }
     }
 
     /// Answers only what concerns the jobs of `owner`. The jobs of others are answered like those that do not exist.
-    pub(crate) fn answer_owner(&mut self, owner: String, question: Question) -> Answer {
+    pub(crate) fn answer_owner(&mut self, owner: String, request: AdminRequest) -> Answer {
         let Some(dispatcher) = &self.dispatcher else { return self.not_leader() };
         let state = &self.state;
-        let (job, subject) = match &question {
-            Question::Jobs => return Answer::Jobs(dispatcher.jobs(state, Some(&owner))),
-            Question::Running => return self.running(Some(&owner)),
-            Question::Batches(prefix) => {
+        let (job, subject) = match &request {
+            AdminRequest::Jobs => return Answer::Jobs(dispatcher.jobs(state, Some(&owner))),
+            AdminRequest::Running => return self.running(Some(&owner)),
+            AdminRequest::Batches(prefix) => {
                 // The caller may search the history next.
                 self.record();
                 return self.batches_like(*prefix, Some(&owner));
             }
-            Question::Job(job)
-            | Question::Notes(job)
-            | Question::Record { job, .. }
-            | Question::Tasks { job, .. }
-            | Question::Live(job)
-            | Question::CancelJob(job)
-            | Question::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
-            Question::Explain(TaskId { batch, .. })
-            | Question::CancelTask(TaskId { batch, .. })
-            | Question::CancelTasks(batch, _)
-            | Question::CancelBatch(batch) => (state.job_by_batch(batch), format!("batch {batch}")),
+            AdminRequest::Job(job)
+            | AdminRequest::Notes(job)
+            | AdminRequest::Record { job, .. }
+            | AdminRequest::Tasks { job, .. }
+            | AdminRequest::Live(job)
+            | AdminRequest::CancelJob(job)
+            | AdminRequest::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
+            AdminRequest::Explain(TaskId { batch, .. })
+            | AdminRequest::CancelTask(TaskId { batch, .. })
+            | AdminRequest::CancelTasks(batch, _)
+            | AdminRequest::CancelBatch(batch) => (state.job_by_batch(batch), format!("batch {batch}")),
             // A coordinator that leads answers these before they reach the loop.
-            Question::Own
-            | Question::Over
-            | Question::History { .. }
-            | Question::Dashboard { .. } => {
+            AdminRequest::Own
+            | AdminRequest::Over
+            | AdminRequest::History { .. }
+            | AdminRequest::Dashboard { .. } => {
                 return self.not_leader();
             }
-            Question::Status
-            | Question::Usage
-            | Question::Demand(_)
-            | Question::DemandOn { .. }
-            | Question::Dismiss
-            | Question::Drain { .. }
-            | Question::Paths
-            | Question::Inspect(_)
-            | Question::Blobs
-            | Question::Cache(_)
-            | Question::Trust(_)
-            | Question::Tokens
-            | Question::Identities
-            | Question::Members
-            | Question::ChangeMembers(_) => {
+            AdminRequest::Status
+            | AdminRequest::Usage
+            | AdminRequest::Demand(_)
+            | AdminRequest::DemandOn { .. }
+            | AdminRequest::Dismiss
+            | AdminRequest::Drain { .. }
+            | AdminRequest::Paths
+            | AdminRequest::Inspect(_)
+            | AdminRequest::Blobs
+            | AdminRequest::Cache(_)
+            | AdminRequest::Trust(_)
+            | AdminRequest::Tokens
+            | AdminRequest::Identities
+            | AdminRequest::Members
+            | AdminRequest::ChangeMembers(_) => {
                 return Answer::Refused(format!(
                     "only an admin may make this request, and {owner} is not one"
                 ));
@@ -238,7 +238,7 @@ impl Shell {
                 "{subject} is over, or does not belong to {owner}: `allhands jobs` lists your jobs"
             ));
         }
-        self.answer(owner, question)
+        self.answer(owner, request)
     }
 
     fn inspect(&mut self, selection: &InspectRequest) -> InspectResponse {

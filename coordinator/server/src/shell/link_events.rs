@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
-use allhands_scheduler::Asker as Reader;
+use allhands_scheduler::Requester as Reader;
 use allhands_scheduler::{Command, Event};
 
 use super::proposals::Urgency;
 use super::{LinkEvent, Shell};
-use crate::asker::Asker;
+use crate::requester::Requester;
 use crate::cache::{Request, Responder};
 use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 
@@ -57,16 +57,16 @@ impl Shell {
             LinkEvent::Client { link, message } => self.handle_client(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker(link, message),
             LinkEvent::Down { link } => self.leave(link),
-            LinkEvent::Ask { asker: Asker::Owner(owner), question, answer } => {
-                _ = answer.send(self.answer_owner(owner, question));
+            LinkEvent::Ask { requester: Requester::Owner(owner), request, answer } => {
+                _ = answer.send(self.answer_owner(owner, request));
             }
-            LinkEvent::Ask { question: Question::Cache(question), answer, .. } if self.leads() => {
+            LinkEvent::Ask { request: AdminRequest::Cache(request), answer, .. } if self.leads() => {
                 let responder = Responder::new(move |says| _ = answer.send(Answer::Cache(says)));
-                self.ask_cache(None, question, responder);
+                self.ask_cache(None, request, responder);
             }
             LinkEvent::Ask {
-                asker: Asker::Operator(name),
-                question: Question::Trust(change),
+                requester: Requester::Operator(name),
+                request: AdminRequest::Trust(change),
                 answer,
             } if self.leads() => {
                 self.change_trust(&name, change, answer);
@@ -82,8 +82,8 @@ impl Shell {
                     );
                 }
             }
-            LinkEvent::Ask { asker: Asker::Operator(name), question, answer } => {
-                let reply = self.answer(name, question);
+            LinkEvent::Ask { requester: Requester::Operator(name), request, answer } => {
+                let reply = self.answer(name, request);
                 // The operator may have given up.
                 let _ = answer.send(reply);
             }
@@ -122,12 +122,12 @@ impl Shell {
                 self.want_program(id, program.clone());
             }
             FromClient::OpenJob { .. } => {}
-            FromClient::AskCache { request, question } if term.is_some() => {
+            FromClient::AskCache { request, query } if term.is_some() => {
                 let request = *request;
                 let responder = Responder::new(move |answer| {
                     _ = out.send(ToClient::CacheSays { request, answer });
                 });
-                return self.ask_cache(Some(owner), question.clone(), responder);
+                return self.ask_cache(Some(owner), query.clone(), responder);
             }
             FromClient::AskCache { .. } => {}
             FromClient::WantRelay { worker } => {
@@ -262,7 +262,7 @@ impl Shell {
         }
     }
 
-    pub(crate) fn handle_operator(&mut self, name: String, question: Question) {
-        self.events.push(Event::Operator { name, question });
+    pub(crate) fn handle_operator(&mut self, name: String, request: AdminRequest) {
+        self.events.push(Event::Operator { name, request });
     }
 }

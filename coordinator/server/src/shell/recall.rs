@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSelection, Caching};
+use allhands_common::caching::{CacheAnswer, CacheLimits, CacheRequest, CacheSelection, Caching};
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
@@ -337,24 +337,24 @@ impl Shell {
         Ok((Rows { segment, rows, first: of.index }, timeout_ms))
     }
 
-    /// Answers a question about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
+    /// Answers a request about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
     /// through the log to all coordinators, and are answered when they are applied.
     pub(crate) fn ask_cache(
         &mut self,
         owner: Option<String>,
-        question: CacheQuestion,
+        request: CacheRequest,
         responder: Responder,
     ) {
         let now_ms = machine_ms();
-        match (question, owner) {
-            (CacheQuestion::Functions, owner) => {
+        match (request, owner) {
+            (CacheRequest::Functions, owner) => {
                 self.cache.ask(Request::Count { owner, now_ms, responder });
             }
-            (CacheQuestion::Find(keys), Some(owner)) => {
+            (CacheRequest::Find(keys), Some(owner)) => {
                 self.cache.ask(Request::Find { owner, keys, now_ms, responder });
             }
-            (CacheQuestion::Find(_), None) => responder.answer(CacheAnswer::Found(Vec::new())),
-            (CacheQuestion::Reduce { mut which, room }, owner) => {
+            (CacheRequest::Find(_), None) => responder.answer(CacheAnswer::Found(Vec::new())),
+            (CacheRequest::Reduce { mut which, room }, owner) => {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut which, &owner) {
                     *key = Owner::of(owner).key(key);
                 }

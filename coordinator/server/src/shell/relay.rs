@@ -24,7 +24,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::Asker;
+use allhands_scheduler::Requester;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{self, Options, Transfer};
 use allhands_transfer::store::WithPrograms;
@@ -154,7 +154,7 @@ impl Shell {
     /// Relays a blob to a node that cannot reach its holders.
     pub(crate) fn pass_on(
         &mut self,
-        to: Asker,
+        to: Requester,
         blob: BlobRef,
         from: Vec<(WorkerId, Holder, bool)>,
         clients: Vec<(SessionId, Holder)>,
@@ -188,10 +188,10 @@ impl Shell {
             None => Vec::new(),
         };
         match to {
-            Asker::Worker(worker) => {
+            Requester::Worker(worker) => {
                 self.links.send_to_worker(worker, ToWorker::Holders { blob: blob.id, holders });
             }
-            Asker::Session(session) => {
+            Requester::Session(session) => {
                 self.links.send_to_session(session, ToClient::Holders { blob: blob.id, holders });
             }
         }

@@ -7,23 +7,23 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::resident::{ToReader, Value};
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::Asker;
+use allhands_scheduler::Requester;
 
 use super::Shell;
 
 impl Shell {
-    pub(super) fn tell_address(&self, to: Asker, worker: WorkerId) {
+    pub(super) fn tell_address(&self, to: Requester, worker: WorkerId) {
         self.tell_reader(to, ToReader::Address(worker, self.dialable(worker).cloned()));
     }
 
-    fn tell_reader(&self, to: Asker, message: ToReader) {
+    fn tell_reader(&self, to: Requester, message: ToReader) {
         match to {
-            Asker::Worker(id) => self.links.send_to_worker(id, ToWorker::Reader(message)),
-            Asker::Session(id) => self.links.send_to_session(id, ToClient::Reader(message)),
+            Requester::Worker(id) => self.links.send_to_worker(id, ToWorker::Reader(message)),
+            Requester::Session(id) => self.links.send_to_session(id, ToClient::Reader(message)),
         }
     }
 
-    pub(super) fn give_value(&self, to: Asker, id: ValueId, segment: Option<SegmentId>) {
+    pub(super) fn give_value(&self, to: Requester, id: ValueId, segment: Option<SegmentId>) {
         let read = segment.map(|segment| self.segments.read(segment)).transpose();
         let read = read.inspect_err(|error| {
             tracing::error!(error = chain(error), "cannot read a task's outcome")

@@ -1,4 +1,4 @@
-//! Passes questions about [trees](allhands_common::wire::tree) between workers and programs, and keeps no record of them.
+//! Passes requests about [trees](allhands_common::wire::tree) between workers and programs, and keeps no record of them.
 
 use allhands_common::id::{JobId, SessionId, WorkerId};
 use allhands_common::wire::client::ToClient;

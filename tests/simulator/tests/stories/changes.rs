@@ -306,8 +306,8 @@ fn reconnecting_client_learns_that_an_operator_cancelled_its_job() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 3, single());
     let job = *leader.state.jobs.keys().next().unwrap();
-    let question = allhands_common::wire::admin::Question::CancelJob(job);
-    leader.step(Event::Operator { name: "bob".into(), question });
+    let request = allhands_common::wire::admin::AdminRequest::CancelJob(job);
+    leader.step(Event::Operator { name: "bob".into(), request });
     leader.wait(15_001);
     let attach = FromClient::Attach { session: SESSION, low: RequestId(1), batches: Vec::new() };
     let reason = "bob cancelled this program's job while the program was disconnected".into();

@@ -72,7 +72,7 @@ fn detached_job_keeps_running_and_a_later_client_reads_its_results() {
     let read = says(&mut leader, 7, "ann", FromClient::Read(vec![(batch(0), 0)]));
     let all = [(0, range(0, 1)), (1, range(1, 2)), (2, range(2, 3))];
     assert_eq!(delivered(&read), all);
-    // The same question may come twice; the second answer changes nothing.
+    // The same request may come twice; the second answer changes nothing.
     assert!(matches!(attaches(&mut leader, 7, "ann", JOB)[..], [ToClient::JobAttached { .. }]));
     let last = leader.done(1, attempt(3), task(0, 3));
     assert_eq!(delivered(&last), [(3, range(3, 4))], "and what comes");

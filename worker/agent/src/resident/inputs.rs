@@ -25,7 +25,7 @@ enum Receiver {
     /// A range that has not started.
     Attempt(AttemptId),
     /// The tasks of this owner that have asked for an outcome.
-    Askers(Awaited, Option<String>),
+    Requesters(Awaited, Option<String>),
 }
 
 #[derive(Debug)]
@@ -53,13 +53,13 @@ impl Agent {
     }
 
     /// Gives an outcome to the tasks that have asked for it.
-    pub(crate) fn supply_askers(
+    pub(crate) fn supply_requesters(
         &mut self,
         owner: Option<String>,
         given: Given,
         out: &mut Vec<AgentAction>,
     ) {
-        self.supply(Receiver::Askers(given.of, owner), alloc::vec![given], out);
+        self.supply(Receiver::Requesters(given.of, owner), alloc::vec![given], out);
     }
 
     fn supply(&mut self, receiver: Receiver, given: Vec<Given>, out: &mut Vec<AgentAction>) {
@@ -132,7 +132,7 @@ impl Agent {
                     attempt.given = given;
                 }
             }
-            Receiver::Askers(_, owner) => {
+            Receiver::Requesters(_, owner) => {
                 given.iter().for_each(|given| self.give(owner.as_deref(), given, out))
             }
         }

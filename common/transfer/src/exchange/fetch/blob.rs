@@ -137,7 +137,7 @@ impl Blob {
         }
     }
 
-    /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the asker itself.
+    /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the requester itself.
     pub(super) fn is_promised(&self, chunk: u32) -> bool {
         let promised = |waiter: &Waiter| !waiter.repair && waiter.chunks.contains(chunk);
         self.is_missing(chunk) && (self.bytes.is_none() || self.waiters.values().any(promised))

@@ -94,7 +94,7 @@ fn node_whose_write_hangs_sends_those_away_who_wait_for_its_chunks() {
     let mut wants = Wants::chunks(2);
     let [(FELLOW, Some(first)), _] = wants.fellow_has(0, 2)[..] else { panic!("it is asked") };
     let ticket = Ticket { peer: Peer(3), request: 0 };
-    wants.hears(0, Event::AskerCame { peer: ticket.peer, reachable: true });
+    wants.hears(0, Event::RequesterConnected { peer: ticket.peer, reachable: true });
     let refusal = |wants: &mut Wants, from_ms: u64| {
         wants.hears(from_ms, Event::Asked { ticket, blob: BLOB, chunk: 1, failed: Vec::new() });
         wants.hears(from_ms, Event::Served { ticket, found: false });

@@ -1,9 +1,6 @@
-//! Remembers which peers got a chunk within the last second, or are about to, in order to redirect later askers.
+//! Remembers which peers got a chunk within the last second, or are about to, in order to redirect later requesters.
 //!
-//! The askers of a chunk form a *line*, in order of arrival. The first is served; the k-th is redirected to the one at (k − 1)
-//! / 2. That makes a binary tree: each node forwards a chunk twice, and the last of a thousand has it after ten hops. An asker
-//! that comes back after a failure is redirected only to an earlier one, so two nodes can wait for each other only after
-//! failures.
+//! The requesters of a chunk are listed in order of arrival. The first is served; the k-th is redirected to the one at (k − 1) / 2. That makes a binary tree: each node forwards a chunk twice, and the last of a thousand has it after ten hops. A requester that comes back after a failure is redirected only to an earlier one, so two nodes can wait for each other only after failures.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,13 +12,13 @@ use super::ChunkKey;
 /// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without redirects.
 const CHUNKS_MAX: usize = 1 << 14;
 
-/// The most askers that are remembered for one chunk.
-const ASKERS_MAX: usize = 1 << 10;
+/// The most requesters that are remembered for one chunk.
+const REQUESTERS_MAX: usize = 1 << 10;
 
 #[derive(Debug, Default)]
 struct Line {
-    askers: Vec<Peer>,
-    /// Askers with an accepted request that is not yet served. The line does not expire while there are any.
+    requesters: Vec<Peer>,
+    /// Requesters with an accepted request that is not yet served. The tree does not expire while there are any.
     pending: Vec<Peer>,
     until: Instant,
 }
@@ -46,14 +43,14 @@ impl Recent {
         if line.pending.is_empty() && line.until <= now {
             return None;
         }
-        if let Some(at) = line.askers.iter().position(|asker| *asker == peer) {
-            return line.askers[..at].iter().rev().copied().find(|asker| usable(*asker));
+        if let Some(at) = line.requesters.iter().position(|requester| *requester == peer) {
+            return line.requesters[..at].iter().rev().copied().find(|requester| usable(*requester));
         }
-        let parents = (0..line.askers.len()).filter(|at| usable(line.askers[*at]));
-        let wish = line.askers.len().saturating_sub(1) / 2;
-        let to = parents.min_by_key(|at| at.abs_diff(wish)).map(|at| line.askers[at])?;
-        if line.askers.len() < ASKERS_MAX {
-            line.askers.push(peer);
+        let parents = (0..line.requesters.len()).filter(|at| usable(line.requesters[*at]));
+        let wish = line.requesters.len().saturating_sub(1) / 2;
+        let to = parents.min_by_key(|at| at.abs_diff(wish)).map(|at| line.requesters[at])?;
+        if line.requesters.len() < REQUESTERS_MAX {
+            line.requesters.push(peer);
         }
         Some(to)
     }
@@ -64,10 +61,10 @@ impl Recent {
             return;
         }
         let line = self.lines.entry(key).or_default();
-        if line.pending.is_empty() && !line.askers.contains(&peer) {
-            line.askers.insert(0, peer);
-        } else if !line.askers.contains(&peer) && line.askers.len() < ASKERS_MAX {
-            line.askers.push(peer);
+        if line.pending.is_empty() && !line.requesters.contains(&peer) {
+            line.requesters.insert(0, peer);
+        } else if !line.requesters.contains(&peer) && line.requesters.len() < REQUESTERS_MAX {
+            line.requesters.push(peer);
         }
         line.pending.push(peer);
     }
@@ -85,8 +82,8 @@ impl Recent {
     pub(super) fn withdraw(&mut self, key: ChunkKey, peer: Peer) {
         let Some(line) = self.lines.get_mut(&key) else { return };
         remove_one(&mut line.pending, peer);
-        line.askers.retain(|asker| *asker != peer);
-        if line.pending.is_empty() && line.askers.is_empty() {
+        line.requesters.retain(|requester| *requester != peer);
+        if line.pending.is_empty() && line.requesters.is_empty() {
             self.lines.remove(&key);
         } else if line.pending.is_empty() {
             self.over.push_back((line.until, key));
@@ -119,11 +116,11 @@ mod tests {
 
     const KEY: ChunkKey = (BlobId([1; 32]), 7);
 
-    fn line_of(askers: u32) -> Recent {
+    fn line_of(requesters: u32) -> Recent {
         let mut recent = Recent::default();
         recent.accept(KEY, Peer(0));
-        for asker in 1..askers {
-            recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true);
+        for requester in 1..requesters {
+            recent.redirect_target(Instant(0), KEY, Peer(requester), &|_| true);
         }
         recent
     }
@@ -132,7 +129,7 @@ mod tests {
     fn each_earlier_requester_of_a_chunk_receives_two_redirected_requests() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
-            .map(|asker| recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true).unwrap().0)
+            .map(|requester| recent.redirect_target(Instant(0), KEY, Peer(requester), &|_| true).unwrap().0)
             .collect();
         assert_eq!(to, [0, 0, 1, 1, 2, 2]);
     }

@@ -1,4 +1,4 @@
-//! Askers that do what no honest one does, or at a bad moment.
+//! Tests requesters that break the protocol, or whose messages arrive at awkward times.
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
@@ -15,7 +15,7 @@ impl Asked {
     fn new() -> Self {
         let mut asked = Self(Exchange::new(Config::default()));
         for peer in 0..3 {
-            asked.hears(0, Event::AskerCame { peer: Peer(peer), reachable: true });
+            asked.hears(0, Event::RequesterConnected { peer: Peer(peer), reachable: true });
         }
         asked
     }
@@ -83,7 +83,7 @@ fn no_request_is_redirected_to_a_peer_that_disconnected_while_waiting() {
     asked.is_asked(0, ticket(0, 1));
     // It is on its way here.
     assert_eq!(asked.hears(0, Event::Served { ticket: ticket(0, 1), found: false }), []);
-    asked.hears(0, Event::AskerGone { peer: Peer(0) });
+    asked.hears(0, Event::RequesterGone { peer: Peer(0) });
     assert!(is_served(&asked.is_asked(1, ticket(1, 1)), ticket(1, 1)));
     asked.hears(2, Event::Served { ticket: ticket(1, 1), found: true });
     assert!(matches!(asked.is_asked(3, ticket(2, 1))[..], [Action::Redirect { to: Peer(1), .. }]));

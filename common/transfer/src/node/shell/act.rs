@@ -69,8 +69,8 @@ impl Shell {
             }
             Action::Finish { want, result } => self.finish(want, result),
             Action::Serve { ticket, blob, chunk } => {
-                // The exchange is about to learn that the asker is gone.
-                let Some(link) = self.askers.get(&ticket.peer) else { return };
+                // The exchange is about to learn that the requester is gone.
+                let Some(link) = self.requesters.get(&ticket.peer) else { return };
                 let link = link.downgrade();
                 let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 self.tasks.spawn(async move {
@@ -181,17 +181,17 @@ impl Shell {
 
     /// Whether `link` is still the current link of `peer`.
     pub(super) fn is_asked_on(&self, peer: Peer, link: &ReplyLink) -> bool {
-        let asker = self.askers.get(&peer).zip(link.upgrade());
-        asker.is_some_and(|(held, link)| held.same_channel(&link))
+        let requester = self.requesters.get(&peer).zip(link.upgrade());
+        requester.is_some_and(|(held, link)| held.same_channel(&link))
     }
 
-    /// Puts an answer on the link of an asker, if there still is one.
+    /// Puts an answer on the link of a requester, if there still is one.
     pub(super) fn answer(&mut self, peer: Peer, outgoing: Outgoing) {
-        let Some(answers) = self.askers.get(&peer) else { return };
+        let Some(answers) = self.requesters.get(&peer) else { return };
         if answers.try_send(outgoing).is_err() {
-            // The asker does not read. Dropping its queue ends the link, and the exchange forgets it.
-            self.askers.remove(&peer);
-            let (inputs, event) = (self.inputs.clone(), Event::AskerGone { peer });
+            // The requester does not read. Dropping its queue ends the link, and the exchange forgets it.
+            self.requesters.remove(&peer);
+            let (inputs, event) = (self.inputs.clone(), Event::RequesterGone { peer });
             self.tasks.spawn(async move {
                 // Fails only if the loop has ended.
                 let _ = inputs.send(Input::Happened(event)).await;

@@ -68,7 +68,7 @@ impl Shell {
                     asking.task.abort();
                     self.asking_ended(*peer, asking.link, &HolderLinkError::Idle);
                 }
-                if is_quiet && !self.askers.contains_key(peer) {
+                if is_quiet && !self.requesters.contains_key(peer) {
                     connections.iter().for_each(|one| one.close(CloseCode::Done, "idle"));
                 }
             }

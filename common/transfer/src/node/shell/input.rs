@@ -21,7 +21,7 @@ use super::{Input, NewWant, Shell, Waiter};
 use crate::exchange::{Event, LocalChunks, Peer, Refused, Request, Ticket, Want, Wanted};
 use crate::store::{Found, StoreError};
 
-/// The most manifest pages being read for askers at a time. Each has 1 MiB.
+/// The most manifest pages being read for requesters at a time. Each has 1 MiB.
 const MANIFESTS_READ_MAX: usize = 16;
 
 impl Shell {
@@ -61,9 +61,9 @@ impl Shell {
             Input::Disconnected(peer) => {
                 self.peers.disconnected(peer);
                 // The link's task was aborted before it could report its end.
-                if self.askers.get(&peer).is_some_and(mpsc::Sender::is_closed) {
-                    self.askers.remove(&peer);
-                    self.tell(Event::AskerGone { peer });
+                if self.requesters.get(&peer).is_some_and(mpsc::Sender::is_closed) {
+                    self.requesters.remove(&peer);
+                    self.tell(Event::RequesterGone { peer });
                 }
             }
             Input::Answered { peer, link, answer } => {
@@ -103,10 +103,10 @@ impl Shell {
             },
             Input::Reserved { want, blob, reserved } => self.reserved(want, blob, reserved),
             Input::Asked { peer, ask, answers } => self.asked(peer, ask, &answers),
-            Input::AskerEnded { peer, answers } => {
-                if self.askers.get(&peer).is_some_and(|held| held.same_channel(&answers)) {
-                    self.askers.remove(&peer);
-                    self.tell(Event::AskerGone { peer });
+            Input::RequesterLinkEnded { peer, answers } => {
+                if self.requesters.get(&peer).is_some_and(|held| held.same_channel(&answers)) {
+                    self.requesters.remove(&peer);
+                    self.tell(Event::RequesterGone { peer });
                 }
             }
             Input::ChunkRead { ticket, link, blob, chunk, found } => {
@@ -119,7 +119,7 @@ impl Shell {
                     Found::Absent if is_asked => self.tell(Event::Served { ticket, found: false }),
                     Found::Whole(_) | Found::Absent => {}
                     Found::Damaged => {
-                        // Report the damage first: if the chunk is refetched anyway, the asker is parked for it.
+                        // Report the damage first: if the chunk is refetched anyway, the requester is parked for it.
                         self.tell(Event::Damaged { blob, chunk });
                         if is_asked {
                             self.tell(Event::Served { ticket, found: false });
@@ -218,9 +218,9 @@ impl Shell {
         }
     }
 
-    /// Fetches a chunk again that was damaged when `asker` wanted it.
-    fn repair(&mut self, blob: BlobId, chunk: u32, asker: Peer) {
-        let Some(holder) = self.peers.named(asker) else { return };
+    /// Fetches a chunk again that was damaged when `requester` wanted it.
+    fn repair(&mut self, blob: BlobId, chunk: u32, requester: Peer) {
+        let Some(holder) = self.peers.named(requester) else { return };
         if self.repairs.begin(blob, chunk) {
             let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
             let want_ids = self.want_ids.clone();
@@ -351,11 +351,11 @@ impl Shell {
         if let Ask::Here { addresses } = ask {
             let reachable = !addresses.is_empty();
             self.peers.may_be_dialled(peer, &addresses);
-            self.askers.insert(peer, answers.clone());
-            return self.tell(Event::AskerCame { peer, reachable });
+            self.requesters.insert(peer, answers.clone());
+            return self.tell(Event::RequesterConnected { peer, reachable });
         }
         // Ignore a link that was replaced, or that did not start with `Here`.
-        if self.askers.get(&peer).is_none_or(|held| !held.same_channel(answers)) {
+        if self.requesters.get(&peer).is_none_or(|held| !held.same_channel(answers)) {
             return;
         }
         match ask {

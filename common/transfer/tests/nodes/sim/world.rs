@@ -76,7 +76,7 @@ struct Node {
     exchange: Exchange,
     alive: bool,
     has: BTreeSet<u32>,
-    askers: BTreeSet<Peer>,
+    requesters: BTreeSet<Peer>,
     up_free: u64,
     down_free: u64,
     up_bytes_per_s: u64,
@@ -132,7 +132,7 @@ impl World {
                 exchange: Exchange::new(config),
                 alive: true,
                 has: BTreeSet::new(),
-                askers: BTreeSet::new(),
+                requesters: BTreeSet::new(),
                 up_free: 0,
                 down_free: 0,
                 up_bytes_per_s,
@@ -231,8 +231,8 @@ impl World {
                 for other in (0..self.nodes.len()).filter(|other| *other != node) {
                     let event = Event::HolderGone { peer };
                     self.later(at, Happening::Occurs { at: other, event });
-                    if self.nodes[other].askers.contains(&peer) {
-                        let event = Event::AskerGone { peer };
+                    if self.nodes[other].requesters.contains(&peer) {
+                        let event = Event::RequesterGone { peer };
                         self.later(at, Happening::Occurs { at: other, event });
                     }
                 }
@@ -246,9 +246,9 @@ impl World {
             return;
         }
         if matches!(message, Message::Ask(..) | Message::Manifest(_) | Message::Follow)
-            && self.nodes[to].askers.insert(peer)
+            && self.nodes[to].requesters.insert(peer)
         {
-            self.step(to, Event::AskerCame { peer, reachable: true });
+            self.step(to, Event::RequesterConnected { peer, reachable: true });
         }
         let stalls = self.setup.faults.stalls.contains(&to);
         let blob = ID;

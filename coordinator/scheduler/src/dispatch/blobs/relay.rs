@@ -14,7 +14,7 @@ use allhands_common::wire::data::{Holder, Node};
 
 use super::{Blobs, CLIENTS_NAMED_MAX};
 use crate::dispatch::handlers::BlobHandler;
-use crate::{Action, Asker};
+use crate::{Action, Requester};
 
 /// How long a node's blobs are relayed after it could not reach a holder.
 const RELAY_PERIOD: Duration = Duration::from_secs(60);
@@ -36,7 +36,7 @@ impl BlobHandler<'_> {
     pub(in crate::dispatch) fn try_relay(
         &mut self,
         now: Instant,
-        to: Asker,
+        to: Requester,
         blob: BlobRef,
         pass_on: bool,
         out: &mut Vec<Action>,
@@ -45,8 +45,8 @@ impl BlobHandler<'_> {
             return false;
         }
         let worker = match to {
-            Asker::Worker(worker) => Some(worker),
-            Asker::Session(_) => None,
+            Requester::Worker(worker) => Some(worker),
+            Requester::Session(_) => None,
         };
         let named = self.name_holders(worker, blob.id).unwrap_or_default();
         let from = named.workers.iter().filter_map(|(worker, whole)| {

@@ -12,7 +12,7 @@ use allhands_common::wire::worker::{FromWorker, Held};
 use crate::dispatch::attempts::call_off;
 use crate::dispatch::clients::refusal;
 use crate::dispatch::{Dispatcher, cancelled};
-use crate::{Action, Asker, Command, State};
+use crate::{Action, Requester, Command, State};
 
 impl Dispatcher {
     pub(in crate::dispatch) fn handle_worker(
@@ -40,13 +40,13 @@ impl Dispatcher {
             | FromWorker::Reader(FromReader::WantAddress(_))
             | FromWorker::WantArguments(_) => {}
             FromWorker::Reader(FromReader::Want(ids)) => {
-                self.values.want(state, (Asker::Worker(id), None), ids, out)
+                self.values.want(state, (Requester::Worker(id), None), ids, out)
             }
             FromWorker::Value(value) => self.values.received(id, value, out),
             FromWorker::Holds(batches) => self.workers.note_brought(state, id, &batches, &[]),
             FromWorker::WantBlob { blob, pass_on } => {
                 if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
-                    && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)
+                    && !self.blob_handler().try_relay(now, Requester::Worker(id), blob, pass_on, out)
                 {
                     self.blob_handler().want_blob(id, blob, out);
                 }

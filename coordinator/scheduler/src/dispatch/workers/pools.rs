@@ -8,7 +8,7 @@ use allhands_common::time::Instant;
 
 use super::Workers;
 
-/// How long a pool counts after its last question: time for a restart, or for a new tunnel.
+/// How long a pool is remembered after its last request. This leaves time for a restart, or for a new tunnel.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 impl Workers {

@@ -19,16 +19,15 @@ pub(super) struct Tree {
 }
 
 impl Tree {
-    /// Notes a worker's question, and returns the workers above it, nearest first. A worker asks again if its holder has
-    /// failed, so each further question begins one level higher.
+    /// Records a worker's request, and returns its ancestors, nearest first. A worker asks again if its holder has failed, so each further request begins one level higher.
     pub(super) fn above(&mut self, worker: WorkerId) -> impl Iterator<Item = WorkerId> {
-        let (place, questions) = self.places.entry(worker).or_insert_with(|| {
+        let (place, requests) = self.places.entry(worker).or_insert_with(|| {
             self.workers.push(worker);
             (self.workers.len() - 1, 0)
         });
-        *questions += 1;
+        *requests += 1;
         let upwards = successors(Some(*place), |place| Some(place.checked_sub(1)? / 2));
-        upwards.skip(*questions).map(|place| self.workers[place])
+        upwards.skip(*requests).map(|place| self.workers[place])
     }
 }
 

@@ -156,8 +156,8 @@ fn cancelled_job_releases_its_blobs() {
     persist(&mut leader, 2);
     leader.submit_in(JOB, 0, 1, Policy::default());
     assert_eq!(words(&leader.client(FromClient::Detach)), []);
-    let question = allhands_common::wire::admin::Question::CancelJob(JOB);
-    let cancelled = leader.step(Event::Operator { name: "bob".into(), question });
+    let request = allhands_common::wire::admin::AdminRequest::CancelJob(JOB);
+    let cancelled = leader.step(Event::Operator { name: "bob".into(), request });
     assert_eq!(words(&cancelled).len(), 2);
     assert_eq!(needed(&leader), []);
 }

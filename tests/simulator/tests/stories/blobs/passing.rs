@@ -1,11 +1,11 @@
 //! Those who cannot reach who has a blob.
 
-use allhands_scheduler::Asker;
+use allhands_scheduler::Requester;
 
 use super::*;
 
 /// Who is to be given the blob by way of the leader, from which workers, and how many clients are to come.
-fn passed(actions: &[Action]) -> Vec<(Asker, Vec<Holder>, usize)> {
+fn passed(actions: &[Action]) -> Vec<(Requester, Vec<Holder>, usize)> {
     let passed = actions.iter().filter_map(|action| match action {
         Action::PassOn { to, blob, from, clients } => {
             assert_eq!(*blob, BlobRef { id: BLOB, bytes: BYTES });
@@ -17,8 +17,8 @@ fn passed(actions: &[Action]) -> Vec<(Asker, Vec<Holder>, usize)> {
     passed.collect()
 }
 
-fn worker(number: u64) -> Asker {
-    Asker::Worker(allhands_common::id::WorkerId(number))
+fn worker(number: u64) -> Requester {
+    Requester::Worker(allhands_common::id::WorkerId(number))
 }
 
 #[test]
@@ -40,12 +40,12 @@ fn leader_temporarily_relays_blobs_to_an_isolated_worker() {
 #[test]
 fn leader_relays_blobs_to_a_client_that_cannot_reach_workers() {
     let mut leader = with_workers(1);
-    let ask = |leader: &mut Leader| leader.client(sessions::question(BLOB, true));
+    let ask = |leader: &mut Leader| leader.client(sessions::request(BLOB, true));
     let actions = ask(&mut leader);
     assert_eq!(passed(&actions), []);
     assert_eq!(sessions::answers(&actions), [vec![]], "nobody has it");
     have(&mut leader, 1, true);
-    assert_eq!(passed(&ask(&mut leader)), [(Asker::Session(SESSION), vec![holder(1)], 0)]);
+    assert_eq!(passed(&ask(&mut leader)), [(Requester::Session(SESSION), vec![holder(1)], 0)]);
 }
 
 /// When a program or a worker is lost, those who have just tried to reach it can reach the others.

@@ -9,12 +9,12 @@ use allhands_common::wire::worker::{Order, RangeEnd};
 
 use super::*;
 
-pub(super) fn question(blob: BlobId, pass_on: bool) -> FromClient {
+pub(super) fn request(blob: BlobId, pass_on: bool) -> FromClient {
     FromClient::WantBlob { blob: BlobRef { id: blob, bytes: BYTES }, pass_on }
 }
 
 pub(super) fn ask(leader: &mut Leader) -> Vec<Action> {
-    leader.client(question(BLOB, false))
+    leader.client(request(BLOB, false))
 }
 
 pub(super) fn ask_no_more(leader: &mut Leader) -> Vec<Action> {
@@ -92,7 +92,7 @@ fn lost_worker_is_not_listed_as_a_blob_source() {
 fn blob_requests_per_session_are_limited() {
     let mut leader = with_workers(1);
     for number in 0..SESSION_WANTS_MAX + 9 {
-        leader.client(question(blob(number), false));
+        leader.client(request(blob(number), false));
     }
     let view = leader.dispatcher.blobs();
     assert_eq!(view.blobs.len() as u64 + view.more, SESSION_WANTS_MAX as u64);

@@ -1,15 +1,15 @@
-//! Who asks a question, which decides what the answer may show.
+//! The identity behind an administrative request, which decides what the response may show.
 
-/// The identity behind a question, by its name.
+/// The identity behind a request, by its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Asker {
+pub enum Requester {
     /// An admin, or a coordinator that has checked the rights itself: may ask everything.
     Operator(String),
     /// The identity of programs: sees and cancels only the jobs of this name.
     Owner(String),
 }
 
-impl Asker {
+impl Requester {
     /// Whether it may see and cancel a job of `owner`.
     pub fn sees(&self, owner: &str) -> bool {
         match self {
