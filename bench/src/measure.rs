@@ -171,7 +171,7 @@ pub(crate) fn bare_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
 pub(crate) fn relayed_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     let (mut peer, listener) = Peer::spawn()?;
     let bell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);
-    let (answered, answers) = mpsc::channel();
+    let (responded, responses) = mpsc::channel();
     let rung = Arc::clone(&bell);
     let relay = std::thread::spawn(move || -> anyhow::Result<()> {
         let (mut stream, _) = listener.accept()?;
@@ -183,7 +183,7 @@ pub(crate) fn relayed_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
                 [PollFd::new(&stream, PollFlags::IN), PollFd::new(&*rung, PollFlags::IN)];
             poll(&mut ready, None)?;
             stream.read_exact(&mut bytes)?;
-            answered.send(())?;
+            responded.send(())?;
         }
         Ok(())
     });
@@ -191,7 +191,7 @@ pub(crate) fn relayed_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     for _ in 0..count {
         let begun = Instant::now();
         rustix::io::write(&*bell, &1u64.to_le_bytes())?;
-        answers.recv()?;
+        responses.recv()?;
         times.push(begun.elapsed());
     }
     relay.join().map_err(|_| anyhow::anyhow!("the relaying thread panicked"))??;

@@ -247,9 +247,9 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
             }
             Some(_) | None if !waits => {
                 waits = true;
-                let (answer, of) = answering(config, coordinator).await?;
+                let (reachable, of) = answering(config, coordinator).await?;
                 output::line(format_args!(
-                    "coordinator {own} is waiting for a majority of the coordinators: {answer} of {of} answer"
+                    "coordinator {own} is waiting for a majority of the coordinators: {reachable} of {of} answer"
                 ))?;
             }
             Some(_) | None => leadership
@@ -261,7 +261,7 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
     }
 }
 
-/// The number of coordinators that answer, including this one, and the number of all.
+/// Returns the number of reachable coordinators, including this one, and the total.
 async fn answering(config: &Config, coordinator: &Running) -> anyhow::Result<(usize, usize)> {
     let any = SocketAddr::new(config.listen.ip(), 0);
     let endpoint = Endpoint::bind(config.identity.clone(), any)?;

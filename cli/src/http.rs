@@ -8,8 +8,8 @@ use std::fmt::{self, Write as _};
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use allhands_common::caching::{CacheAnswer, CacheRequest, CachedNamespace};
-use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, AdminRequest, Status};
+use allhands_common::caching::{CacheResponse, CacheRequest, CachedNamespace};
+use allhands_common::wire::admin::{AdminResponse, JOBS_SHOWN_MAX, Jobs, AdminRequest, Status};
 use allhands_common::wire::usage::Usage;
 use allhands_coordinator::Observer;
 use axum::Router;
@@ -87,16 +87,16 @@ impl Metrics {
         let help = "Index of the last log entry removed by compaction";
         metrics.number("raft_last_purged_index", help, part.purged);
         // Only the leader answers these; the others reply with who leads.
-        if let Some(Answer::Status(status)) = observer.ask(AdminRequest::Status).await {
+        if let Some(AdminResponse::Status(status)) = observer.ask(AdminRequest::Status).await {
             metrics.status(&status);
         }
-        if let Some(Answer::Jobs(jobs)) = observer.ask(AdminRequest::Jobs).await {
+        if let Some(AdminResponse::Jobs(jobs)) = observer.ask(AdminRequest::Jobs).await {
             metrics.jobs(&jobs);
         }
-        if let Some(Answer::Usage(usage)) = observer.ask(AdminRequest::Usage).await {
+        if let Some(AdminResponse::Usage(usage)) = observer.ask(AdminRequest::Usage).await {
             metrics.usage(&usage);
         }
-        if let Some(Answer::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
+        if let Some(AdminResponse::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.more;
             metrics.number(
                 "blobs",
@@ -105,7 +105,7 @@ impl Metrics {
             );
         }
         let request = AdminRequest::Cache(CacheRequest::Functions);
-        if let Some(Answer::Cache(CacheAnswer::Functions { namespaces, .. })) =
+        if let Some(AdminResponse::Cache(CacheResponse::Functions { namespaces, .. })) =
             observer.ask(request).await
         {
             metrics.cache(&namespaces);

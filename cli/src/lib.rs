@@ -33,7 +33,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_worker::helper;
 
 use crate::args::{Arguments, Command};
@@ -94,6 +94,6 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
 ///
 /// # Errors
 /// The addresses or the admin identity cannot be read, no leader responds within a few seconds, or the subject of the request does not exist.
-pub fn ask(directory: &Path, request: AdminRequest) -> anyhow::Result<Answer> {
+pub fn ask(directory: &Path, request: AdminRequest) -> anyhow::Result<AdminResponse> {
     query::ask(directory, &request)
 }

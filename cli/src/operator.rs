@@ -1,7 +1,6 @@
-//! The admin client. It asks all coordinators at once, and repeats that until the leader answers.
+//! The admin client. It sends each request to all coordinators at once, and retries until the leader responds.
 //!
-//! Only the leader answers; the others say who leads. Asking all costs three packets, and a dead coordinator delays nothing.
-//! All admin commands are idempotent, so repeating them is safe.
+//! Only the leader handles a request; the others say who leads. Asking all costs three packets, and a dead coordinator delays nothing. All admin commands are idempotent, so repeating them is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,14 +16,14 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
 use allhands_common::net::tunnel::Gateway;
-use allhands_common::wire::admin::{Answer, InspectRequest, InspectResponse, OwnView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, InspectRequest, InspectResponse, OwnView, AdminRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a coordinator may take to respond to a request.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a coordinator may take to accept a connection when it is probed.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
@@ -43,7 +42,7 @@ pub(crate) struct Operator {
     patience: Duration,
 }
 
-/// Why there is no answer.
+/// Why an admin request has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskError {
     #[error("no answer from the cluster's leader{}{tried}", Waited(*waited))]
@@ -84,7 +83,7 @@ impl fmt::Display for Waited {
     }
 }
 
-/// Why one coordinator gave no answer.
+/// Why the request to one coordinator has failed.
 #[derive(Debug, thiserror::Error)]
 enum OneError {
     #[error(transparent)]
@@ -161,18 +160,18 @@ impl Operator {
         self.endpoint.identity().own().cluster
     }
 
-    /// Returns the leader's answer. `Unknown` and `Refused` answers become errors.
-    pub(crate) async fn ask(&self, request: &AdminRequest) -> Result<Answer, AskError> {
+    /// Returns the leader's response. A refusal or an unknown subject becomes an error.
+    pub(crate) async fn ask(&self, request: &AdminRequest) -> Result<AdminResponse, AskError> {
         let start = Instant::now();
-        let answer = self.ask_from(start, request).await;
+        let response = self.ask_from(start, request).await;
         // The time of a login does not count.
-        if matches!(answer, Err(AskError::NoLeader { .. }))
+        if matches!(response, Err(AskError::NoLeader { .. }))
             && let Some((opened, _)) = self.endpoint.tunnel().await
             && opened > start
         {
             return self.ask_from(opened, request).await;
         }
-        answer
+        response
     }
 
     /// Returns the selected facts, as far as the leader's release knows them.
@@ -184,17 +183,17 @@ impl Operator {
     }
 
     /// Whether any coordinator accepts a connection. Any identity may ask that.
-    pub(crate) async fn any_answers(&self) -> bool {
+    pub(crate) async fn any_reachable(&self) -> bool {
         let numbered = (1..).map(CoordinatorId).zip(self.coordinators.iter().cloned());
         !answering(&self.endpoint, numbered).await.is_empty()
     }
 
-    /// The gateway, if UDP got no answer.
+    /// The gateway in use, if the coordinators are unreachable over UDP.
     pub(crate) async fn gateway(&self) -> Option<Gateway> {
         self.endpoint.gateway().await
     }
 
-    async fn ask_from(&self, start: Instant, request: &AdminRequest) -> Result<Answer, AskError> {
+    async fn ask_from(&self, start: Instant, request: &AdminRequest) -> Result<AdminResponse, AskError> {
         let deadline = start + self.patience;
         let mut tried = Tried::default();
         let mut places = self.coordinators.clone();
@@ -207,12 +206,12 @@ impl Operator {
                 let (name, request) = (place.name().to_owned(), request.clone());
                 asking.spawn(async move { (name, ask_one(endpoint, place, request).await) });
             }
-            while let Ok(Some(Ok((name, answer)))) = timeout_at(deadline, asking.join_next()).await
+            while let Ok(Some(Ok((name, response)))) = timeout_at(deadline, asking.join_next()).await
             {
-                match answer {
-                    Ok(Answer::Unknown(what)) => return Err(AskError::Unknown { what }),
-                    Ok(Answer::Refused(why)) => return Err(AskError::Refused { why }),
-                    Ok(answer) => return Ok(answer),
+                match response {
+                    Ok(AdminResponse::Unknown(what)) => return Err(AskError::Unknown { what }),
+                    Ok(AdminResponse::Refused(why)) => return Err(AskError::Refused { why }),
+                    Ok(response) => return Ok(response),
                     Err(error) => {
                         hopeless &= !error.retry_can_help();
                         if matches!(error, OneError::Follows { leader: Some(_) }) {
@@ -242,7 +241,7 @@ impl Operator {
     /// Asks a follower for the current members, and adds those that `places` lacks.
     async fn learn(&self, follower: Place, places: &mut Vec<Place>) {
         let asked = ask_one(self.endpoint.clone(), follower, AdminRequest::Members).await;
-        let Ok(Answer::Members(members)) = asked else { return };
+        let Ok(AdminResponse::Members(members)) = asked else { return };
         for one in members.all {
             if places.iter().all(|place| place.name() != one.place) {
                 places.extend(Place::new(&one.place));
@@ -250,15 +249,15 @@ impl Operator {
         }
     }
 
-    /// Each coordinator's view of itself, from the known ones and `others`, as far as they answer in time.
+    /// Asks the known coordinators and `others` for their views of themselves. Leaves out those that do not respond in time.
     pub(crate) async fn own_views(
         &self,
         others: impl Iterator<Item = Place>,
         within: Duration,
     ) -> BTreeMap<CoordinatorId, OwnView> {
-        let answers = self.ask_each(&AdminRequest::Own, others, within).await.into_iter();
-        let views = answers.filter_map(|answer| match answer {
-            Answer::Own(own) => Some((own.coordinator, own)),
+        let responses = self.ask_each(&AdminRequest::Own, others, within).await.into_iter();
+        let views = responses.filter_map(|response| match response {
+            AdminResponse::Own(own) => Some((own.coordinator, own)),
             _ => None,
         });
         views.collect()
@@ -270,7 +269,7 @@ impl Operator {
         request: &AdminRequest,
         others: impl Iterator<Item = Place>,
         within: Duration,
-    ) -> Vec<Answer> {
+    ) -> Vec<AdminResponse> {
         let mut asking = JoinSet::new();
         for place in self.coordinators.iter().cloned().chain(others) {
             asking.spawn(timeout(within, ask_one(self.endpoint.clone(), place, request.clone())));
@@ -301,9 +300,9 @@ pub(crate) async fn answering(
     looking.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
-async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<Answer, OneError> {
+async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<AdminResponse, OneError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
-    let (link, connection): (Link<AdminRequest, Answer>, _) = dialler.dial().await?;
+    let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
@@ -311,10 +310,10 @@ async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Res
         sender.flush().await?;
         receiver.hear().await?.ok_or(Down::Ended)
     };
-    let answer = timeout(ANSWER_DEADLINE, exchange).await.map_err(|_| OneError::Silent)??;
+    let response = timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| OneError::Silent)??;
     connection.close(CloseCode::Done, "");
-    match answer.received() {
-        Answer::NotLeader { leader } => Err(OneError::Follows { leader }),
-        answer => Ok(answer),
+    match response.received() {
+        AdminResponse::NotLeader { leader } => Err(OneError::Follows { leader }),
+        response => Ok(response),
     }
 }

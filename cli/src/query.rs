@@ -1,13 +1,13 @@
-//! The commands that query a cluster: each asks the leader, and prints a view of the answer.
+//! The commands that query a cluster: each asks the leader, and prints a view of the response.
 
 use std::path::Path;
 use std::time::Duration;
 
-use allhands_common::caching::{CacheAnswer, CacheLimits, CacheRequest, CacheSelection};
+use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSelection};
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::place::Place;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, InspectRequest, NotesView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, InspectRequest, NotesView, AdminRequest};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::ask_directory;
 use tokio::runtime::Builder;
@@ -51,12 +51,12 @@ use timeline::Timeline;
 pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, until};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
-/// How long the other coordinators may take to answer, once the leader has.
+/// How long to wait for the other coordinators after the leader has responded.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
 pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let Answer::Status(status) = operator.ask(&AdminRequest::Status).await? else {
+        let AdminResponse::Status(status) = operator.ask(&AdminRequest::Status).await? else {
             return Err(AskError::Unexpected.into());
         };
         // Ask at both the leader's addresses and ours: the leader's may be unreachable from here, and ours incomplete.
@@ -74,7 +74,7 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
     with_user(query, async |source| {
-        let Answer::Jobs(jobs) = source.ask(&AdminRequest::Jobs).await? else {
+        let AdminResponse::Jobs(jobs) = source.ask(&AdminRequest::Jobs).await? else {
             return Err(AskError::Unexpected.into());
         };
         let (running, over) =
@@ -117,7 +117,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
             output::print(&view, query.json)
         }
-        Ok(Answer::Job(view)) => {
+        Ok(AdminResponse::Job(view)) => {
             let progress = notes_of(source, *job).await.map(|notes| notes.progress);
             let mut view =
                 JobView::new(view, or_history(source, *job, progress, |_| Vec::new()).await?);
@@ -135,7 +135,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 /// The log lines and progress of a job's tasks.
 async fn notes_of(source: &Source<'_>, job: JobId) -> Result<NotesView, AskError> {
     match source.ask(&AdminRequest::Notes(job)).await? {
-        Answer::Notes(notes) => Ok(notes),
+        AdminResponse::Notes(notes) => Ok(notes),
         _ => Err(AskError::Unexpected),
     }
 }
@@ -148,7 +148,7 @@ async fn recorded(source: &Source<'_>, job: JobId) -> Result<Record, AskError> {
 async fn pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AskError> {
     let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let Answer::Record(page) = source.ask(&AdminRequest::Record { job, from }).await? else {
+        let AdminResponse::Record(page) = source.ask(&AdminRequest::Record { job, from }).await? else {
             return Err(AskError::Unexpected);
         };
         next = page.next;
@@ -164,7 +164,7 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
             batch: whole(source, batch).await?,
             index: range.map_or(0, |range| range.start),
         };
-        let Answer::Explanation(lines) = source.ask(&AdminRequest::Explain(task)).await? else {
+        let AdminResponse::Explanation(lines) = source.ask(&AdminRequest::Explain(task)).await? else {
             return Err(AskError::Unexpected.into());
         };
         if range.is_none_or(|range| range.len() > 1) {
@@ -180,7 +180,7 @@ async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
         Batch::Whole(batch) => return Ok(batch),
         Batch::Short(prefix) => prefix,
     };
-    let Answer::Batches(found) = source.ask(&AdminRequest::Batches(prefix)).await? else {
+    let AdminResponse::Batches(found) = source.ask(&AdminRequest::Batches(prefix)).await? else {
         return Err(AskError::Unexpected);
     };
     let short = prefix.map(|byte| format!("{byte:02x}")).concat();
@@ -198,7 +198,7 @@ async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
 
 pub(crate) fn blobs(query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| match operator.ask(&AdminRequest::Blobs).await? {
-        Answer::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
+        AdminResponse::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
         _ => Err(AskError::Unexpected.into()),
     })
 }
@@ -209,31 +209,31 @@ pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
         Cache::Clear(clear) => (clear.request()?, &clear.of),
     };
     let (query, json) = (&of.query, of.query.json);
-    let answer = match of.directory()? {
+    let response = match of.directory()? {
         Some(directory) => ask_directory(&directory, request)?,
         None => with_operator(query, async |operator| {
             match operator.ask(&AdminRequest::Cache(request)).await? {
-                Answer::Cache(answer) => Ok(answer),
+                AdminResponse::Cache(response) => Ok(response),
                 _ => Err(AskError::Unexpected.into()),
             }
         })?,
     };
-    match (answer, asked) {
-        (CacheAnswer::Functions { namespaces, more_namespaces, .. }, Cache::Stat(_)) => {
+    match (response, asked) {
+        (CacheResponse::Functions { namespaces, more_namespaces, .. }, Cache::Stat(_)) => {
             output::print(&TotalsView::new(namespaces, more_namespaces), json)
         }
-        (CacheAnswer::Functions { functions, more, now_ms, .. }, _) => {
+        (CacheResponse::Functions { functions, more, now_ms, .. }, _) => {
             output::print(&FunctionsView::new(functions, more, now_ms), json)
         }
-        (CacheAnswer::Gone(gone), _) => output::print(&GoneView { gone }, json),
-        (CacheAnswer::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
+        (CacheResponse::Gone(gone), _) => output::print(&GoneView { gone }, json),
+        (CacheResponse::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
             "cannot remove all results from the cache: {cause}. Programs can still get the \
              remaining results; check the cache's disk, and run this command again"
         ),
-        (CacheAnswer::Failed { cause }, _) => {
+        (CacheResponse::Failed { cause }, _) => {
             anyhow::bail!("cannot read the result cache: {cause}")
         }
-        (CacheAnswer::Found(_), _) => Err(AskError::Unexpected.into()),
+        (CacheResponse::Found(_), _) => Err(AskError::Unexpected.into()),
     }
 }
 
@@ -274,14 +274,14 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
             }
         };
         match source.ask(&request).await? {
-            Answer::Done(done) => output::print(&DoneView { done }, query.json),
+            AdminResponse::Done(done) => output::print(&DoneView { done }, query.json),
             _ => Err(AskError::Unexpected.into()),
         }
     })
 }
 
 /// Sends one request to the cluster that `directory` describes.
-pub(crate) fn ask(directory: &Path, request: &AdminRequest) -> anyhow::Result<Answer> {
+pub(crate) fn ask(directory: &Path, request: &AdminRequest) -> anyhow::Result<AdminResponse> {
     let query = Query::of_directory(directory);
     with_operator(&query, async |operator| Ok(operator.ask(request).await?))
 }

@@ -41,8 +41,8 @@ pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) 
 
 /// Asks a worker's loop for its state. `None` if it has ended.
 pub(crate) async fn standing(ask: &mpsc::Sender<oneshot::Sender<Standing>>) -> Option<Standing> {
-    let (answer, standing) = oneshot::channel();
-    ask.send(answer).await.ok()?;
+    let (reply, standing) = oneshot::channel();
+    ask.send(reply).await.ok()?;
     standing.await.ok()
 }
 

@@ -150,7 +150,7 @@ pub struct NotInExecutable {
     pub function: &'static str,
 }
 
-/// The error for a query about a job that got no answer.
+/// Converts the failure of a request about a job into an [`Error`].
 pub(crate) fn unknown(unknown: Unknown) -> Error {
     match unknown {
         Unknown::Refused(reason) => Error::new(ErrorKind::Refused { reason }),

@@ -1,8 +1,7 @@
 //! Executions: handles on calls that were submitted one by one.
 //!
 //! * An outcome arrives in a [`Promise`]. `home` finds the session or task that delivers it.
-//! * `submit` sends a call, and `cache_hit` answers a call from the local cache. `stale` repeats one whose cached
-//!   result does not fit its type.
+//! * `submit` sends a call, and `cache_hit` serves a call from the local cache. `stale` repeats a call whose cached result does not fit its type.
 //! * `handle` serialises an execution.
 //! * `convert` and `layers` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
 //! * `outcome` decodes an outcome. `future` and `done` deliver it without blocking.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::caching::{
-    CacheAnswer, CacheLimits, CacheRequest, CacheSelection, CachedFunction, CachedResult, Caching,
+    CacheResponse, CacheLimits, CacheRequest, CacheSelection, CachedFunction, CachedResult, Caching,
 };
 use allhands_session::thread::PATIENCE;
 
@@ -129,8 +129,8 @@ impl Memory {
     pub fn find<R>(&self, call: &Delayed<R>) -> Result<Option<CachedResult>> {
         let Some(key) = call.call.arguments.key() else { return Ok(None) };
         match self.ask(CacheRequest::Find(vec![key]))? {
-            CacheAnswer::Found(found) => Ok(found.into_iter().next().flatten()),
-            CacheAnswer::Functions { .. } | CacheAnswer::Gone(_) | CacheAnswer::Failed { .. } => {
+            CacheResponse::Found(found) => Ok(found.into_iter().next().flatten()),
+            CacheResponse::Functions { .. } | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected())
             }
         }
@@ -166,8 +166,8 @@ impl Memory {
     /// The cluster does not answer.
     pub fn reduce(&self, which: CacheSelection, room: CacheLimits) -> Result<u64> {
         match self.ask(CacheRequest::Reduce { which, room })? {
-            CacheAnswer::Gone(gone) => Ok(gone),
-            CacheAnswer::Functions { .. } | CacheAnswer::Found(_) | CacheAnswer::Failed { .. } => {
+            CacheResponse::Gone(gone) => Ok(gone),
+            CacheResponse::Functions { .. } | CacheResponse::Found(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected())
             }
         }
@@ -180,14 +180,14 @@ impl Memory {
     /// The cluster does not answer.
     pub fn functions(&self) -> Result<Vec<CachedFunction>> {
         match self.ask(CacheRequest::Functions)? {
-            CacheAnswer::Functions { functions, .. } => Ok(functions),
-            CacheAnswer::Found(_) | CacheAnswer::Gone(_) | CacheAnswer::Failed { .. } => {
+            CacheResponse::Functions { functions, .. } => Ok(functions),
+            CacheResponse::Found(_) | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected())
             }
         }
     }
 
-    fn ask(&self, request: CacheRequest) -> Result<CacheAnswer> {
+    fn ask(&self, request: CacheRequest) -> Result<CacheResponse> {
         if !matches!(request, CacheRequest::Find(_)) {
             self.cluster.session().count_recalled();
         }

@@ -193,8 +193,7 @@ impl<M: OnError> Parallel<M> {
     /// Calls are read as results are taken, so `calls` may be endless. Dropping the iterator
     /// cancels the remaining tasks. With [`FailFast`], the iterator ends after the first error.
     ///
-    /// Finished results are handed out before `calls` is asked again, but they wait while it blocks.
-    /// For a source that waits for an answer, use [`feed`](Self::feed).
+    /// Finished results are returned before the next call is read, but they are delayed while `calls` blocks. For a source that waits for a result, use [`feed`](Self::feed).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;

@@ -138,7 +138,7 @@ pub enum CacheRequest {
 
 /// The response to a [`CacheRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum CacheAnswer {
+pub enum CacheResponse {
     /// The response to [`CacheRequest::Functions`].
     Functions {
         /// Largest first; at most [`FUNCTIONS_SHOWN_MAX`].
@@ -160,7 +160,7 @@ pub enum CacheAnswer {
     Failed { cause: String },
 }
 
-/// Most functions in one answer. At a few hundred bytes each, they fill a fifth of a message.
+/// The maximum number of functions in one response. At a few hundred bytes each, they fill a fifth of a message.
 pub const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
 /// Metadata of a cached result.

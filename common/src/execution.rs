@@ -1,4 +1,4 @@
-//! References between tasks: dependencies, requests for outcomes, and the answers.
+//! References between tasks: dependencies, requests for outcomes, and their responses.
 
 use alloc::vec::Vec;
 
@@ -90,7 +90,7 @@ impl Awaited {
 /// Task indices are below this value. Indices from here on denote outcome segments ([`Awaited::segment`]).
 pub const SEGMENT_IDS_START: u32 = 1 << 31;
 
-/// The answer to an [`Awaited`].
+/// The response to an [`Awaited`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Given {
     pub of: Awaited,

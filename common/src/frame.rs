@@ -100,9 +100,9 @@ const GREETING_BYTES_MAX: u32 = 16 << 10;
 pub enum Kind {
     /// First frame of the side that opened a link.
     Hello = 1,
-    /// The answer that turns the stream into a link.
+    /// The response to `Hello` that accepts the link.
     Welcome = 2,
-    /// The answer that ends it.
+    /// The response to `Hello` that rejects the link.
     Refused = 3,
     ClientToCoordinator = 4,
     CoordinatorToClient = 5,

@@ -8,7 +8,7 @@
 //!   which coordinators sign it.
 //! * [`endpoint`] is the UDP port of a process, and [`connection`] one authenticated QUIC connection on it. [`cause`]
 //!   explains in plain words why a connection failed.
-//! * [`tunnel`] carries an endpoint's datagrams through `ssh`, where UDP gets no answer.
+//! * [`tunnel`] carries an endpoint's datagrams through `ssh`, where UDP is blocked.
 //! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC stream. The embedded
 //!   cluster has a [`channel`] in its place.
 //! * [`handshake`] turns a fresh stream into a link after [`access`] has said that this role may open it.

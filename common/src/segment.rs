@@ -142,11 +142,11 @@ impl SegmentBuilder {
     /// Appends a task of one string, which `write` appends to the bytes it is given.
     pub fn push_with<T>(&mut self, tag: u16, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         let start = self.begin(tag, 1);
-        let answer = write(&mut self.open.payload);
+        let result = write(&mut self.open.payload);
         let mut lengths = [0; ARITY_MAX];
         lengths[0] = saturating_u32(self.open.payload.len() - start);
         self.finish_task(1, &lengths, start);
-        answer
+        result
     }
 
     /// The segment; the builder is empty afterwards.

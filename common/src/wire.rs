@@ -47,7 +47,7 @@ mod kinds {
         const KIND: Kind = Kind::AdminRequest;
     }
 
-    impl Message for admin::Answer {
+    impl Message for admin::AdminResponse {
         const KIND: Kind = Kind::AdminReply;
     }
 
@@ -55,7 +55,7 @@ mod kinds {
         const KIND: Kind = Kind::ChunkRequest;
     }
 
-    impl Message for data::Answer {
+    impl Message for data::DataResponse {
         const KIND: Kind = Kind::ChunkReply;
     }
 

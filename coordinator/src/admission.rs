@@ -96,11 +96,11 @@ type Standings = BTreeMap<NodeId, Option<Standing>>;
 fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
     let heard = |id: &NodeId| standings.get(id).copied().flatten();
     let Some(members) = members else {
-        let answers: Vec<Standing> = standings.keys().filter_map(heard).collect();
-        let is_all = answers.len() == standings.len();
-        return match is_all && answers.iter().all(|standing| standing.is_new) {
+        let responses: Vec<Standing> = standings.keys().filter_map(heard).collect();
+        let is_all = responses.len() == standings.len();
+        return match is_all && responses.iter().all(|standing| standing.is_new) {
             true => Step::Found,
-            false => Step::Wait { answering: 1 + answers.len(), of: 1 + standings.len() },
+            false => Step::Wait { answering: 1 + responses.len(), of: 1 + standings.len() },
         };
     };
     let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };

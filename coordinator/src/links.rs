@@ -13,7 +13,7 @@ use allhands_common::net::issuing::Issuing;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
 use allhands_common::net::renewal;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Semaphore;
 
@@ -76,22 +76,22 @@ impl Acceptor {
         }
     }
 
-    /// Answers a command until its link ends.
-    async fn admin(self, requester: Requester, link: Link<Answer, AdminRequest>) {
+    /// Serves the administrative requests of a link until it ends.
+    async fn admin(self, requester: Requester, link: Link<AdminResponse, AdminRequest>) {
         let observer = &self.peer_service.observer;
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(request)) = receiver.hear().await {
-            let answer = match (request, &requester) {
+            let response = match (request, &requester) {
                 // Programs are told the members too: it is how anybody finds the leader.
-                (AdminRequest::Members, _) => Some(Answer::Members(observer.members())),
+                (AdminRequest::Members, _) => Some(AdminResponse::Members(observer.members())),
                 (AdminRequest::ChangeMembers(change), Requester::Operator(name)) => {
                     Some(self.changer.change(name, &change).await)
                 }
                 (AdminRequest::Explain(task), _) => observer.explain(requester.clone(), task).await,
-                (request, _) => observer.answer(requester.clone(), request).await,
+                (request, _) => observer.respond(requester.clone(), request).await,
             };
-            let Some(answer) = answer else { return };
-            if sender.say(answer.sent()).await.is_err() || sender.flush().await.is_err() {
+            let Some(response) = response else { return };
+            if sender.say(response.sent()).await.is_err() || sender.flush().await.is_err() {
                 return;
             }
         }
@@ -130,7 +130,7 @@ impl Acceptor {
 
     /// Answers a request to trade a token for a certificate.
     async fn let_join(self, joiner: Joiner) {
-        let answer = async |request: JoinRequest| {
+        let respond = async |request: JoinRequest| {
             let leads_no_more = JoinReply::Refused(JoinRefusal::NotLeader { leader: None });
             let reply = self.entrance.join(request).await.unwrap_or(leads_no_more);
             if let JoinReply::Refused(refusal) = &reply {
@@ -138,7 +138,7 @@ impl Acceptor {
             }
             reply
         };
-        if let Err(error) = joiner.serve(answer).await {
+        if let Err(error) = joiner.serve(respond).await {
             self.log_refusal(&error);
         }
     }
@@ -190,7 +190,7 @@ impl Acceptor {
             },
             Purpose::Peer => match applicant.welcome::<PeerFrameBack, PeerFrame>(BUILD).await {
                 Ok(link) => {
-                    self.peer_service.answer(link, &peer.name).await;
+                    self.peer_service.serve(link, &peer.name).await;
                     Ok(())
                 }
                 Err(error) => Err(error),

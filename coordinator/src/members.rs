@@ -11,7 +11,7 @@ use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::Place;
 use allhands_common::trust;
-use allhands_common::wire::admin::{Answer, MemberChange, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest};
 use allhands_server::peers::name_of;
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Mutex;
@@ -23,7 +23,7 @@ use crate::raft::node::{Node, SILENT};
 use crate::raft::transport::PeerError;
 use crate::raft::types::{Member, Membership, NodeId};
 
-/// Timeout of a step: shorter than the operator's wait for an answer.
+/// Timeout of a step: shorter than the operator's wait for a response.
 const STEP_MAX: Duration = Duration::from_secs(4);
 
 /// How long to wait for followers to be heard. A new leader has heard none yet, and a busy one hears them late.
@@ -154,31 +154,31 @@ pub(crate) struct MembershipChanger {
 
 impl MembershipChanger {
     /// Takes the next step of a change that `operator` wants.
-    pub(crate) async fn change(&self, operator: &str, change: &MemberChange) -> Answer {
+    pub(crate) async fn change(&self, operator: &str, change: &MemberChange) -> AdminResponse {
         let deadline = Instant::now() + STEP_MAX;
         let step = async {
             let _guard = self.step_lock.lock().await;
             self.step(operator, change).await
         };
         match timeout_at(deadline, step).await {
-            Ok(Ok(answer)) => answer,
+            Ok(Ok(response)) => response,
             Ok(Err(error)) => match error {
                 MembershipError::NotLeader { leader } => {
-                    Answer::NotLeader { leader: leader.map(CoordinatorId) }
+                    AdminResponse::NotLeader { leader: leader.map(CoordinatorId) }
                 }
                 MembershipError::Unknown | MembershipError::Stopped { .. } => {
-                    Answer::NotLeader { leader: None }
+                    AdminResponse::NotLeader { leader: None }
                 }
-                MembershipError::Busy => Answer::Underway(
+                MembershipError::Busy => AdminResponse::Underway(
                     "the previous membership change is still being committed".into(),
                 ),
-                MembershipError::Refused { cause } => Answer::Refused(cause),
+                MembershipError::Refused { cause } => AdminResponse::Refused(cause),
             },
-            Err(_) => Answer::Underway("a majority of the coordinators is slow to answer".into()),
+            Err(_) => AdminResponse::Underway("a majority of the coordinators is slow to answer".into()),
         }
     }
 
-    async fn step(&self, operator: &str, change: &MemberChange) -> Result<Answer, MembershipError> {
+    async fn step(&self, operator: &str, change: &MemberChange) -> Result<AdminResponse, MembershipError> {
         let hearing = Instant::now() + HEARING;
         let (membership, step) = loop {
             let leadership = *self.node.leader().borrow();
@@ -194,12 +194,12 @@ impl MembershipChanger {
                 Err(Refusal::Majority { .. }) if Instant::now() < hearing => {
                     sleep(POLL_INTERVAL).await
                 }
-                Err(refusal) => return Ok(Answer::Refused(refusal.to_string())),
+                Err(refusal) => return Ok(AdminResponse::Refused(refusal.to_string())),
                 Ok(step) => break (membership, step),
             }
         };
         tracing::debug!(?step, ?change, "changing the cluster's membership");
-        let underway = |what: String| Ok(Answer::Underway(what));
+        let underway = |what: String| Ok(AdminResponse::Underway(what));
         match (step, &change.add) {
             (Step::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
             (Step::Await, Some((id, at))) => Ok(self.copies(*id, at).await),
@@ -242,8 +242,8 @@ impl MembershipChanger {
     }
 
     /// Checks that a newcomer is really new, and starts sending it the log.
-    async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<Answer, MembershipError> {
-        let refused = |why: String| Ok(Answer::Refused(why));
+    async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<AdminResponse, MembershipError> {
+        let refused = |why: String| Ok(AdminResponse::Refused(why));
         let Ok(place) = Place::new(at) else {
             return refused(format!("the address `{at}` does not have the form HOST:PORT"));
         };
@@ -254,27 +254,27 @@ impl MembershipChanger {
         }
         self.peers.learn_place(id.0, at);
         match self.peers.own(id.0).await {
-            Err(error) => Ok(does_not_answer(id, at, &error)),
+            Err(error) => Ok(unreachable_response(id, at, &error)),
             Ok(own) if own.whole => refused(format!(
                 "coordinator {id} already has data, probably of another cluster: empty its directory, \
                  and start it with --members that name coordinators of this cluster"
             )),
             Ok(_) => {
                 self.node.add_learner(id.0, Member::at(&place).await).await?;
-                Ok(Answer::Underway(format!("coordinator {id} is receiving the Raft log")))
+                Ok(AdminResponse::Underway(format!("coordinator {id} is receiving the Raft log")))
             }
         }
     }
 
     /// Reports a newcomer's progress.
-    async fn copies(&self, id: CoordinatorId, at: &str) -> Answer {
+    async fn copies(&self, id: CoordinatorId, at: &str) -> AdminResponse {
         if let Err(error) = self.peers.own(id.0).await {
-            return does_not_answer(id, at, &error);
+            return unreachable_response(id, at, &error);
         }
         let last = self.node.progress().last_index.unwrap_or(0);
         let has = self.node.followers().get(&id.0).and_then(|one| one.last_index).unwrap_or(0);
         let lacks = last.saturating_sub(has);
-        Answer::Underway(format!("coordinator {id} is catching up: it is {lacks} entries behind"))
+        AdminResponse::Underway(format!("coordinator {id} is catching up: it is {lacks} entries behind"))
     }
 
     /// Revokes a removed coordinator, so that it cannot return, and reports the new membership.
@@ -283,7 +283,7 @@ impl MembershipChanger {
         operator: &str,
         change: &MemberChange,
         membership: &Membership,
-    ) -> Result<Answer, MembershipError> {
+    ) -> Result<AdminResponse, MembershipError> {
         // The membership is from the end of the log. Until it is committed, another leader may truncate it.
         let at_end = self.node.members_at_end().await.map_err(|_| MembershipError::Unknown)?;
         if *self.node.members().borrow() != at_end {
@@ -292,19 +292,19 @@ impl MembershipChanger {
         if let Some(gone) = change.remove {
             let revoke = AdminRequest::Trust(trust::Change::Revoke { name: name_of(gone) });
             match self.entrance.ask(Requester::Operator(operator.to_owned()), revoke).await {
-                Some(Answer::Done(_)) => {}
-                Some(answer @ Answer::Refused(_)) => return Ok(answer),
+                Some(AdminResponse::Done(_)) => {}
+                Some(response @ AdminResponse::Refused(_)) => return Ok(response),
                 _ => return Err(MembershipError::NotLeader { leader: None }),
             }
         }
         let all: BTreeMap<NodeId, String> =
             membership.nodes().map(|(id, member)| (*id, member.place())).collect();
-        Ok(Answer::Done(summary(&all)))
+        Ok(AdminResponse::Done(summary(&all)))
     }
 }
 
-fn does_not_answer(id: CoordinatorId, at: &str, error: &PeerError) -> Answer {
-    Answer::Awaits(format!(
+fn unreachable_response(id: CoordinatorId, at: &str, error: &PeerError) -> AdminResponse {
+    AdminResponse::Awaits(format!(
         "coordinator {id} does not answer at {at}: start it there, with all coordinators \
          (including the new one) in --members. Cause: {error}"
     ))

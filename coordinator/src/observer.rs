@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{Answer, BatchPrefix, JOBS_SHOWN_MAX, OwnView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, OwnView, AdminRequest};
 use allhands_common::wire::history::{Excerpt, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -89,9 +89,9 @@ impl Observer {
         self.ask(AdminRequest::Job(JobId(0))).await.is_some()
     }
 
-    /// The answer that an operator would get here; `None` if the coordinator has ended.
-    pub async fn ask(&self, request: AdminRequest) -> Option<Answer> {
-        self.answer(Requester::Operator(String::new()), request).await
+    /// The response that an operator would get here; `None` if the coordinator has ended.
+    pub async fn ask(&self, request: AdminRequest) -> Option<AdminResponse> {
+        self.respond(Requester::Operator(String::new()), request).await
     }
 
     /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
@@ -100,22 +100,22 @@ impl Observer {
         at: CoordinatorId,
         name: &str,
         request: AdminRequest,
-    ) -> Option<Answer> {
+    ) -> Option<AdminResponse> {
         let name = name.to_owned();
         if at == self.id() {
-            return self.answer(Requester::Operator(name), request).await;
+            return self.respond(Requester::Operator(name), request).await;
         }
         match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, request }).await? {
-            PeerFrameBack::Answer(answer) => Some(answer.received()),
+            PeerFrameBack::Admin(response) => Some(response.received()),
             _ => None,
         }
     }
 
     /// Asks the leader on behalf of `name`; `None` if no leader answers.
-    pub async fn ask_leader(&self, name: &str, request: AdminRequest) -> Option<Answer> {
-        let answer =
+    pub async fn ask_leader(&self, name: &str, request: AdminRequest) -> Option<AdminResponse> {
+        let response =
             self.ask_at(CoordinatorId(self.node.heard_leader().await?), name, request).await;
-        answer.filter(|answer| !matches!(answer, Answer::NotLeader { .. }))
+        response.filter(|response| !matches!(response, AdminResponse::NotLeader { .. }))
     }
 
     pub fn id(&self) -> CoordinatorId {
@@ -148,9 +148,9 @@ impl Observer {
         self.tickets.redeem(ticket)
     }
 
-    pub(crate) async fn answer(&self, requester: Requester, request: AdminRequest) -> Option<Answer> {
+    pub(crate) async fn respond(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
         Some(match request {
-            AdminRequest::Own => Answer::Own(self.own().await),
+            AdminRequest::Own => AdminResponse::Own(self.own().await),
             AdminRequest::Dashboard { login } => {
                 let link = self.url.get().and_then(|url| match login {
                     true => {
@@ -158,15 +158,15 @@ impl Observer {
                     }
                     false => Some(url.clone()),
                 });
-                Answer::Dashboard { coordinator: self.id(), link }
+                AdminResponse::Dashboard { coordinator: self.id(), link }
             }
             // The leader's history is the newest.
             AdminRequest::Over if self.part().leads => {
                 let is_seen = move |job: &Summary| requester.sees(&job.owner);
-                Answer::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
+                AdminResponse::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
             }
             AdminRequest::History { job, from } if self.part().leads => {
-                Answer::History(Box::new(self.excerpt(requester, job, from).await?))
+                AdminResponse::History(Box::new(self.excerpt(requester, job, from).await?))
             }
             AdminRequest::Batches(prefix) => self.batches(requester, prefix).await?,
             request => self.entrance.ask(requester, request).await?,
@@ -174,16 +174,16 @@ impl Observer {
     }
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
-    async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<Answer> {
-        let answer = self.entrance.ask(requester.clone(), AdminRequest::Batches(prefix)).await?;
-        if answer != Answer::Batches(Vec::new()) {
-            return Some(answer);
+    async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
+        let response = self.entrance.ask(requester.clone(), AdminRequest::Batches(prefix)).await?;
+        if response != AdminResponse::Batches(Vec::new()) {
+            return Some(response);
         }
-        let Some((job, batch)) = self.history.find(prefix).await else { return Some(answer) };
+        let Some((job, batch)) = self.history.find(prefix).await else { return Some(response) };
         let is_seen =
-            matches!(self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?, Answer::Job(_))
+            matches!(self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?, AdminResponse::Job(_))
                 || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
-        Some(if is_seen { Answer::Batches(vec![batch]) } else { answer })
+        Some(if is_seen { AdminResponse::Batches(vec![batch]) } else { response })
     }
 
     /// A page of a job's history. For a job that `requester` may not see it is empty, as for one that does not exist.
@@ -194,7 +194,7 @@ impl Observer {
             Requester::Owner(_) => {
                 matches!(
                     self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?,
-                    Answer::Job(_)
+                    AdminResponse::Job(_)
                 )
             }
         };
@@ -209,15 +209,15 @@ impl Observer {
     }
 
     /// Explains a task. Falls back to the history if the leader has forgotten the task.
-    pub(crate) async fn explain(&self, requester: Requester, task: TaskId) -> Option<Answer> {
-        let answer = self.answer(requester.clone(), AdminRequest::Explain(task)).await?;
-        let Answer::Unknown(_) = answer else { return Some(answer) };
-        let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(answer) };
+    pub(crate) async fn explain(&self, requester: Requester, task: TaskId) -> Option<AdminResponse> {
+        let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
+        let AdminResponse::Unknown(_) = response else { return Some(response) };
+        let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
         let live = self.ask(AdminRequest::Live(job)).await?.into_live();
         let stored = self.history.stored(job).await;
         let explain =
             move || stored.run(live).filter(|run| requester.sees(&run.summary.owner))?.explain(task);
-        Some(spawn_blocking(explain).await.ok()?.map_or(answer, Answer::Explanation))
+        Some(spawn_blocking(explain).await.ok()?.map_or(response, AdminResponse::Explanation))
     }
 
     /// This coordinator's view of its own status.

@@ -34,7 +34,7 @@ pub(crate) struct PeerService {
 
 impl PeerService {
     /// Answers the calls of coordinator `peer` until its link ends.
-    pub(crate) async fn answer(&self, link: Link<PeerFrameBack, PeerFrame>, peer: &str) {
+    pub(crate) async fn serve(&self, link: Link<PeerFrameBack, PeerFrame>, peer: &str) {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(frame)) = receiver.hear().await {
             let reply = match frame {
@@ -84,8 +84,8 @@ impl PeerService {
                 // Logins are only for those who have shown their certificate to this coordinator.
                 PeerFrame::Ask { request: AdminRequest::Dashboard { login: true }, .. } => return,
                 PeerFrame::Ask { name, request } => {
-                    match self.observer.answer(Requester::Operator(name), request).await {
-                        Some(answer) => PeerFrameBack::Answer(answer.sent()),
+                    match self.observer.respond(Requester::Operator(name), request).await {
+                        Some(response) => PeerFrameBack::Admin(response.sent()),
                         None => return,
                     }
                 }

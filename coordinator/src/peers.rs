@@ -21,7 +21,7 @@ use allhands_common::net::handshake::open_link;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::{self, Place};
 use allhands_common::program::{Piece, ProgramId};
-use allhands_common::wire::admin::{Answer, OwnView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, OwnView, AdminRequest};
 use allhands_common::wire::members::Members;
 use allhands_history::{FileId, Listed};
 use allhands_server::peers::{Asked, Peers, name_of};
@@ -44,7 +44,7 @@ mod tests;
 /// Longest wait for a connection to another coordinator.
 const CONNECT_DEADLINE: Duration = Duration::from_millis(500);
 
-/// How long to keep reading the answer of a timed-out call, so that its link can be reused.
+/// How long to keep reading the response of a timed-out call, so that its link can be reused.
 const LATE_MAX: Duration = Duration::from_secs(1);
 
 /// Timeout for a piece of a program. For the first piece, the peer hashes the whole program.
@@ -95,7 +95,7 @@ pub enum PeerFrameBack {
     Own(OwnView),
     HistoryFiles(Vec<Listed>),
     HistoryTail(Bulk),
-    Answer(Answer),
+    Admin(AdminResponse),
 }
 
 impl Message for PeerFrame {
@@ -135,7 +135,7 @@ impl Carries for PeerFrameBack {
             | Self::Members(_)
             | Self::Own(_)
             | Self::HistoryFiles(_)
-            | Self::Answer(_) => {}
+            | Self::Admin(_) => {}
         }
     }
 }
@@ -234,12 +234,12 @@ impl QuicPeers {
     }
 
     /// Logs, at a limited rate, when a peer stops or resumes answering.
-    fn note(&self, node: NodeId, class: TrafficClass, answered: Result<(), &PeerError>) {
+    fn note(&self, node: NodeId, class: TrafficClass, result: Result<(), &PeerError>) {
         let mut silence = self.silence.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        match answered {
+        match result {
             Ok(()) => {
-                if silence.answered(node, class, now) {
+                if silence.record_success(node, class, now) {
                     tracing::info!(coordinator = node, "coordinator is reachable again");
                 }
             }
@@ -299,7 +299,7 @@ impl Peers for QuicPeers {
             let frame = PeerFrame::Program { program, piece };
             match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_DEADLINE).await? {
                 PeerFrameBack::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
-                _ => Err(wrong_answer(of.0).into()),
+                _ => Err(unexpected_response(of.0).into()),
             }
         };
         asked.boxed()
@@ -312,7 +312,7 @@ impl Peers for QuicPeers {
                 PeerFrameBack::Results(results) => {
                     Ok(results.map(|(applied, page)| (applied, page.bytes)))
                 }
-                _ => Err(wrong_answer(of.0).into()),
+                _ => Err(unexpected_response(of.0).into()),
             }
         };
         asked.boxed()
@@ -343,16 +343,16 @@ impl QuicPeers {
     /// The view that `node` has of its own status.
     ///
     /// # Errors
-    /// It does not answer.
+    /// The node does not respond.
     pub(crate) async fn own(&self, node: NodeId) -> Result<OwnView, PeerError> {
         let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::Own, STANDING_DEADLINE);
         match asking.await? {
             PeerFrameBack::Own(own) => Ok(own),
-            _ => Err(wrong_answer(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
-    /// Makes a request that only people wait for. A missing answer is not logged.
+    /// Makes a request for the history or the dashboard. A missing response is not logged.
     pub(crate) async fn ask_quietly(
         &self,
         node: NodeId,
@@ -369,9 +369,9 @@ impl QuicPeers {
         frame: PeerFrame,
         ttl: Duration,
     ) -> Result<PeerFrameBack, PeerError> {
-        let answered = self.ask(node, class, frame, ttl).await;
-        self.note(node, class, answered.as_ref().map(|_| ()));
-        answered
+        let result = self.ask(node, class, frame, ttl).await;
+        self.note(node, class, result.as_ref().map(|_| ()));
+        result
     }
 
     async fn ask(
@@ -381,7 +381,7 @@ impl QuicPeers {
         frame: PeerFrame,
         ttl: Duration,
     ) -> Result<PeerFrameBack, PeerError> {
-        let no_answer = move |cause: String| PeerError::NoAnswer { node, cause };
+        let no_response = move |cause: String| PeerError::NoResponse { node, cause };
         let unreachable =
             move |cause: &str| PeerError::Unreachable { node, cause: cause.to_owned() };
         let (dialling, idle) = self.peer_connection(node, class);
@@ -413,24 +413,24 @@ impl QuicPeers {
                     }
                     Ok(reply)
                 }
-                Ok(None) => Err(no_answer("the peer closed the stream".into())),
-                Err(error) => Err(no_answer(chain(&error))),
+                Ok(None) => Err(no_response("the peer closed the stream".into())),
+                Err(error) => Err(no_response(chain(&error))),
             }
         };
         let mut exchange = Box::pin(exchange);
         match tokio::time::timeout(ttl, &mut exchange).await {
-            Ok(answered) => answered,
+            Ok(result) => result,
             Err(_) => {
-                // Let the late answer free the link. With a distant peer, a heartbeat has no time to open a new one.
+                // Let the late response free the link. With a distant peer, a heartbeat has no time to open a new one.
                 tokio::spawn(tokio::time::timeout(LATE_MAX, exchange));
-                Err(no_answer(format!("no reply within {} ms", ttl.as_millis())))
+                Err(no_response(format!("no reply within {} ms", ttl.as_millis())))
             }
         }
     }
 }
 
-fn wrong_answer(node: NodeId) -> PeerError {
-    PeerError::NoAnswer { node, cause: "unexpected reply".into() }
+fn unexpected_response(node: NodeId) -> PeerError {
+    PeerError::NoResponse { node, cause: "unexpected reply".into() }
 }
 
 impl PeerTransport for QuicPeers {
@@ -449,7 +449,7 @@ impl PeerTransport for QuicPeers {
         let frame = PeerFrame::Log { request, bulk: bulk.into() };
         match self.exchange(node, class, frame, ttl).await? {
             PeerFrameBack::Log(reply) => Ok(reply),
-            _ => Err(wrong_answer(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Decides when to log that another coordinator does not answer.
+//! Decides when to log that another coordinator does not respond.
 //!
 //! Heartbeats are sent ten times a second, with a timeout of 180 ms. On a busy machine one is late now and then, and while a
 //! cluster starts some coordinator is always missing. Neither counts as silence.
@@ -11,13 +11,13 @@ use allhands_common::net::complaint::Complaint;
 use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;
 
-/// A coordinator is silent after this long without an answer: longer than an election, but before anybody looks.
+/// A coordinator counts as silent after this long without a response. That is longer than an election, but soon enough for an operator who checks the log.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// A silent coordinator counts as back after this long without a failed call.
 const CALM: Duration = Duration::from_secs(2);
 
-/// Tracks which coordinators do not answer.
+/// Tracks which coordinators do not respond.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
     /// The first of the current run of failed calls, for each traffic class.
@@ -29,7 +29,7 @@ pub(crate) struct Silence {
 
 impl Silence {
     /// Notes an answered call. Returns `true` if the end of a silence should be logged.
-    pub(crate) fn answered(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
+    pub(crate) fn record_success(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
         self.since.remove(&(node, class));
         match self.told.get(&node) {
             Some((_, failed)) if now - *failed > CALM => self.told.remove(&node).is_some(),
@@ -71,7 +71,7 @@ mod tests {
                     after(start, second * 1000 + ms)
                 ));
             }
-            assert!(!silence.answered(
+            assert!(!silence.record_success(
                 1,
                 TrafficClass::Heartbeat,
                 after(start, second * 1000 + 950)
@@ -90,12 +90,12 @@ mod tests {
         };
         assert_eq!(every(&mut silence, 0, 40_000), [1000, 31_000]);
         assert!(
-            !silence.answered(1, TrafficClass::Heartbeat, after(start, 40_000)),
+            !silence.record_success(1, TrafficClass::Heartbeat, after(start, 40_000)),
             "the next may fail again"
         );
-        assert!(silence.answered(1, TrafficClass::Heartbeat, after(start, 42_000)));
+        assert!(silence.record_success(1, TrafficClass::Heartbeat, after(start, 42_000)));
         assert!(
-            !silence.answered(1, TrafficClass::Heartbeat, after(start, 42_100)),
+            !silence.record_success(1, TrafficClass::Heartbeat, after(start, 42_100)),
             "that is known"
         );
         assert_eq!(every(&mut silence, 43_000, 45_000), [44_000], "it is new again");
@@ -106,7 +106,7 @@ mod tests {
         let (start, mut silence) = (Instant::now(), Silence::default());
         let mut reports = Vec::new();
         for ms in (0..3000).step_by(100) {
-            assert!(!silence.answered(1, TrafficClass::Heartbeat, after(start, ms)));
+            assert!(!silence.record_success(1, TrafficClass::Heartbeat, after(start, ms)));
             if silence.failed(1, TrafficClass::Append, after(start, ms)) {
                 reports.push(ms);
             }

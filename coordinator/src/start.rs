@@ -342,7 +342,7 @@ impl Coordinator {
         self.admission_task.into_inner().abort();
         self.node.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
-        // The history answers only after it has written all earlier requests.
+        // This flushes the history, which responds only after it has handled all earlier requests.
         _ = timeout(HAND_OVER, self.observer.history.list()).await;
         // A failure loses nothing, because the log has the segments too. Syncing saves work at the next start.
         _ = spawn_blocking(move || self.segments.sync()).await;

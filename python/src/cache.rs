@@ -100,7 +100,7 @@ impl Results {
     }
 }
 
-/// The answer after a miss.
+/// The outcome that stands for a cache miss.
 fn missing() -> Outcome {
     Err(Raised { text: "not in the cache".into(), retry: false, parcel: Parcel::default() })
 }

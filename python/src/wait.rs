@@ -19,7 +19,7 @@ const PAUSE_MIN: Duration = Duration::from_micros(200);
 /// See [`poll_with`].
 static SLEEP: OnceLock<Py<PyAny>> = OnceLock::new();
 
-/// Calls `wait` until it answers, `timeout` seconds have passed, or the handler of a signal raises.
+/// Calls `wait` until it returns a value, `timeout` seconds have passed, or a signal handler raises.
 pub(crate) fn interruptible<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
@@ -41,9 +41,9 @@ pub(crate) fn in_steps<T: Send>(
     loop {
         let left = timeout.saturating_sub(begun.elapsed());
         let time = if sleep.is_some() { Duration::ZERO } else { left.min(step) };
-        let answer = py.detach(|| wait(time))?;
-        if answer.is_some() || left <= time {
-            return Ok(answer);
+        let result = py.detach(|| wait(time))?;
+        if result.is_some() || left <= time {
+            return Ok(result);
         }
         if let Some(sleep) = sleep {
             // A short wait stays short, and a long one looks seldom.

@@ -136,8 +136,8 @@ impl DirectLinks {
                 self.keepers.insert(worker, Some(out));
                 KeeperEvent::Up
             }
-            Some(Event::Received(WorkerToClient::Resident(answer))) => {
-                KeeperEvent::Received(answer)
+            Some(Event::Received(WorkerToClient::Resident(response))) => {
+                KeeperEvent::Received(response)
             }
             Some(Event::Received(_)) => return None,
             Some(Event::Down(_)) | None => {
@@ -199,7 +199,7 @@ impl DirectLinks {
         }
     }
 
-    pub(crate) fn answer_peer(&self, link: PeerLink, message: FromKeeper) {
+    pub(crate) fn respond_to_peer(&self, link: PeerLink, message: FromKeeper) {
         if let Some(out) = self.peers.get(&link) {
             _ = out.send(WorkerToClient::Resident(message));
         }

@@ -293,12 +293,12 @@ impl Plane {
         });
     }
 
-    /// Passes on the leader's answer about a blob's holders.
-    pub(crate) fn answered(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
-        self.fetcher.wants.answered(blob, holders);
+    /// Passes on the leader's response about a blob's holders.
+    pub(crate) fn handle_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
+        self.fetcher.wants.handle_holders(blob, holders);
     }
 
-    /// Passes on the leader's answer that a blob's source file has changed.
+    /// Passes on the leader's response that a blob's source file has changed.
     pub(crate) fn source_changed(&self, blob: BlobId, path: String) {
         self.fetcher.wants.source_changed(blob, path);
     }

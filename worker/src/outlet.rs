@@ -45,7 +45,7 @@ pub(crate) struct Links {
 #[derive(Debug, Default)]
 struct Way {
     link: Option<mpsc::UnboundedSender<WorkerToClient>>,
-    /// Streams that wait for the answer to a piece.
+    /// Streams that wait for the acknowledgement of a piece.
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
     asked: Option<Instant>,
     /// When the leader last said that the program is not connected.
@@ -79,8 +79,8 @@ impl Outlet {
             }
             Self::Links(links) => {
                 for _ in 0..LINKS_MAX {
-                    let Some(answer) = links.send(to, is_detached, piece).await else { break };
-                    if answer.await.is_ok() {
+                    let Some(ack) = links.send(to, is_detached, piece).await else { break };
+                    if ack.await.is_ok() {
                         return true;
                     }
                 }
@@ -91,7 +91,7 @@ impl Outlet {
 }
 
 impl Links {
-    /// Sends `piece` as soon as there is a link. The answer fails if that link ends.
+    /// Sends `piece` as soon as there is a link. The returned receiver gets its acknowledgement, or fails if that link ends.
     async fn send(
         &self,
         to: &JobClient,
@@ -106,11 +106,11 @@ impl Links {
                 // Its job has ended meanwhile.
                 let way = ways.get_mut(to)?;
                 if let Some(out) = &way.link {
-                    let (tell, answer) = oneshot::channel();
+                    let (tell, ack) = oneshot::channel();
                     way.waiting.insert(piece.stream, tell);
                     // A closed link is reported by its own event.
                     _ = out.send(WorkerToClient::Printed(piece.clone()));
-                    return Some(answer);
+                    return Some(ack);
                 }
                 way.is_given_up |= is_detached && way.away.is_some()
                     || way.away.map_or(begun, |away| away.max(begun)).elapsed() > DIAL_MAX

@@ -70,7 +70,7 @@ pub struct Config {
     pub alone_max: Duration,
     /// After so long without a task it leaves by itself.
     pub idle_timeout: Option<Duration>,
-    /// Requests for the worker's status, which the loop answers.
+    /// Requests for the worker's status.
     pub looks: mpsc::Receiver<oneshot::Sender<Standing>>,
     /// Changes the number of slots of an embedded cluster.
     pub slots: Option<watch::Receiver<u32>>,
@@ -294,9 +294,9 @@ impl Shell {
                     allow_files_for(slots);
                     Some(AgentEvent::Slots(slots))
                 }
-                Some(answer) = self.looks.recv() => {
+                Some(responder) = self.looks.recv() => {
                     // The requester may be gone.
-                    _ = answer.send(self.standing());
+                    _ = responder.send(self.standing());
                     None
                 }
                 () = &mut shutdown, if !self.drains => Some(self.drain()),
@@ -435,7 +435,7 @@ impl Shell {
         left <= now
     }
 
-    /// Carries out one action. Returns its immediate answer, if any.
+    /// Carries out one action. Returns the event that results at once, if any.
     fn act(&mut self, action: AgentAction) -> Option<AgentEvent> {
         match action {
             AgentAction::Send(message) => self.send(message),
@@ -450,8 +450,8 @@ impl Shell {
             AgentAction::AskKeeper { worker, message } => {
                 self.direct_links.as_ref()?.ask_keeper(worker, message)
             }
-            AgentAction::AnswerPeer { link, message } => {
-                self.direct_links.as_ref()?.answer_peer(link, message)
+            AgentAction::RespondToPeer { link, message } => {
+                self.direct_links.as_ref()?.respond_to_peer(link, message)
             }
             AgentAction::FetchProgram(program) => {
                 let step = self.programs.fetch(program);
@@ -551,7 +551,7 @@ impl Shell {
             }
             SessionEvent::Received(ToWorker::Holders { blob, holders }) => {
                 if let Some(plane) = &self.plane {
-                    plane.answered(blob, holders);
+                    plane.handle_holders(blob, holders);
                 }
                 None
             }

@@ -47,8 +47,8 @@ use crate::fetch::Fetcher;
 use crate::users::Users;
 use download::Download;
 
-/// Answers that wait for the downloads. One that is dropped is asked for again.
-const ANSWERS_MAX: usize = 64;
+/// The most responses that may wait for the downloads. A dropped one is requested again.
+const RESPONSES_MAX: usize = 64;
 
 /// How long a tree that does not fit is not tried again for its job. To find that out may take longer than the leader
 /// remembers a refusal, and a task would then go from worker to worker for ever.
@@ -64,7 +64,7 @@ pub(crate) struct Trees {
     paths: Paths,
     worker: String,
     glibc: Option<Version>,
-    answers: broadcast::Sender<(JobId, FromProgram)>,
+    responses: broadcast::Sender<(JobId, FromProgram)>,
     /// Executors wait here for the one that provides their tree.
     leases: RefCell<BTreeMap<Key, Weak<Mutex<Option<Place>>>>>,
     unfit: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
@@ -138,7 +138,7 @@ impl Trees {
         let store = fetcher.store().clone();
         let shelf = Shelf::open(directory, &store)?;
         let (worker, glibc) = (agent.name.clone(), agent.platform.glibc);
-        let (answers, leases) = (broadcast::Sender::new(ANSWERS_MAX), RefCell::default());
+        let (responses, leases) = (broadcast::Sender::new(RESPONSES_MAX), RefCell::default());
         Ok(Self {
             shelf,
             store,
@@ -147,7 +147,7 @@ impl Trees {
             paths,
             worker,
             glibc,
-            answers,
+            responses,
             leases,
             unfit: RefCell::default(),
         })
@@ -157,15 +157,15 @@ impl Trees {
     pub(crate) fn hear(&self, job: JobId, message: FromProgram) {
         let FromProgram::Probe { stamp } = message else {
             // Nobody may be waiting any more.
-            _ = self.answers.send((job, message));
+            _ = self.responses.send((job, message));
             return;
         };
         let (fetcher, user) = (self.fetcher.clone(), self.users.any());
         tokio::spawn(async move {
             let Some(tree) = stamp::tree(&stamp) else { return };
             let is_shared = blocking(move || stamp::is_shared(&stamp, user)).await;
-            let answer = ToProgram::Probed { tree, is_shared, workers: 0 };
-            fetcher.send(FromWorker::Tree(job, answer)).await;
+            let response = ToProgram::Probed { tree, is_shared, workers: 0 };
+            fetcher.send(FromWorker::Tree(job, response)).await;
         });
     }
 

@@ -46,7 +46,7 @@ fn measure(
     let mut leader = leader_of(workers);
     let begun = Clock::now();
     leader.open_batch(u32::try_from(tasks)?, batch_size);
-    let ranges = answer_all(&mut leader)?;
+    let ranges = respond_to_all(&mut leader)?;
     let took = begun.elapsed();
     let mut line = Line::new("allhands", name, tasks, rep, took);
     line.workers = Some(workers);
@@ -96,7 +96,7 @@ fn leader_of(workers: u32) -> Leader<Given> {
 }
 
 /// Ends each range at once, until the batch is over. Returns their number.
-fn answer_all(leader: &mut Leader<Given>) -> anyhow::Result<u64> {
+fn respond_to_all(leader: &mut Leader<Given>) -> anyhow::Result<u64> {
     let mut ranges = 0;
     while !leader.over {
         anyhow::ensure!(

@@ -48,8 +48,8 @@ pub(super) fn call(
             .await
             .context("the API server does not answer; does a NetworkPolicy block it?")?
     };
-    let answer = Builder::new_current_thread().enable_all().build()?.block_on(call);
-    answer.with_context(|| format!("cannot {method} {resource} in Kubernetes"))
+    let response = Builder::new_current_thread().enable_all().build()?.block_on(call);
+    response.with_context(|| format!("cannot {method} {resource} in Kubernetes"))
 }
 
 async fn send(request: Request<String>) -> anyhow::Result<Value> {
@@ -70,13 +70,13 @@ async fn send(request: Request<String>) -> anyhow::Result<Value> {
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = to_bytes(Body::new(body), usize::MAX).await?;
-    let answer: Value = serde_json::from_slice(&body).context(head.status)?;
+    let response: Value = serde_json::from_slice(&body).context(head.status)?;
     ensure!(
         head.status.is_success(),
         "{}",
-        answer["message"].as_str().unwrap_or_else(|| head.status.as_str())
+        response["message"].as_str().unwrap_or_else(|| head.status.as_str())
     );
-    Ok(answer)
+    Ok(response)
 }
 
 fn of_account(name: &str) -> anyhow::Result<String> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{self, ADMIN};
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
@@ -95,7 +95,7 @@ async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<
 async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<CoordinatorId> {
     let deadline = Instant::now() + READY_DEADLINE;
     loop {
-        if let Answer::Status(status) = operator.ask(&AdminRequest::Status).await? {
+        if let AdminResponse::Status(status) = operator.ask(&AdminRequest::Status).await? {
             let there = status.workers.into_iter().filter(|worker| worker.present);
             let there: BTreeSet<String> = there.map(|worker| worker.name).collect();
             let missing: Vec<&str> = workers.difference(&there).map(String::as_str).collect();

@@ -84,7 +84,7 @@ pub(crate) struct Report {
 
 pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<()> {
     match command {
-        OnHost::Answer { dir, address } => answer(dir, address.clone()).inspect_err(|error| {
+        OnHost::Answer { dir, address } => serve_requests(dir, address.clone()).inspect_err(|error| {
             // Nobody may be listening any more.
             _ = output::line(format_args!("\n{MARK}failed {error:#}"));
         }),
@@ -125,7 +125,7 @@ pub(crate) fn listen_ip(address: &str) -> IpAddr {
     }
 }
 
-fn answer(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
+fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     let mut launcher = logout::surviving(&dir.join("allhands"))?;
     let address = address.map_or_else(own_address, Ok)?;
     let (free, _claim) = ports::free(listen_ip(&address), 1)?.remove(0);
@@ -153,9 +153,9 @@ fn answer(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn say(answer: &impl Serialize) -> anyhow::Result<()> {
+fn say(response: &impl Serialize) -> anyhow::Result<()> {
     // A banner may lack its newline.
-    output::line(format_args!("\n{MARK}ok {}", serde_json::to_string(answer)?))
+    output::line(format_args!("\n{MARK}ok {}", serde_json::to_string(response)?))
 }
 
 fn read_plan(dir: &Path) -> anyhow::Result<Plan> {

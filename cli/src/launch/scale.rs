@@ -14,7 +14,7 @@ use allhands_common::net::random;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::trust::{Change, Token};
-use allhands_common::wire::admin::{Answer, Demand, InspectRequest, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, Demand, InspectRequest, AdminRequest};
 use allhands_store::scratch::Directory;
 use anyhow::{Context, anyhow};
 use humantime::format_duration;
@@ -120,7 +120,7 @@ impl Pool<'_> {
 
     async fn census(&self) -> anyhow::Result<Census> {
         let tokens = self.operator.ask(&AdminRequest::Tokens).await?;
-        let (Answer::Tokens(tokens), Answer::Status(status)) =
+        let (AdminResponse::Tokens(tokens), AdminResponse::Status(status)) =
             (tokens, self.operator.ask(&AdminRequest::Status).await?)
         else {
             return Err(AskError::Unexpected.into());

@@ -176,7 +176,7 @@ fn settle(
     last_saved_number: u32,
 ) -> anyhow::Result<usize> {
     let saved = &mut cluster_dir.saved;
-    // A host that does not answer may still have its coordinator.
+    // An unreachable host may still run its coordinator.
     let has_coordinator = |(number, _): &(u32, String)| {
         let found = met.iter().find(|one| one.host.number == *number);
         found.map_or_else(

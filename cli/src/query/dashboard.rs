@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
@@ -38,8 +38,8 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
         let request = AdminRequest::Dashboard { login: true };
         let first = operator.ask(&request).await?;
         let all = operator.ask_each(&request, std::iter::empty(), OTHERS).await;
-        let links = all.into_iter().chain([first]).filter_map(|answer| match answer {
-            Answer::Dashboard { coordinator, link } => Some((coordinator.0, link?)),
+        let links = all.into_iter().chain([first]).filter_map(|response| match response {
+            AdminResponse::Dashboard { coordinator, link } => Some((coordinator.0, link?)),
             _ => None,
         });
         let view = LinksView { links: links.collect() };
@@ -94,7 +94,7 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
     let (mut gateways, members) =
         (Gateway::of(operator.identity(), drop), operator.ask(&AdminRequest::Members));
     match members.await? {
-        Answer::Members(members) if members.all.len() == gateways.len() => {
+        AdminResponse::Members(members) if members.all.len() == gateways.len() => {
             let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();
             Ok((before < gateways.len()).then(|| (*id, gateways.swap_remove(before))))
         }

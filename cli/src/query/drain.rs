@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use allhands_common::wire::admin::{Answer, AdminRequest, WorkerView};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest, WorkerView};
 use anyhow::bail;
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let Answer::Status(status) = operator.ask(&AdminRequest::Status).await? else {
+        let AdminResponse::Status(status) = operator.ask(&AdminRequest::Status).await? else {
             return Err(AskError::Unexpected.into());
         };
         let WorkerView { worker, name, .. } = find(&status.workers, worker)?;
@@ -28,16 +28,16 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
             (AdminRequest::Drain { worker: *worker, now: *now }, Instant::now() + PATIENCE);
         loop {
             match operator.ask(&request).await? {
-                Answer::Done(what) => {
+                AdminResponse::Done(what) => {
                     let done = format!("worker {name} {what}");
                     return output::print(&DoneView { done }, query.json);
                 }
-                Answer::Underway(why) | Answer::Awaits(why) if Instant::now() > until => {
+                AdminResponse::Underway(why) | AdminResponse::Awaits(why) if Instant::now() > until => {
                     bail!(
                         "{why}: stop it on its machine, or ban it with `allhands identity revoke`"
                     )
                 }
-                Answer::Underway(_) | Answer::Awaits(_) => sleep(PAUSE).await,
+                AdminResponse::Underway(_) | AdminResponse::Awaits(_) => sleep(PAUSE).await,
                 _ => return Err(AskError::Unexpected.into()),
             }
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{Counts, Details, Excerpt, Summary};
 use allhands_common::wire::report::Exit;
 use allhands_history::progress::exit_text;
@@ -82,7 +82,7 @@ pub(super) async fn summary(
 /// All that is known of a job, whether it runs or is over.
 pub(super) async fn run(source: &Source<'_>, job: JobId) -> Result<Run, AskError> {
     let (summary, live) = match source.ask(&AdminRequest::Live(job)).await {
-        Ok(Answer::Live(live)) => (live.summary.clone(), Some(*live)),
+        Ok(AdminResponse::Live(live)) => (live.summary.clone(), Some(*live)),
         Ok(_) => return Err(AskError::Unexpected),
         Err(error) => (summary(source, job, error).await?, None),
     };
@@ -103,7 +103,7 @@ pub(super) async fn write_trace(
 
 async fn excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Excerpt, AskError> {
     match source.ask(&AdminRequest::History { job, from }).await? {
-        Answer::History(excerpt) => Ok(*excerpt),
+        AdminResponse::History(excerpt) => Ok(*excerpt),
         _ => Err(AskError::Unexpected),
     }
 }
@@ -154,7 +154,7 @@ struct RestView {
 impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(source: &Source<'_>) -> Self {
-        let Ok(Answer::Summaries(all)) = source.ask(&AdminRequest::Over).await else {
+        let Ok(AdminResponse::Summaries(all)) = source.ask(&AdminRequest::Over).await else {
             output::say("finished jobs are not listed: the job history is not available");
             return Self { over: Vec::new(), more_over: 0 };
         };

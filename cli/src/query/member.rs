@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::wire::admin::{Answer, MemberChange, AdminRequest, Status};
+use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest, Status};
 use allhands_common::wire::members::Members;
 use anyhow::ensure;
 use serde::Serialize;
@@ -57,9 +57,9 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
         let mut last_printed: Option<Instant> = None;
         loop {
             let (now, awaits) = match operator.ask(&request).await? {
-                Answer::Done(done) => return output::print(&DoneView { done }, query.json),
-                Answer::Underway(now) => (now, false),
-                Answer::Awaits(whom) => (whom, true),
+                AdminResponse::Done(done) => return output::print(&DoneView { done }, query.json),
+                AdminResponse::Underway(now) => (now, false),
+                AdminResponse::Awaits(whom) => (whom, true),
                 _ => return Err(AskError::Unexpected.into()),
             };
             // The reason why a coordinator does not answer may vary; that is not progress.
@@ -119,7 +119,7 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
 
 async fn look(operator: &Operator) -> Result<(Status, Members), AskError> {
     match (operator.ask(&AdminRequest::Status).await?, operator.ask(&AdminRequest::Members).await?) {
-        (Answer::Status(status), Answer::Members(members)) => Ok((status, members)),
+        (AdminResponse::Status(status), AdminResponse::Members(members)) => Ok((status, members)),
         _ => Err(AskError::Unexpected),
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::now_ms;
 use allhands_history::progress::left_us;
@@ -33,7 +33,7 @@ impl Progress {
 
     /// Empty if the leader does not say.
     pub(super) async fn of_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
-        let Ok(Answer::Summaries(all)) = source.ask(&AdminRequest::Running).await else {
+        let Ok(AdminResponse::Summaries(all)) = source.ask(&AdminRequest::Running).await else {
             return BTreeMap::new();
         };
         all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()

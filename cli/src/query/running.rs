@@ -4,7 +4,7 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
 use allhands_common::resources::Size;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
 use allhands_history::words::{duration, short};
@@ -44,7 +44,7 @@ impl RunningNow {
     /// Empty if the leader does not say.
     pub(super) async fn of(source: &Source<'_>, job: JobId) -> Self {
         match source.ask(&AdminRequest::Tasks { job, take_stacks: false }).await {
-            Ok(Answer::Tasks(running)) => Self::new(running),
+            Ok(AdminResponse::Tasks(running)) => Self::new(running),
             _ => Self::default(),
         }
     }

@@ -1,7 +1,7 @@
 //! The source of information about jobs: a cluster or, if none is named, the local history of programs that ran without one.
 
 use allhands_common::net::place::history_directory;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_history::programs::Programs;
 use anyhow::{Context as _, ensure};
 
@@ -14,14 +14,14 @@ pub(super) enum Source<'a> {
 }
 
 impl Source<'_> {
-    /// `Unknown` and `Refused` answers become errors.
-    pub(super) async fn ask(&self, request: &AdminRequest) -> Result<Answer, AskError> {
+    /// Sends a request to the source. A refusal or an unknown subject becomes an error.
+    pub(super) async fn ask(&self, request: &AdminRequest) -> Result<AdminResponse, AskError> {
         match self {
             Self::Cluster(operator) => operator.ask(request).await,
             Self::Programs(programs) => match programs.ask(request.clone()).await {
-                Answer::Unknown(what) => Err(AskError::Unknown { what }),
-                Answer::Refused(why) => Err(AskError::Refused { why }),
-                answer => Ok(answer),
+                AdminResponse::Unknown(what) => Err(AskError::Unknown { what }),
+                AdminResponse::Refused(why) => Err(AskError::Refused { why }),
+                response => Ok(response),
             },
         }
     }

@@ -8,7 +8,7 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
 use allhands_common::trust::{Change, Token as TokenRecord, UnixSeconds};
-use allhands_common::wire::admin::{Answer, Identities, IdentityView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView, AdminRequest};
 use anyhow::Context;
 use serde::Serialize;
 
@@ -24,7 +24,7 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
         Token::Create(create) => self::create(create),
         Token::Ls(query) => {
             with_operator(query, async |operator| match operator.ask(&AdminRequest::Tokens).await? {
-                Answer::Tokens(tokens) => output::print(&TokensView::new(&tokens), query.json),
+                AdminResponse::Tokens(tokens) => output::print(&TokensView::new(&tokens), query.json),
                 _ => Err(AskError::Unexpected.into()),
             })
         }
@@ -39,7 +39,7 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
     match command {
         Identity::Ls(query) => with_operator(query, async |operator| {
             match operator.ask(&AdminRequest::Identities).await? {
-                Answer::Identities(all) => output::print(&IdentitiesView::new(all), query.json),
+                AdminResponse::Identities(all) => output::print(&IdentitiesView::new(all), query.json),
                 _ => Err(AskError::Unexpected.into()),
             }
         }),
@@ -54,7 +54,7 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
 
 pub(crate) async fn change_trust(operator: &Operator, change: Change) -> anyhow::Result<String> {
     match operator.ask(&AdminRequest::Trust(change)).await? {
-        Answer::Done(done) => Ok(done),
+        AdminResponse::Done(done) => Ok(done),
         _ => Err(AskError::Unexpected.into()),
     }
 }

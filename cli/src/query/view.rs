@@ -1,5 +1,4 @@
-//! Answers as they are printed. The names of the fields are part of the command's interface: fields
-//! are added, never renamed. Ids that do not fit a double are text.
+//! Admin responses as they are printed. The field names are part of the command's interface: fields are added, never renamed. Ids that do not fit a double are strings.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};

@@ -184,7 +184,7 @@ fn idle_cluster_shuts_itself_down() {
     laptop.await_clean_hosts();
 }
 
-/// Job 7 is the last task of an array, so Slurm answers for task 8 too.
+/// Job 7 is the last task of an array, so Slurm lists task 8 too.
 const SLURM: [(&str, &str); 3] = [
     (
         "scontrol",

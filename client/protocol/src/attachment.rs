@@ -48,7 +48,7 @@ pub struct AttachedJob {
 /// The state of a session's attachment to a detached job.
 #[derive(Debug, Default)]
 pub(crate) struct Attachment {
-    /// Batches listed so far by the leader's answer, which may span several messages.
+    /// Batches listed so far by the leader's response, which may span several messages.
     named: Vec<JobBatch>,
     /// Whether the caller was told that the session is attached.
     begun: bool,
@@ -118,7 +118,7 @@ impl Client {
         request == self.request && self.job == JobState::Asked
     }
 
-    const fn request_answered(&mut self) {
+    const fn finish_job_request(&mut self) {
         self.request.0 += 1;
         self.low = self.request;
     }
@@ -128,7 +128,7 @@ impl Client {
             return;
         }
         self.job = JobState::Open(job);
-        self.request_answered();
+        self.finish_job_request();
         self.send_job_cancel(out);
         self.look(out);
         if self.config.purpose.opens_detached() {
@@ -147,7 +147,7 @@ impl Client {
         if !self.has_asked(request) {
             return;
         }
-        self.request_answered();
+        self.finish_job_request();
         self.job = JobState::Idle;
         if self.config.purpose == Purpose::Own {
             return self.end_all(&End::ProgramRefused(reason), out);
@@ -182,7 +182,7 @@ impl Client {
         }
     }
 
-    /// When the session stops waiting for a leader to answer about a detached job.
+    /// When the session stops waiting for a leader's response about a detached job.
     pub(crate) fn attachment_gives_up_at(&self) -> Option<Instant> {
         let waits = self.attachment.looks
             || !self.attachment.reading.is_empty()
@@ -231,11 +231,11 @@ impl Client {
         }
     }
 
-    /// Handles the answer to `AttachJob`. If `more` is set, further batches follow in another message.
+    /// Handles the response to `AttachJob`. If `more` is set, further batches follow in another message.
     pub(crate) fn job_attached(
         &mut self,
         request: RequestId,
-        answer: AttachedJob,
+        response: AttachedJob,
         more: bool,
         peer: Peer,
         out: &mut Vec<Action>,
@@ -243,13 +243,13 @@ impl Client {
         if !self.has_asked(request) {
             return;
         }
-        let AttachedJob { job, name, batches } = answer;
+        let AttachedJob { job, name, batches } = response;
         self.attachment.named.extend(batches);
         if more {
             return;
         }
         self.job = JobState::Open(job);
-        self.request_answered();
+        self.finish_job_request();
         let batches = core::mem::take(&mut self.attachment.named);
         if !core::mem::replace(&mut self.attachment.begun, true) {
             out.push(Action::JobOpen(AttachedJob { job, name, batches }));

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use allhands_common::caching::{CacheAnswer, CacheRequest};
+use allhands_common::caching::{CacheResponse, CacheRequest};
 use allhands_common::wire::client::FromClient;
 
 use super::{Action, Client, Peer};
@@ -26,14 +26,14 @@ impl Client {
         }
     }
 
-    pub(crate) fn cache_answered(
+    pub(crate) fn on_cache_response(
         &mut self,
         request: u64,
-        answer: CacheAnswer,
+        response: CacheResponse,
         out: &mut Vec<Action>,
     ) {
         if self.cache_asked.remove(&request).is_some() {
-            out.push(Action::CacheSays { request, answer });
+            out.push(Action::CacheSays { request, response });
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Cancels of groups, and of batches that the session does not track, such as calls made by tasks. They get no answer, so they
-//! are resent if the leader changes before it can have committed them.
+//! Cancellations of groups, and of batches that the session does not track, such as calls made by tasks. They are not acknowledged, so they are resent if the leader changes before it can have committed them.
 
 use alloc::vec::Vec;
 

@@ -295,8 +295,8 @@ impl Client {
                 direct.awaited_until = None;
                 return self.keeper_link_down(link);
             }
-            WorkerEvent::Received(WorkerToClient::Resident(answer)) => {
-                if let FromKeeper::Value(value) = answer {
+            WorkerEvent::Received(WorkerToClient::Resident(response)) => {
+                if let FromKeeper::Value(value) = response {
                     self.hear_keeper(link, &value, out);
                 }
                 return;
@@ -321,6 +321,6 @@ impl Client {
                 ClientToWorker::Received { attempt, first: range.start, is_kept }
             }
         };
-        out.push(Action::Answer { link, message });
+        out.push(Action::SendToWorker { link, message });
     }
 }

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::caching::{CacheAnswer, CacheRequest};
+use allhands_common::caching::{CacheResponse, CacheRequest};
 use allhands_common::end::End;
 use allhands_common::execution::{Awaited, Dependency, Given};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, TaskId, WorkerId};
@@ -112,7 +112,7 @@ pub enum Event {
     },
     /// A request to the result cache.
     AskCache {
-        /// Identifies the answer.
+        /// Matches the response to this request.
         request: u64,
         request: CacheRequest,
     },
@@ -139,7 +139,7 @@ pub enum Event {
     },
     /// An event on a direct link.
     Worker(WorkerLink, WorkerEvent),
-    /// The worker of an [`Action::Dial`] does not answer.
+    /// The worker of an [`Action::Dial`] cannot be reached.
     Unreachable { worker: String },
     /// Time has passed.
     Tick,
@@ -164,7 +164,7 @@ pub enum Action {
     /// Likewise, through the relay.
     DialRelay { job: JobId, relay: Holder, worker: String },
     /// Send a message on a direct link.
-    Answer { link: WorkerLink, message: ClientToWorker },
+    SendToWorker { link: WorkerLink, message: ClientToWorker },
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
     /// Nothing more will come of a batch.
@@ -186,8 +186,8 @@ pub enum Action {
         /// Their outcomes.
         segment: Bytes,
     },
-    /// The result cache answers.
-    CacheSays { request: u64, answer: CacheAnswer },
+    /// A response from the result cache.
+    CacheSays { request: u64, response: CacheResponse },
     /// A task needs a result that was kept for this process and has no holder left: recompute it.
     Lost(BlobId),
     /// Awaited outcomes have arrived.

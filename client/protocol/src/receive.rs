@@ -132,7 +132,7 @@ impl Client {
             ToClient::Recalled { batch, range, segment } => {
                 out.push(Action::Recalled { batch, range, segment: segment.bytes });
             }
-            ToClient::CacheSays { request, answer } => self.cache_answered(request, answer, out),
+            ToClient::CacheSays { request, response } => self.on_cache_response(request, response, out),
             ToClient::Lost { blob } => self.lost(blob, out),
             ToClient::Placements(news) => self.placed(news, out),
             ToClient::Hold(blobs) => self.hold(blobs, true, out),
@@ -252,7 +252,7 @@ impl Client {
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
         out.push(Action::Renamed(self.config.session));
-        // Reset `low`: a leader treats an unknown session that claims answered requests as expired.
+        // Reset the request counter: a leader treats an unknown session that claims completed requests as expired.
         self.low = RequestId(0);
         self.job_expired(out);
         self.lose_leader();

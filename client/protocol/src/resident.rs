@@ -78,7 +78,7 @@ impl Client {
 
     fn take_value(&mut self, from: Option<WorkerId>, value: &Value, out: &mut Vec<Action>) {
         if let Some(resident) =
-            self.residents.fetcher.answered(from, value.id, value.bytes().is_some())
+            self.residents.fetcher.on_response(from, value.id, value.bytes().is_some())
         {
             out.push(Action::Value(value.id, value.bytes().ok_or_else(|| resident.lost())));
         }
@@ -96,7 +96,7 @@ impl Client {
             Request::Leader(ids) => to_leader(FromReader::Want(ids)),
             Request::Keeper(worker, ids) => {
                 let message = ClientToWorker::Resident(ToKeeper::Want(ids));
-                Some(Action::Answer { link: self.residents.link_of(worker)?, message })
+                Some(Action::SendToWorker { link: self.residents.link_of(worker)?, message })
             }
         }));
     }

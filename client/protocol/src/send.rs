@@ -15,8 +15,7 @@ use bytes::Bytes;
 use super::batch::PendingSegment;
 use super::{Action, Batch, Client, JobState, Peer, Purpose, SendState};
 
-/// How long a leader that does not know a committed batch is asked again. Its answer may predate the batch or be a duplicate,
-/// but no answer travels for this long.
+/// How long to keep asking a leader that does not list a committed batch. Its response may predate the batch or be a duplicate, but no response is delayed for this long.
 pub(crate) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
 
 /// What waits to be sent, and how much of the leader's credit is used.
@@ -258,7 +257,7 @@ impl Client {
                 batch.unknown_since = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
             } else if batch.outbox.opening == SendState::Done && !batch.inbox.over {
-                // The answer may belong to an attach that predates the batch.
+                // The response may belong to an attach that predates the batch.
                 let since = *batch.unknown_since.get_or_insert(self.now);
                 if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);

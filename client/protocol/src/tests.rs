@@ -598,7 +598,7 @@ fn client_sends_no_cancel_for_a_batch_that_the_leader_refused_entirely() {
 fn batch_unknown_to_the_leader_is_reported_lost() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
-    // This may answer an attach of before the batch: it is asked again.
+    // This may be the response to an attach that predates the batch, so the client asks again.
     let view = ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 };
     assert_eq!(bench.hear(view.clone()), [Action::Slots(2)]);
     let actions = bench.pass(HEARTBEAT);

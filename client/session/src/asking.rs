@@ -1,11 +1,11 @@
-//! Requests to the result cache, and the callers that wait for the answers.
+//! Requests to the result cache, and the callers that wait for the responses.
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
-use allhands_common::caching::{CacheAnswer, CacheRequest};
+use allhands_common::caching::{CacheResponse, CacheRequest};
 use allhands_common::end::End;
 use allhands_protocol::Event;
 
@@ -18,13 +18,13 @@ const HITS_PATIENCE: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct Asking {
     table: Mutex<Table>,
-    answered: Condvar,
+    response_ready: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     next: u64,
-    answers: BTreeMap<u64, CacheAnswer>,
+    responses: BTreeMap<u64, CacheResponse>,
     /// Events that the loop has not seen.
     events: Vec<Event>,
     ended: Option<End>,
@@ -39,23 +39,23 @@ impl Asking {
         std::mem::take(&mut self.table().events)
     }
 
-    pub(super) fn answer(&self, request: u64, answer: CacheAnswer) {
-        self.table().answers.insert(request, answer);
-        self.answered.notify_all();
+    pub(super) fn deliver(&self, request: u64, response: CacheResponse) {
+        self.table().responses.insert(request, response);
+        self.response_ready.notify_all();
     }
 
     pub(super) fn ended(&self, end: &End) {
         self.table().ended = Some(end.clone());
-        self.answered.notify_all();
+        self.response_ready.notify_all();
     }
 }
 
 impl Session {
-    /// Asks the cluster's result cache, and waits for its answer.
+    /// Asks the cluster's result cache, and waits for its response.
     ///
     /// # Errors
-    /// No answer arrives in time, the cache reports a failure, or the session has ended.
-    pub fn ask_cache(&self, request: CacheRequest, patience: Duration) -> Result<CacheAnswer> {
+    /// No response arrives in time, the cache reports a failure, or the session has ended.
+    pub fn ask_cache(&self, request: CacheRequest, patience: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
             // The leader looks for a hit once more when its call is in the log. It would run what it does not find then.
             self.wait_for_hits(HITS_PATIENCE);
@@ -67,11 +67,11 @@ impl Session {
         table.events.push(Event::AskCache { request, request });
         self.bell.notify_one();
         loop {
-            match table.answers.remove(&request) {
-                Some(CacheAnswer::Failed { cause }) => {
+            match table.responses.remove(&request) {
+                Some(CacheResponse::Failed { cause }) => {
                     return Err(Error::new(ErrorKind::Cache { cause }));
                 }
-                Some(answer) => return Ok(answer),
+                Some(response) => return Ok(response),
                 None => {}
             }
             if let Some(end) = &table.ended {
@@ -86,7 +86,7 @@ impl Session {
                 );
                 return Err(Error::new(ErrorKind::Cache { cause }));
             };
-            let woken = self.asking.answered.wait_timeout(table, left);
+            let woken = self.asking.response_ready.wait_timeout(table, left);
             table = woken.unwrap_or_else(PoisonError::into_inner).0;
         }
     }

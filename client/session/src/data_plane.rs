@@ -38,7 +38,7 @@ use super::holdings::Holdings;
 use crate::notice::notice;
 use trees::Trees;
 
-/// How long one address of a worker may take to answer; a live one takes a few milliseconds.
+/// The timeout for connecting to one address of a worker. A live worker takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Most workers being dialled at a time.
@@ -152,7 +152,7 @@ impl DataPlane {
 impl Node {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(WANTED_MAX);
-        // The session bounds this: at most `deliveries::FETCHES_MAX` fetches, and the answers about them.
+        // The session bounds this channel: it has at most `deliveries::FETCHES_MAX` fetches, and the leader's responses about them.
         let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);

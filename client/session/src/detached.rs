@@ -29,7 +29,7 @@ const LOOK_FIRST: Duration = Duration::from_millis(2);
 /// The longest such pause. Each check makes the leader look at every batch.
 const LOOK_LAST: Duration = Duration::from_millis(250);
 
-/// Callers' requests about the session's job, and the answers.
+/// Callers' requests about the session's job, and the responses.
 #[derive(Debug, Default)]
 pub(super) struct DetachedJobs {
     table: Mutex<Table>,
@@ -88,7 +88,7 @@ pub enum Unknown {
     Refused(String),
     /// The session has ended.
     Ended(End),
-    /// No answer arrived in time.
+    /// No response arrived in time.
     Late,
 }
 
@@ -256,7 +256,7 @@ impl Session {
     /// The job that this session has opened, or attached to.
     ///
     /// # Errors
-    /// There is no such job, or no answer arrives in time.
+    /// There is no such job, or no response arrives in time.
     pub fn wait_job(&self, patience: Duration) -> Result<AttachedJob, Unknown> {
         self.detached.wait(Some(patience), |table| match &table.job {
             Some(Ok(job)) => Some(job.clone()),
@@ -276,7 +276,7 @@ impl Session {
     /// Asks the leader for the job's progress.
     ///
     /// # Errors
-    /// No answer arrives in time.
+    /// No response arrives in time.
     pub fn look_at_job(&self, patience: Duration) -> Result<JobSummary, Unknown> {
         self.tell_of_job(|table| {
             table.seen = None;

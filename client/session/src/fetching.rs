@@ -17,7 +17,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_transfer::inquiry::{Answers, Inquiry, NoHolder, WITHIN};
+use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder, WITHIN};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, Asks};
@@ -32,7 +32,7 @@ use super::holdings::{HoldError, Holdings, Received};
 pub(super) enum FetchOrder {
     /// Fetch a whole result.
     Fetch(BlobRef),
-    /// Fetch the bytes `range` of an array, and answer on `tell`.
+    /// Fetch the bytes `range` of an array, and send the result to `reply`.
     Load { result: BlobRef, range: Range<u64>, tell: SyncSender<Result<Hold, CannotLoad>> },
     /// Cancel the fetch of a whole result.
     Cancel(BlobId),
@@ -159,10 +159,10 @@ impl Fetching {
             FetchOrder::Load { result, range, tell } => self.load(result, range, tell),
             FetchOrder::Holders { blob, holders } => {
                 if let Some((inquiry, _)) = self.open.get(&blob) {
-                    inquiry.answered(holders.clone());
+                    inquiry.publish(holders.clone());
                 }
                 for (_, inquiry) in self.loads.range((blob, 0)..=(blob, u64::MAX)) {
-                    inquiry.answered(holders.clone());
+                    inquiry.publish(holders.clone());
                 }
             }
             FetchOrder::AskedAnew => {
@@ -175,12 +175,12 @@ impl Fetching {
     fn fetch(&mut self, reference: BlobRef) {
         let blob = reference.id;
         let inquiry = Inquiry::default();
-        let answers = inquiry.answers();
+        let responses = inquiry.subscribe();
         let received = self.holdings.receive(blob);
         let sources = self.sources.clone();
         let session = Arc::clone(&self.session);
         let task = self.running.spawn(async move {
-            (blob, fetch(reference, received, sources, session, answers).await)
+            (blob, fetch(reference, received, sources, session, responses).await)
         });
         if let Some((_, before)) = self.open.insert(blob, (inquiry, task)) {
             before.abort();
@@ -196,8 +196,8 @@ impl Fetching {
         let key = (result.id, self.next_load);
         self.next_load += 1;
         let inquiry = Inquiry::default();
-        let (session, answers) = (Arc::clone(&self.session), inquiry.answers());
-        let want = Want { blob: result, session, answers };
+        let (session, responses) = (Arc::clone(&self.session), inquiry.subscribe());
+        let want = Want { blob: result, session, responses };
         self.loads.insert(key, inquiry);
         let sources = self.sources.clone();
         self.loading.spawn(async move {
@@ -267,7 +267,7 @@ impl Drop for Fetching {
 struct Want {
     blob: BlobRef,
     session: Arc<Session>,
-    answers: Answers,
+    responses: HolderUpdates,
 }
 
 async fn fetch(
@@ -275,14 +275,14 @@ async fn fetch(
     received: Received,
     sources: Sources,
     session: Arc<Session>,
-    answers: Answers,
+    responses: HolderUpdates,
 ) -> Result<Arc<Received>, FetchError> {
     let blob = reference.id;
     let received = match complete(received).await? {
         Ok(received) => return Ok(received),
         Err(received) => received,
     };
-    let want = Want { blob: reference, session, answers };
+    let want = Want { blob: reference, session, responses };
     let _hold = obtain(reference, None, sources, want).await?;
     complete(received).await?.map_err(|_| FetchError::Gone { blob })
 }
@@ -328,8 +328,8 @@ impl Asks for Want {
         Ok(())
     }
 
-    fn answers(&mut self) -> &mut Answers {
-        &mut self.answers
+    fn responses(&mut self) -> &mut HolderUpdates {
+        &mut self.responses
     }
 
     fn unnamed(&self, why: NoHolder) -> FetchError {

@@ -153,7 +153,7 @@ struct State {
     fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
     /// What the thread that writes outputs has finished, and the loop has not seen.
     written: Vec<outputs::Arrival>,
-    /// Lost blobs to recompute, each with the channel for the answer.
+    /// Lost blobs to recompute, each with the channel for the response.
     lost: Vec<(BlobId, SyncSender<Remade>)>,
     /// Stamps of trees that the loop has yet to send to all workers.
     probes: Vec<String>,

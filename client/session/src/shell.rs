@@ -107,7 +107,7 @@ enum Opened {
     Singles(Singles),
 }
 
-/// A later answer has waited for something else, such as an election.
+/// Caps the measured round trip. A slower response was delayed by something else, such as an election.
 const ROUND_TRIP_US_MAX: u64 = 500_000;
 
 /// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
@@ -335,10 +335,10 @@ impl Shell {
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
             LinkEvent::Received { peer, message: ToClient::Tree(worker, received) } => {
-                if let Some(answer) =
+                if let Some(response) =
                     self.data.data_plane().and_then(|it| it.hear(worker, received))
                 {
-                    self.send(peer, FromClient::Tree(Some(worker), answer));
+                    self.send(peer, FromClient::Tree(Some(worker), response));
                 }
             }
             LinkEvent::Received { message: ToClient::JobOutputs(lists), .. } => {
@@ -428,7 +428,7 @@ impl Shell {
                 Action::DialRelay { job, relay, worker } => {
                     self.dial(relay, LinkOrder { job, worker, is_relayed: true })
                 }
-                Action::Answer { link, message } => self.direct.answer(link, message),
+                Action::SendToWorker { link, message } => self.direct.send(link, message),
                 Action::Holders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.order(FetchOrder::Holders { blob, holders });
@@ -436,8 +436,8 @@ impl Shell {
                 Action::Recalled { batch, range, segment } => {
                     self.session.submits_recalled(batch, range, segment);
                 }
-                Action::CacheSays { request, answer } => {
-                    self.session.asking.answer(request, answer);
+                Action::CacheSays { request, response } => {
+                    self.session.asking.deliver(request, response);
                 }
                 Action::Lost(blob) => self.make_again(blob, Requester::Task),
                 Action::Given(given) => self.given(given),

@@ -220,7 +220,7 @@ impl Session {
         self.submits.wait_ended();
     }
 
-    /// Waits until the calls that the cache has answered early have ended for the cluster too. Returns `false` after `patience`.
+    /// Waits until the cache hits that were delivered early are committed too. Returns `false` after `timeout`.
     pub(super) fn wait_for_hits(&self, patience: Duration) -> bool {
         let mut table = self.submits.table();
         let early = table.batches.iter().flat_map(|(id, of)| of.early.iter().map(|run| (*id, run)));

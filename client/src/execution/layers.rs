@@ -26,7 +26,7 @@ pub(crate) enum Layers {
 
 pub(crate) fn of<T: DeserializeOwned>() -> Layers {
     match T::deserialize(Probe { in_result: false }) {
-        Err(Answer(layers)) => layers,
+        Err(ProbeResult(layers)) => layers,
         // The type deserialised without reading anything.
         Ok(_) => Layers::Value,
     }
@@ -42,9 +42,9 @@ pub(super) fn is_result<T: DeserializeOwned>() -> bool {
 struct IsResult<'a>(&'a mut bool);
 
 impl<'de> Deserializer<'de> for IsResult<'_> {
-    type Error = Answer;
+    type Error = ProbeResult;
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Answer> {
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeResult> {
         Err(NEITHER)
     }
 
@@ -53,7 +53,7 @@ impl<'de> Deserializer<'de> for IsResult<'_> {
         name: &'static str,
         variants: &'static [&'static str],
         _: V,
-    ) -> Result<V::Value, Answer> {
+    ) -> Result<V::Value, ProbeResult> {
         *self.0 = name == "Result" && variants == ["Ok", "Err"];
         Err(NEITHER)
     }
@@ -69,28 +69,28 @@ struct Probe {
 }
 
 #[derive(Debug)]
-struct Answer(Layers);
+struct ProbeResult(Layers);
 
-const NEITHER: Answer = Answer(Layers::Value);
+const NEITHER: ProbeResult = ProbeResult(Layers::Value);
 
-impl fmt::Display for Answer {
+impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.0)
     }
 }
 
-impl std::error::Error for Answer {}
+impl std::error::Error for ProbeResult {}
 
-impl serde::de::Error for Answer {
+impl serde::de::Error for ProbeResult {
     fn custom<T: fmt::Display>(_: T) -> Self {
         NEITHER
     }
 }
 
 impl<'de> Deserializer<'de> for Probe {
-    type Error = Answer;
+    type Error = ProbeResult;
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Answer> {
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeResult> {
         Err(NEITHER)
     }
 
@@ -98,11 +98,11 @@ impl<'de> Deserializer<'de> for Probe {
         self,
         name: &'static str,
         _: V,
-    ) -> Result<V::Value, Answer> {
+    ) -> Result<V::Value, ProbeResult> {
         Err(match (name == handle::NAME, self.in_result) {
             (false, _) => NEITHER,
-            (true, false) => Answer(Layers::Execution),
-            (true, true) => Answer(Layers::ResultOfExecution),
+            (true, false) => ProbeResult(Layers::Execution),
+            (true, true) => ProbeResult(Layers::ResultOfExecution),
         })
     }
 
@@ -111,7 +111,7 @@ impl<'de> Deserializer<'de> for Probe {
         name: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Answer> {
+    ) -> Result<V::Value, ProbeResult> {
         if name != "Result" || self.in_result {
             return Err(NEITHER);
         }
@@ -125,27 +125,27 @@ impl<'de> Deserializer<'de> for Probe {
 }
 
 impl<'de> EnumAccess<'de> for Probe {
-    type Error = Answer;
+    type Error = ProbeResult;
     type Variant = Self;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Answer> {
-        let first: U32Deserializer<Answer> = 0u32.into_deserializer();
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), ProbeResult> {
+        let first: U32Deserializer<ProbeResult> = 0u32.into_deserializer();
         Ok((seed.deserialize(first)?, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Probe {
-    type Error = Answer;
+    type Error = ProbeResult;
 
-    fn unit_variant(self) -> Result<(), Answer> {
+    fn unit_variant(self) -> Result<(), ProbeResult> {
         Err(NEITHER)
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Answer> {
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ProbeResult> {
         seed.deserialize(Self { in_result: true })
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, Answer> {
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, ProbeResult> {
         Err(NEITHER)
     }
 
@@ -153,7 +153,7 @@ impl<'de> VariantAccess<'de> for Probe {
         self,
         _: &'static [&'static str],
         _: V,
-    ) -> Result<V::Value, Answer> {
+    ) -> Result<V::Value, ProbeResult> {
         Err(NEITHER)
     }
 }

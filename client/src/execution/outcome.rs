@@ -159,8 +159,8 @@ pub(super) fn block<T>(
 ) -> Result<Option<T>, TaskCallError> {
     Signal::with_own(|signal, waker| {
         loop {
-            if let Some(answer) = poll(waker) {
-                return Ok(Some(answer));
+            if let Some(value) = poll(waker) {
+                return Ok(Some(value));
             }
             if !home::park(signal, &mut open, deadline)? {
                 return Ok(poll(waker));

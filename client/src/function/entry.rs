@@ -424,8 +424,8 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         // It is inhabited: the only way to this code, `judge_of`, was given a value. It is
         // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
-        let answer = judge::judged(strings).and_then(|judged| predicate.judge(codec, judged));
-        match answer {
+        let should_retry = judge::judged(strings).and_then(|judged| predicate.judge(codec, judged));
+        match should_retry {
             // A failure that cannot be decoded is retried.
             Some(true) | None => CallStatus::Done,
             Some(false) => CallStatus::Failed,

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheRequest, CachedFunction, Caching, RUN_PREFIX,
+    CacheResponse, CacheKey, CacheRequest, CachedFunction, Caching, RUN_PREFIX,
 };
 use allhands_session::notice::notice;
 use allhands_session::program;
@@ -133,8 +133,8 @@ impl Earlier {
 
     #[cold]
     fn list(&mut self, cluster: &Cluster) -> bool {
-        // A cache that cannot answer has no results for the calls either, and the session warns of that.
-        let Ok(CacheAnswer::Functions { mut functions, more, now_ms, .. }) =
+        // If the cache is unavailable, the calls get no cached results either, and the session warns about that.
+        let Ok(CacheResponse::Functions { mut functions, more, now_ms, .. }) =
             cluster.session().ask_cache(CacheRequest::Functions, PATIENCE)
         else {
             return false;

@@ -19,8 +19,7 @@ use crate::function::delayed::Delayed;
 const WAITING_CALLS_MAX: usize = 16;
 
 impl<M: OnError> Parallel<M> {
-    /// Reads calls on a new thread, so that results never wait for a source that blocks: a channel,
-    /// a socket, or standard input. Such a source may even wait for the answer to its last call.
+    /// Reads calls on a new thread, so that results never wait for a source that blocks: a channel, a socket, or standard input. Such a source may even wait for the result of its last call.
     ///
     /// `calls` runs on that thread, so the iterator that it returns need not be `Send`.
     ///

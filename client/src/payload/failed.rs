@@ -61,7 +61,7 @@ enum Probe {
     Handle,
 }
 
-/// The answer "neither".
+/// Ends the probe early: the value is neither an `Err` nor an execution.
 #[derive(Debug)]
 struct No;
 
@@ -79,7 +79,7 @@ impl serde::ser::Error for No {
     }
 }
 
-type Answer = Result<Kind, No>;
+type ProbeResult = Result<Kind, No>;
 type Never = Impossible<Kind, No>;
 
 macro_rules! no {
@@ -103,25 +103,25 @@ impl Serializer for Probe {
     type SerializeStructVariant = Never;
 
     no! {
-        serialize_bool(bool) -> Answer;
-        serialize_i8(i8) -> Answer;
-        serialize_i16(i16) -> Answer;
-        serialize_i32(i32) -> Answer;
-        serialize_i64(i64) -> Answer;
-        serialize_i128(i128) -> Answer;
-        serialize_u8(u8) -> Answer;
-        serialize_u16(u16) -> Answer;
-        serialize_u32(u32) -> Answer;
-        serialize_u64(u64) -> Answer;
-        serialize_u128(u128) -> Answer;
-        serialize_f32(f32) -> Answer;
-        serialize_f64(f64) -> Answer;
-        serialize_char(char) -> Answer;
-        serialize_str(&str) -> Answer;
-        serialize_none() -> Answer;
-        serialize_unit() -> Answer;
-        serialize_unit_struct(&'static str) -> Answer;
-        serialize_unit_variant(&'static str, u32, &'static str) -> Answer;
+        serialize_bool(bool) -> ProbeResult;
+        serialize_i8(i8) -> ProbeResult;
+        serialize_i16(i16) -> ProbeResult;
+        serialize_i32(i32) -> ProbeResult;
+        serialize_i64(i64) -> ProbeResult;
+        serialize_i128(i128) -> ProbeResult;
+        serialize_u8(u8) -> ProbeResult;
+        serialize_u16(u16) -> ProbeResult;
+        serialize_u32(u32) -> ProbeResult;
+        serialize_u64(u64) -> ProbeResult;
+        serialize_u128(u128) -> ProbeResult;
+        serialize_f32(f32) -> ProbeResult;
+        serialize_f64(f64) -> ProbeResult;
+        serialize_char(char) -> ProbeResult;
+        serialize_str(&str) -> ProbeResult;
+        serialize_none() -> ProbeResult;
+        serialize_unit() -> ProbeResult;
+        serialize_unit_struct(&'static str) -> ProbeResult;
+        serialize_unit_variant(&'static str, u32, &'static str) -> ProbeResult;
         serialize_seq(Option<usize>) -> Result<Never, No>;
         serialize_tuple(usize) -> Result<Never, No>;
         serialize_tuple_struct(&'static str, usize) -> Result<Never, No>;
@@ -132,12 +132,12 @@ impl Serializer for Probe {
     }
 
     #[inline(always)]
-    fn serialize_some<T: Serialize + ?Sized>(self, _: &T) -> Answer {
+    fn serialize_some<T: Serialize + ?Sized>(self, _: &T) -> ProbeResult {
         Err(No)
     }
 
     #[inline(always)]
-    fn serialize_bytes(self, bytes: &[u8]) -> Answer {
+    fn serialize_bytes(self, bytes: &[u8]) -> ProbeResult {
         match self {
             Self::Handle => handle::task_of(bytes).map(Kind::Forwarded).ok_or(No),
             Self::Result | Self::Ok => Err(No),
@@ -149,7 +149,7 @@ impl Serializer for Probe {
         self,
         name: &'static str,
         value: &T,
-    ) -> Answer {
+    ) -> ProbeResult {
         match self {
             Self::Result | Self::Ok if name == handle::NAME => value.serialize(Self::Handle),
             Self::Result | Self::Ok | Self::Handle => Err(No),
@@ -163,7 +163,7 @@ impl Serializer for Probe {
         _: u32,
         variant: &'static str,
         value: &T,
-    ) -> Answer {
+    ) -> ProbeResult {
         match (self, name, variant) {
             (Self::Result, "Result", "Err") => Ok(Kind::Failed),
             (Self::Result, "Result", "Ok") => value.serialize(Self::Ok),
@@ -172,7 +172,7 @@ impl Serializer for Probe {
     }
 
     #[inline(always)]
-    fn collect_str<T: fmt::Display + ?Sized>(self, _: &T) -> Answer {
+    fn collect_str<T: fmt::Display + ?Sized>(self, _: &T) -> ProbeResult {
         Err(No)
     }
 }

@@ -191,7 +191,7 @@ fn task_handle_for_a_cache_hit_behaves_like_any_other() {
     let cluster = place.cluster();
     cluster.submit(square::delayed(3, &place.counts)).unwrap().result().unwrap();
     let nine = || cluster.submit(square::delayed(3, &place.counts)).unwrap();
-    // The cache's thread writes what it has after a moment; until then the cluster answers.
+    // The cache's thread writes its results after a short delay. Until then, the cluster serves them.
     let (named, other) = (nine(), nine());
     let ten = cluster.submit(allhands::call(plus_one, (&named,))).unwrap();
     assert_eq!((ten.result().unwrap(), named.result().unwrap()), (10, 9));

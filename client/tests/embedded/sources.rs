@@ -74,21 +74,21 @@ fn finished_result_is_handed_out_before_the_window_is_full() {
     assert_eq!(runtime.block_on(parallel.run_iter_async(slow()).next()).unwrap().unwrap(), 0);
 }
 
-/// Doubles 1 until it is 32. Each request is the answer to the last one.
+/// Doubles 1 until it is 32. Each call's argument is the result of the previous call.
 fn converse(parallel: &Parallel) -> Vec<u64> {
     let (ask, requests) = mpsc::channel();
-    let answers = parallel.feed(|| requests.into_iter().map(delayed(|n: u64| n * 2))).run_iter();
+    let responses = parallel.feed(|| requests.into_iter().map(delayed(|n: u64| n * 2))).run_iter();
     ask.send(1).unwrap();
     let mut ask = Some(ask);
-    let reply = |answer: &u64| {
-        ask.take_if(|_| *answer == 32);
-        ask.iter().for_each(|ask| ask.send(*answer).unwrap());
+    let reply = |response: &u64| {
+        ask.take_if(|_| *response == 32);
+        ask.iter().for_each(|ask| ask.send(*response).unwrap());
     };
-    answers.map(Result::unwrap).inspect(reply).collect()
+    responses.map(Result::unwrap).inspect(reply).collect()
 }
 
 #[allhands::test]
-fn fed_source_may_wait_for_the_answer_to_its_last_call() {
+fn fed_source_may_wait_for_the_response_to_its_last_call() {
     let expected = [2, 4, 8, 16, 32];
     assert_eq!(converse(&Parallel::new()), expected);
     assert_eq!(converse(&Parallel::new().n_jobs(1)), expected);
@@ -99,14 +99,14 @@ fn fed_source_may_wait_for_the_answer_to_its_last_call() {
 fn fed_stream_leaves_its_thread_to_other_futures() {
     let (ask, requests) = mpsc::channel();
     let calls = || requests.into_iter().map(delayed(|n: u64| n * 2));
-    let mut answers = Parallel::new().feed(calls).run_unordered_async();
+    let mut responses = Parallel::new().feed(calls).run_unordered_async();
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
         for n in 0..3 {
-            let (answer, ()) = tokio::join!(biased; answers.next(), async { ask.send(n).unwrap() });
-            assert_eq!(answer.unwrap().1.unwrap(), n * 2);
+            let (response, ()) = tokio::join!(biased; responses.next(), async { ask.send(n).unwrap() });
+            assert_eq!(response.unwrap().1.unwrap(), n * 2);
         }
         drop(ask);
-        assert!(answers.next().await.is_none());
+        assert!(responses.next().await.is_none());
     });
 }
 

@@ -30,7 +30,7 @@ pub struct Error {
 /// The kinds of [`Error`].
 #[derive(Debug)]
 pub enum Kind {
-    /// No coordinator answers, or none leads: causes by address.
+    /// No coordinator responds, or none is the leader. `causes` has the reason for each address.
     NoCluster { causes: Vec<(String, Option<NoLink>)> },
     /// The address list cannot be read.
     Address { text: String, cause: String },

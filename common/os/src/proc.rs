@@ -1,4 +1,4 @@
-//! What `/proc` says about processes and the kernel. An answer is missing if the process has ended, or may not be looked at.
+//! Reads information about processes and the kernel from `/proc`. Functions return nothing if the process has ended, or access is denied.
 
 use std::fs::{self, File};
 use std::ops::Range;

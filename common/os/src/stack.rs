@@ -44,8 +44,8 @@ pub fn path(socket: &Path) -> PathBuf {
     socket.with_file_name("stack")
 }
 
-/// Answers the signals from now on, into `file`. Only the first call counts. Returns the descriptor that is written to.
-pub fn answer(file: File, describe: Option<Describe>) -> RawFd {
+/// Installs the signal handlers, which write into `file`. Only the first call counts. Returns the descriptor that is written to.
+pub fn install_handlers(file: File, describe: Option<Describe>) -> RawFd {
     let (file, _) = OUTPUT.get_or_init(|| {
         for signal in [LOOK, LAST_LOOK] {
             // SAFETY: the handler has the right signature, and in this process makes only system calls. `signal` restarts the
@@ -57,8 +57,8 @@ pub fn answer(file: File, describe: Option<Describe>) -> RawFd {
     file.as_raw_fd()
 }
 
-/// Whether this process answers the signals.
-pub fn is_answered() -> bool {
+/// Whether this process has installed the signal handlers.
+pub fn has_handlers() -> bool {
     OUTPUT.get().is_some()
 }
 

@@ -15,7 +15,7 @@ pub use crate::role::{ParseRoleError, Role};
 pub enum Purpose {
     /// Submit work and receive outcomes.
     Client,
-    /// Change or inspect the cluster. A client gets answers only about its own jobs.
+    /// Change or inspect the cluster. A client may inspect only its own jobs.
     Admin,
     /// Register as a worker, run ranges, report.
     Worker,

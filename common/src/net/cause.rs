@@ -53,7 +53,7 @@ pub enum Cause {
     #[error(
         "nothing answers: check the address, that the process runs there, and that no firewall drops UDP"
     )]
-    NoAnswer,
+    NoResponse,
     #[error("the peer stopped responding: it is dead or paused, or the network is down")]
     Silent,
     #[error(
@@ -202,7 +202,7 @@ impl Cause {
     /// Whether reconnecting can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            Self::NoAnswer | Self::Silent | Self::Restarted | Self::Quic { .. } => true,
+            Self::NoResponse | Self::Silent | Self::Restarted | Self::Quic { .. } => true,
             Self::ClosedByPeer { code, .. } => {
                 use CloseCode::{Done, Failed, ShuttingDown};
                 matches!(code, PeerCode::Known(Done | ShuttingDown | Failed))

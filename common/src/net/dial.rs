@@ -100,7 +100,7 @@ impl Dialler {
     /// One attempt. `Out` and `In` must be the messages of the purpose.
     ///
     /// # Errors
-    /// No answer in time, the wrong peer answers, or the link is refused.
+    /// The attempt times out, the peer is not the expected one, or the link is refused.
     pub async fn dial<Out: Message, In: Message>(
         &self,
     ) -> Result<(Link<Out, In>, Connection), Down> {
@@ -162,7 +162,7 @@ fn with_jitter(pause: Duration) -> Duration {
 /// Dials all `addresses` at once, and returns the first connection to the expected peer.
 ///
 /// # Errors
-/// No answer in time, or the wrong peer answers. A wrong peer is reported in preference to silence.
+/// All attempts time out, or reach the wrong peer. A wrong peer is reported in preference to a timeout.
 pub async fn connect(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],

@@ -56,10 +56,10 @@ pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 /// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands of peers to tell.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long a dial waits for an answer over UDP before it also opens a tunnel: a round trip to another continent.
+/// How long a dial waits for a response over UDP before it also opens a tunnel. This allows a round trip to another continent.
 const UDP_HEAD_START: Duration = Duration::from_millis(300);
 
-/// What a handshake may take besides its round trips, with a peer that has just answered.
+/// The time allowed for a handshake in addition to its round trips, when redialling a peer that has just responded.
 const REDIAL_MARGIN: Duration = Duration::from_millis(100);
 
 /// Accepts and dials connections. Cheap to clone.
@@ -213,8 +213,7 @@ impl Endpoint {
         self.tunnel.as_ref()?.settled().await
     }
 
-    /// The gateway through which the latest answered dial has gone. A dial of a dead peer opens the tunnel too, so an open
-    /// one does not mean that UDP is blocked.
+    /// The gateway, if the latest successful dial went through the tunnel. Dialling a dead peer opens the tunnel too, so an open tunnel does not mean that UDP is blocked.
     pub async fn gateway(&self) -> Option<Gateway> {
         self.tunnel.as_ref().filter(|tunnel| tunnel.is_needed.load(Ordering::Relaxed))?;
         self.tunnel().await.map(|(_, gateway)| gateway)
@@ -242,8 +241,7 @@ impl Endpoint {
         }
     }
 
-    /// Dials `address` and checks that a peer of our cluster with the expected role answers. If there are gateways and
-    /// UDP gets no answer, it dials through a [tunnel](super::tunnel) too. A login does not count against `deadline`.
+    /// Dials `address`, and checks that the peer belongs to our cluster and has the expected role. If there are gateways and UDP gets no response, it dials through a [tunnel](super::tunnel) too. The SSH login does not count against `deadline`.
     ///
     /// The peer checks *our* certificate after this has returned; its refusal is the error of the first
     /// [`open_link`](super::handshake::open_link).
@@ -266,12 +264,12 @@ impl Endpoint {
             let deadline = deadline.max(HANDSHAKE_DEADLINE);
             self.connect_from(&tunnel.quic, address, expected, deadline).await.inspect(note(true))
         });
-        // Any answer counts, also a refusal.
+        // Any response decides the race, even a refusal.
         let is_unanswered = |dialled: &Result<_, _>| {
             use ConnectError::{Failed, Invalid, Tunnel};
             matches!(
                 dialled,
-                Err(Failed { source: Cause::NoAnswer, .. } | Invalid { .. } | Tunnel { .. })
+                Err(Failed { source: Cause::NoResponse, .. } | Invalid { .. } | Tunnel { .. })
             )
         };
         tokio::select! {
@@ -294,7 +292,7 @@ impl Endpoint {
         let dialled =
             self.connect_from(fresh.as_ref().unwrap_or(usual), address, expected, deadline).await;
         match &dialled {
-            Err(ConnectError::Failed { source: Cause::NoAnswer, .. }) => {
+            Err(ConnectError::Failed { source: Cause::NoResponse, .. }) => {
                 self.fresh_ports.set_due(address, fresh.is_none())
             }
             // The peer may only have been down. Coordinators serve each other first, and know each other by the usual port.
@@ -324,11 +322,11 @@ impl Endpoint {
             .map_err(|source| ConnectError::Invalid { address, source })?;
         let quinn = tokio::time::timeout(deadline, connecting)
             .await
-            .map_err(|_| ConnectError::Failed { address, source: Cause::NoAnswer })?
+            .map_err(|_| ConnectError::Failed { address, source: Cause::NoResponse })?
             .map_err(|error| ConnectError::Failed {
                 address,
                 source: match Cause::of(&error) {
-                    Cause::Silent => Cause::NoAnswer,
+                    Cause::Silent => Cause::NoResponse,
                     cause => cause,
                 },
             })?;

@@ -33,7 +33,7 @@ impl Message for Hello {
     const KIND: Kind = Kind::Hello;
 }
 
-/// The answer that makes the stream a link.
+/// The response that makes the stream a link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// Release and commit of the acceptor, for logs.
@@ -44,7 +44,7 @@ impl Message for Welcome {
     const KIND: Kind = Kind::Welcome;
 }
 
-/// The answer that refuses the link.
+/// The response that refuses the link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
     pub reason: Refusal,
@@ -121,7 +121,7 @@ pub async fn open_link<Out: Message, In: Message>(
         };
     tokio::time::timeout(HANDSHAKE_DEADLINE, exchange)
         .await
-        .map_err(|_| OpenError::NoAnswer { peer: peer.clone() })?
+        .map_err(|_| OpenError::NoResponse { peer: peer.clone() })?
 }
 
 /// Waits for the next stream that the peer opens, reads its [`Hello`] and refuses what is not allowed.

@@ -43,7 +43,7 @@ mod error;
 pub use error::{JoinError, ServeError};
 
 /// How long a coordinator may take to answer, which includes a commit to the log.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for the connection's close to be delivered.
 const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
@@ -218,13 +218,13 @@ impl Joiner {
         self.connection.remote_address()
     }
 
-    /// Reads the request, and sends the reply that `answer` returns.
+    /// Reads the request, and sends the reply that `respond` returns.
     ///
     /// # Errors
     /// The joiner sends nothing in time, sends an invalid request, or disconnects.
-    pub async fn serve<Answer: Future<Output = JoinReply>>(
+    pub async fn serve<Fut: Future<Output = JoinReply>>(
         self,
-        answer: impl FnOnce(JoinRequest) -> Answer,
+        respond: impl FnOnce(JoinRequest) -> Fut,
     ) -> Result<(), ServeError> {
         let asked = async {
             let (send, mut receive) = self.connection.accept_bi().await?;
@@ -234,7 +234,7 @@ impl Joiner {
         let asked = timeout(HANDSHAKE_DEADLINE, asked).await;
         let (mut send, bytes) = asked.map_err(|_| ServeError::Silent)??;
         let (reply, read) = match decode(&bytes) {
-            Ok(request) => (answer(request).await, Ok(())),
+            Ok(request) => (respond(request).await, Ok(())),
             Err(error) => (JoinReply::Refused(JoinRefusal::Unreadable), Err(error)),
         };
         let reply = encode(&reply)?;
@@ -268,7 +268,7 @@ impl Newcomer {
     /// Tries the `coordinators` until the leader responds. Returns an identity for `directory`, without writing it. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// The leader refuses, or none answers within `patience`.
+    /// The leader refuses, or no leader responds within `timeout`.
     pub async fn join(
         &self,
         places: &[Place],
@@ -322,7 +322,7 @@ impl Newcomer {
         for address in at.addresses().await? {
             match connect(address, config).await {
                 Ok((endpoint, connection)) => {
-                    let reply = timeout(ANSWER_DEADLINE, self.exchange(&connection, request));
+                    let reply = timeout(RESPONSE_TIMEOUT, self.exchange(&connection, request));
                     let reply = reply.await.map_err(|_| ServeError::Silent)??;
                     connection.close(CloseCode::Done.wire(), b"");
                     _ = timeout(CLOSE_DEADLINE, endpoint.wait_idle()).await;
@@ -383,7 +383,7 @@ async fn connect(
     let failed = |source| JoinError::Failed { address, source };
     let connected = timeout(HANDSHAKE_DEADLINE, connecting).await;
     let connection = connected
-        .map_err(|_| failed(Cause::NoAnswer))?
+        .map_err(|_| failed(Cause::NoResponse))?
         .map_err(|error| failed(Cause::of(&error)))?;
     Ok((endpoint, connection))
 }

@@ -32,7 +32,7 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
 
 /// How long a coordinator may take to answer.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A certificate request (PKCS #10) for the key that the worker has presented.
 #[derive(Debug, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ impl Carries for RenewalReply {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-/// Answers `peer` until its link ends. `coordinator` is this coordinator's name.
+/// Serves the renewal requests of `peer` until its link ends. `coordinator` is this coordinator's name.
 pub async fn serve(
     link: Link<RenewalReply, RenewalRequest>,
     peer: &PeerIdentity,
@@ -174,9 +174,9 @@ async fn ask(dialler: &Dialler, request: RenewalRequest) -> Result<String, Renew
         sender.flush().await?;
         receiver.hear().await?.ok_or(Down::Ended)
     };
-    let answer =
-        timeout(ANSWER_DEADLINE, exchange).await.map_err(|_| RenewalRequestError::Silent)?;
-    let RenewalReply(certified) = answer?;
+    let response =
+        timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| RenewalRequestError::Silent)?;
+    let RenewalReply(certified) = response?;
     Ok(certified?)
 }
 

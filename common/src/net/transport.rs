@@ -46,10 +46,7 @@ const UNAUTHENTICATED_WINDOW_BYTES: u32 = 64 << 10;
 /// Sent and unacknowledged bytes of a connection: one frame of the largest size.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
 
-/// Packets that may be received without a separate acknowledgement: one more than quinn's default. A typical exchange
-/// is an order, its answer, and the notice that the answer is committed, so two packets in a row go the same way. By
-/// default the second would be acknowledged at once, before its order is processed, although the answer could carry the
-/// acknowledgement.
+/// How many packets may be received without a separate acknowledgement: one more than quinn's default. A typical exchange is a request, its response, and the notice that the response is committed, so two packets in a row go the same way. By default the second would be acknowledged at once, although the next response could carry the acknowledgement.
 const UNACKNOWLEDGED_PACKETS: u32 = 2;
 
 /// A packet out of order is acknowledged at once, as by quinn's rule.

@@ -1,9 +1,7 @@
 //! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams of `allhands tunnel`, which
 //! `ssh` or another command runs at a [`Gateway`].
 //!
-//! The [`exit`] there sends them on, and returns the answers. It sees only encrypted packets, so certificates and messages
-//! are the same as without it. Each endpoint has its own process, so that bulk never delays control traffic. It is started by the
-//! first dial that needs it, and again by the next dial after it has ended.
+//! The [`exit`] there forwards them, and returns the responses. It sees only encrypted packets, so certificates and messages are the same as without it. Each endpoint has its own process, so that bulk never delays control traffic. That process is started by the first dial that needs it, and again by the next dial after it has ended.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +42,7 @@ const RECEIVED_MAX: usize = 64;
 pub(super) struct Tunnel {
     /// Dials through the tunnel.
     pub(super) quic: quinn::Endpoint,
-    /// Whether the latest answered dial has gone through it.
+    /// Whether the latest successful dial went through the tunnel.
     pub(super) is_needed: AtomicBool,
     outbox: Outbox,
     wanted: mpsc::Sender<()>,

@@ -1,4 +1,4 @@
-//! The variables in which a program describes its surroundings to workers, and those in which a worker answers to an executor.
+//! The variables in which a program describes its environment to workers, and those in which a worker describes an executor's environment to it.
 //!
 //! The leader reads none of them.
 

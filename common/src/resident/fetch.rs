@@ -1,6 +1,6 @@
 //! Decides whom a worker or a program asks for a resident value: one keeper, then the other, and at last the leader.
 //!
-//! The leader always answers, so no reader depends on a link to a keeper.
+//! The leader always responds, so a fetch does not depend on a working link to a replica.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -16,7 +16,7 @@ const ASKED_BYTES_MAX: usize = 8 << 20;
 /// How long work waits for a new link, which may have to find its way through the relay.
 const DIAL_PATIENCE: Duration = Duration::from_secs(3);
 
-/// How long a keeper that owes answers may be silent. A dead one is noticed sooner, by its link.
+/// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner, because its link fails.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// How often a worker that was out of reach is dialled again. Nothing waits for that.
@@ -51,7 +51,7 @@ pub struct Fetcher {
     /// The fetches whose source was not asked yet.
     unasked: Vec<ValueId>,
     links: BTreeMap<WorkerId, Link>,
-    /// When each link that is being dialled, or owes answers, is given up.
+    /// The deadline of each link that is being dialled or has outstanding requests.
     deadlines: BTreeMap<WorkerId, Instant>,
 }
 
@@ -144,7 +144,7 @@ impl Fetcher {
         for (source, ids) in asked {
             out.push(match source {
                 Some(worker) => {
-                    self.expect_answers(now, worker, ids.len());
+                    self.expect_responses(now, worker, ids.len());
                     Request::Keeper(worker, ids)
                 }
                 None => Request::Leader(ids),
@@ -208,15 +208,15 @@ impl Fetcher {
         }
     }
 
-    /// Notes that a worker owes so many more answers.
-    pub fn expect_answers(&mut self, now: Instant, worker: WorkerId, answers: usize) {
+    /// Records that this many more responses are expected from a worker.
+    pub fn expect_responses(&mut self, now: Instant, worker: WorkerId, responses: usize) {
         if let Some(Link::Up { owed }) = self.links.get_mut(&worker) {
-            *owed += answers;
+            *owed += responses;
             self.deadlines.entry(worker).or_insert(now + SILENCE_MAX);
         }
     }
 
-    /// Notes one of those answers.
+    /// Records that one expected response has arrived from a worker.
     pub fn heard(&mut self, now: Instant, worker: WorkerId) {
         if let Some(Link::Up { owed }) = self.links.get_mut(&worker) {
             *owed = owed.saturating_sub(1);
@@ -227,8 +227,8 @@ impl Fetcher {
         }
     }
 
-    /// Takes the answer of a keeper, or of the leader. Returns the value whose fetch it ends: with its bytes, or for good without.
-    pub fn answered(
+    /// Handles a response from a replica or the leader. Returns the value if its fetch is now over, because the bytes have arrived or the leader lacks them too.
+    pub fn on_response(
         &mut self,
         from: Option<WorkerId>,
         id: ValueId,
@@ -283,8 +283,8 @@ mod tests {
         fetcher.leader_changed();
         assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
 
-        assert_eq!(fetcher.answered(Some(KEEPERS[1]), id, false), None, "only the leader knows");
-        assert_eq!(fetcher.answered(None, id, false), Some(value(0)));
+        assert_eq!(fetcher.on_response(Some(KEEPERS[1]), id, false), None, "only the leader knows");
+        assert_eq!(fetcher.on_response(None, id, false), Some(value(0)));
         assert!(fetcher.is_idle());
     }
 
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], first)]);
         fetcher.want(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
-        fetcher.answered(Some(KEEPERS[0]), value(0).id, true);
+        fetcher.on_response(Some(KEEPERS[0]), value(0).id, true);
         assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], vec![value(19).id])]);
     }
 }

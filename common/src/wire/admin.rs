@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::bulk::{Bulk, Carries};
-use crate::caching::{CacheAnswer, CacheRequest};
+use crate::caching::{CacheResponse, CacheRequest};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
@@ -94,7 +94,7 @@ pub enum AdminRequest {
     /// The running tasks of a job.
     Tasks {
         job: JobId,
-        /// Whether workers are to take their stacks, which later answers then have.
+        /// Whether workers should capture the tasks' stacks. The stacks appear in later responses.
         take_stacks: bool,
     },
     /// Protocol 18's form of [`InspectRequest::pool_resources`].
@@ -125,7 +125,7 @@ pub struct MemberChange {
 
 /// The reply to a [`AdminRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum AdminResponse {
     /// To [`AdminRequest::Status`].
     Status(Status),
     /// To [`AdminRequest::Jobs`].
@@ -150,7 +150,7 @@ pub enum Answer {
     /// To [`AdminRequest::Notes`].
     Notes(NotesView),
     /// To [`AdminRequest::Cache`].
-    Cache(CacheAnswer),
+    Cache(CacheResponse),
     /// To [`AdminRequest::Own`].
     Own(OwnView),
     /// The request was understood and refused. The text says why.
@@ -175,7 +175,7 @@ pub enum Answer {
     Dashboard { coordinator: CoordinatorId, link: Option<String> },
     /// To [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
-    /// An answer with the report of each of its summaries. It exists only on links: see [`Self::sent`].
+    /// A response with the report of each of its summaries. This form is used only on the wire: see [`Self::attach_reports`].
     Reported(Summarised, Vec<Report>),
     /// To [`AdminRequest::Usage`].
     Usage(Usage),
@@ -200,7 +200,7 @@ pub struct Demand {
     pub unmet: Option<Resources>,
 }
 
-/// The answers that have summaries.
+/// The responses that have summaries.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Summarised {
     Summaries(Summaries),
@@ -218,34 +218,34 @@ impl Summarised {
     }
 }
 
-impl Answer {
-    /// The answer as it goes over a link. The encoding of a summary has no room for its report.
+impl AdminResponse {
+    /// Converts the response to its wire form. Reports travel beside their summaries, because the encoding of a summary has no field for them.
     #[must_use]
     pub fn sent(self) -> Self {
-        let mut answer = match self {
+        let mut response = match self {
             Self::Summaries(all) => Summarised::Summaries(all),
             Self::Live(live) => Summarised::Live(live),
             Self::History(excerpt) => Summarised::History(excerpt),
-            answer => return answer,
+            response => return response,
         };
-        let reports = answer.summaries().iter_mut().map(|job| core::mem::take(&mut job.report));
+        let reports = response.summaries().iter_mut().map(|job| core::mem::take(&mut job.report));
         let reports = reports.collect();
-        Self::Reported(answer, reports)
+        Self::Reported(response, reports)
     }
 
     /// Undoes [`Self::sent`].
     #[must_use]
     pub fn received(self) -> Self {
-        let Self::Reported(mut answer, reports) = self else { return self };
-        answer.summaries().iter_mut().zip(reports).for_each(|(job, report)| job.report = report);
-        match answer {
+        let Self::Reported(mut response, reports) = self else { return self };
+        response.summaries().iter_mut().zip(reports).for_each(|(job, report)| job.report = report);
+        match response {
             Summarised::Summaries(all) => Self::Summaries(all),
             Summarised::Live(live) => Self::Live(live),
             Summarised::History(excerpt) => Self::History(excerpt),
         }
     }
 
-    /// The job, if this is the answer to [`AdminRequest::Live`] and the leader has it.
+    /// The job, if this is the response to [`AdminRequest::Live`] and the leader has it.
     pub fn into_live(self) -> Option<Live> {
         match self {
             Self::Live(live) => Some(*live),
@@ -311,7 +311,7 @@ pub struct Blobs {
     pub more: u64,
 }
 
-/// Most blobs in one [`Answer::Blobs`]. With 8 names of 32 bytes each, they fill half a message.
+/// Most blobs in one [`AdminResponse::Blobs`]. With 8 names of 32 bytes each, they fill half a message.
 pub const BLOBS_SHOWN_MAX: usize = 1024;
 
 /// Most worker names, and most client names, in one [`BlobView`].
@@ -496,7 +496,7 @@ impl Carries for AdminRequest {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-impl Carries for Answer {
+impl Carries for AdminResponse {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
@@ -510,9 +510,9 @@ mod tests {
     fn job_listing_keeps_exit_status_and_task_total_on_a_link() {
         let report = Report { total: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
         let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
-        let answer = Answer::Summaries(Summaries { jobs, more: 0 });
+        let response = AdminResponse::Summaries(Summaries { jobs, more: 0 });
         let mut bytes = Vec::new();
-        codec::encode(&answer.clone().sent(), &mut bytes).unwrap();
-        assert_eq!(codec::decode::<Answer>(&bytes).unwrap().received(), answer);
+        codec::encode(&response.clone().sent(), &mut bytes).unwrap();
+        assert_eq!(codec::decode::<AdminResponse>(&bytes).unwrap().received(), response);
     }
 }

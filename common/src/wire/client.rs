@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
 use crate::bulk::{Bulk, Carries};
-use crate::caching::{CacheAnswer, CacheRequest};
+use crate::caching::{CacheResponse, CacheRequest};
 use crate::execution::{Awaited, Dependency, Given};
 use crate::failure::Failed;
 use crate::id::{
@@ -42,7 +42,7 @@ pub enum FromClient {
     /// Starts each connection: names the session and the outcomes that it already has.
     Attach {
         session: SessionId,
-        /// The low-water mark: the client has the answers to all requests below it.
+        /// The low-water mark: the client has the responses to all requests below it.
         low: RequestId,
         /// For each unfinished batch, the number of outcome segments received.
         batches: Vec<(BatchId, u32)>,
@@ -113,7 +113,7 @@ pub enum FromClient {
         /// Shown to users.
         reason: String,
     },
-    /// The answer to [`ToClient::WantProgram`].
+    /// The response to [`ToClient::WantProgram`].
     ProgramPiece { program: ProgramId, piece: Piece, bytes: Bulk },
     /// Ends the session: the cluster cancels the work that it leaves behind, and forgets it.
     Detach,
@@ -140,7 +140,7 @@ pub enum FromClient {
     Unawait(Vec<Awaited>),
     /// A request to the result cache. Answered by [`ToClient::CacheSays`]. Resent after each attach.
     AskCache {
-        /// Repeated in the answer.
+        /// A request number, which the response repeats.
         request: u64,
         query: CacheRequest,
     },
@@ -197,7 +197,7 @@ pub enum FromClient {
     /// The client cannot reach this worker, which [`ToClient::Dial`] has named. Answered by [`ToClient::DialRelay`], or not at
     /// all.
     WantRelay { worker: String },
-    /// The answer to [`ToClient::WantArguments`].
+    /// The response to [`ToClient::WantArguments`].
     Arguments(WorkerId, Arguments),
     /// How many tasks the program has called and knows that it will call; `None` while it reads calls from a source of unknown
     /// length. Resent after each attach.
@@ -332,7 +332,7 @@ pub enum ToClient {
         term: Term,
         leader: CoordinatorId,
     },
-    /// The answer to [`FromClient::OpenJob`].
+    /// The response to [`FromClient::OpenJob`].
     JobOpened {
         request: RequestId,
         job: JobId,
@@ -394,7 +394,7 @@ pub enum ToClient {
         /// The worker and its addresses.
         by: Holder,
     },
-    /// The answer to [`FromClient::WantBlob`].
+    /// The response to [`FromClient::WantBlob`].
     Holders {
         blob: BlobId,
         /// Workers with chunks of the blob, and whether each is known to have all of it. Empty if nobody has it. At
@@ -408,7 +408,7 @@ pub enum ToClient {
     },
     /// Outcomes requested with [`FromClient::Await`].
     Given(Vec<Given>),
-    /// The answer to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the outcomes of the job's
+    /// The response to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the outcomes of the job's
     /// batches.
     JobAttached {
         request: RequestId,
@@ -420,7 +420,7 @@ pub enum ToClient {
         /// Whether another `JobAttached` follows with more batches.
         more: bool,
     },
-    /// The answer to [`FromClient::LookAtJob`].
+    /// The response to [`FromClient::LookAtJob`].
     JobSeen(JobSummary),
     /// This coordinator has stored the program durably.
     HasProgram(ProgramId),
@@ -435,10 +435,10 @@ pub enum ToClient {
         /// The outcomes.
         segment: Bulk,
     },
-    /// The answer to [`FromClient::AskCache`].
+    /// The response to [`FromClient::AskCache`].
     CacheSays {
         request: u64,
-        answer: CacheAnswer,
+        response: CacheResponse,
     },
     /// The state of blobs named in [`FromClient::Persist`]. Sent when it changes.
     Placements(Vec<(BlobId, Placement)>),

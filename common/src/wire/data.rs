@@ -17,13 +17,13 @@ pub use crate::range::RangeSet as ChunkSet;
 pub use crate::range::TaskRange as ChunkRange;
 use crate::role::Role;
 
-/// Most chunk ids in one [`Answer::Manifest`]: 1 MiB, which covers a blob of 32 GiB.
+/// Most chunk ids in one [`DataResponse::Manifest`]: 1 MiB, which covers a blob of 32 GiB.
 pub const MANIFEST_PAGE_IDS_MAX: u32 = 1 << 15;
 
-/// Most ranges in one [`Answer::Have`], about 30 KiB. The rest goes into the next one.
+/// Most ranges in one [`DataResponse::Have`], about 30 KiB. The rest goes into the next one.
 pub const HAVE_RUNS_MAX: usize = 1 << 12;
 
-/// Most nodes in one [`Answer::Have`]. This is more than a node asks at once.
+/// Most nodes in one [`DataResponse::Have`]. This is more than a node asks at once.
 pub const HAVE_OTHERS_MAX: usize = 16;
 
 /// Most failed holders that one [`Ask::Chunk`] may list.
@@ -82,7 +82,7 @@ pub enum Ask {
     },
     /// Withdraws a request.
     Cancel { request: u64 },
-    /// Subscribes to [`Answer::Have`] for a blob: the holder's chunks, now and as more arrive, and other nodes that
+    /// Subscribes to [`DataResponse::Have`] for a blob: the holder's chunks, now and as more arrive, and other nodes that
     /// want it.
     Follow { blob: BlobId },
     /// Undoes `Follow`.
@@ -91,7 +91,7 @@ pub enum Ask {
 
 /// A holder's message. `request` is the number of the [`Ask`] that it answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum DataResponse {
     /// A page of a manifest.
     Manifest {
         request: u64,
@@ -132,7 +132,7 @@ impl Carries for Ask {
     }
 }
 
-impl Carries for Answer {
+impl Carries for DataResponse {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Manifest { ids, .. } => visit(ids),
@@ -188,18 +188,18 @@ mod tests {
     #[test]
     fn responses_of_the_chunk_protocol_encode_to_golden_bytes() {
         let bulk = || Bulk::from(Bytes::from_static(b"abc"));
-        let manifest = Answer::Manifest { request: 1, bytes: 9, first: 2, ids: bulk() };
+        let manifest = DataResponse::Manifest { request: 1, bytes: 9, first: 2, ids: bulk() };
         assert_eq!(bytes_of(&manifest), [0, 1, 9, 2, 3]);
-        assert_eq!(bytes_of(&Answer::Chunk { request: 5, bytes: bulk() }), [1, 5, 3]);
+        assert_eq!(bytes_of(&DataResponse::Chunk { request: 5, bytes: bulk() }), [1, 5, 3]);
         let holder = Holder { node: node("w"), addresses: vec!["[::1]:80".parse().unwrap()] };
         let mut sixteen = [0; 16];
         sixteen[15] = 1;
         let named = [&[1, 1, b'w', 1, 1][..], &sixteen, &[80]].concat();
-        let redirect = Answer::Redirect { request: 6, holder: holder.clone() };
+        let redirect = DataResponse::Redirect { request: 6, holder: holder.clone() };
         assert_eq!(bytes_of(&redirect), [&[2, 6][..], &named].concat());
-        assert_eq!(bytes_of(&Answer::NotHere { request: 7 }), [3, 7]);
-        assert_eq!(bytes_of(&Answer::Busy { request: 8 }), [4, 8]);
-        let have = Answer::Have {
+        assert_eq!(bytes_of(&DataResponse::NotHere { request: 7 }), [3, 7]);
+        assert_eq!(bytes_of(&DataResponse::Busy { request: 8 }), [4, 8]);
+        let have = DataResponse::Have {
             blob: blob(),
             chunks: vec![ChunkRange::new(0, 4), ChunkRange::new(9, 10)],
             others: vec![holder],
@@ -211,28 +211,28 @@ mod tests {
     #[test]
     fn messages_round_trip() {
         let mut sent =
-            Answer::Chunk { request: 5, bytes: Bulk::from(Bytes::from_static(b"chunk")) };
+            DataResponse::Chunk { request: 5, bytes: Bulk::from(Bytes::from_static(b"chunk")) };
         let carried = bulk::gather(&mut sent);
-        let mut got: Answer = codec::decode(&bytes_of(&sent)).unwrap();
+        let mut got: DataResponse = codec::decode(&bytes_of(&sent)).unwrap();
         bulk::attach(&mut got, carried).unwrap();
-        let (Answer::Chunk { bytes: sent, .. }, Answer::Chunk { bytes: got, .. }) = (sent, got)
+        let (DataResponse::Chunk { bytes: sent, .. }, DataResponse::Chunk { bytes: got, .. }) = (sent, got)
         else {
             panic!("another message");
         };
         assert_eq!(sent.bytes, got.bytes);
-        assert!(codec::decode::<Answer>(&[6]).is_err());
+        assert!(codec::decode::<DataResponse>(&[6]).is_err());
         assert!(codec::decode::<Ask>(&[6]).is_err());
     }
 
     #[test]
     fn the_longest_messages_fit_a_frame() {
         use crate::frame::{Kind, Message};
-        assert_eq!((Ask::KIND, Answer::KIND), (Kind::ChunkRequest, Kind::ChunkReply));
+        assert_eq!((Ask::KIND, DataResponse::KIND), (Kind::ChunkRequest, Kind::ChunkReply));
         let name = "n".repeat(255);
         let addresses = vec!["[ffff::ffff]:65535".parse().unwrap(); ADDRESSES_MAX];
         let holder = Holder { node: node(&name), addresses };
         let run = ChunkRange::new(u32::MAX - 1, u32::MAX);
-        let have = Answer::Have {
+        let have = DataResponse::Have {
             blob: blob(),
             chunks: vec![run; HAVE_RUNS_MAX],
             others: vec![holder; HAVE_OTHERS_MAX],

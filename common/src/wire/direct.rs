@@ -1,9 +1,7 @@
 //! Client ↔ worker: the *direct link*, on which long segments bypass the coordinators. The log has
 //! [stubs](crate::segment::stub) in their place. What tasks print takes the same way.
 //!
-//! The client dials, because it accepts no connections. It answers each request once,
-//! and a worker may have any number of requests on their way. If the client cannot reach the worker, the leader's relay
-//! forwards the link.
+//! The client dials, because it accepts no connections. It responds to each request once, and a worker may have any number of requests in flight. If the client cannot reach the worker, the leader's relay forwards the link.
 //!
 //! The link also carries requests for [resident values](super::resident). For those, a worker dials another as a client would.
 
@@ -27,7 +25,7 @@ pub struct WantArguments {
     pub range: TaskRange,
 }
 
-/// The answer to [`WantArguments`].
+/// The response to [`WantArguments`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Arguments {
     pub wanted: WantArguments,
@@ -40,7 +38,7 @@ pub struct Arguments {
 pub struct Printed {
     /// A random name of that stream.
     pub stream: u64,
-    /// Counts the stream's pieces. One is sent again if its link ends before the answer.
+    /// The piece's sequence number in its stream. A piece is resent if its link closes before it is acknowledged.
     pub number: u64,
     pub is_error: bool,
     /// Whether an unfinished line is to be printed too, because no task is left to finish it.
@@ -58,7 +56,7 @@ pub enum WorkerToClient {
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
     /// Answered by [`ClientToWorker::Printed`].
     Printed(Printed),
-    /// The answer to [`ClientToWorker::Resident`].
+    /// The response to [`ClientToWorker::Resident`].
     Resident(FromKeeper),
 }
 

@@ -97,7 +97,7 @@ pub enum ToExecutor {
     Opened { batches: u32 },
     /// A started task was cancelled. The executor notifies the task.
     Cancel { task: Begun },
-    /// The answer to [`FromExecutor::Look`] if the outcome does not exist yet.
+    /// The response to [`FromExecutor::Look`] if the outcome does not exist yet.
     NotYet { of: Awaited },
 }
 
@@ -295,7 +295,7 @@ pub enum BlobRequest {
     Result { task: Begun, bytes: u64 },
 }
 
-/// The answer to an [`BlobRequest`].
+/// The response to a [`BlobRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Comes with a descriptor from which bytes `start..end` of the content may be mapped. They include the requested

@@ -203,7 +203,7 @@ pub enum QueuedFor {
     Resource,
     /// `n_jobs` allows fewer at once than there are slots.
     Cap,
-    /// They wait for the cache's answer, or for an equal call to end.
+    /// They wait for the cache's response, or for an equal call to end.
     Cache,
 }
 

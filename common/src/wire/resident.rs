@@ -13,7 +13,7 @@ use crate::id::{BootId, WorkerId};
 use crate::resident::ValueId;
 use crate::wire::data::Holder;
 
-/// A value, or the answer that the sender does not have it.
+/// A value, or the response that the sender does not have it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Value {
     pub id: ValueId,
@@ -40,7 +40,7 @@ pub enum ToKeeper {
     Keep { owner: String, value: Value },
 }
 
-/// A keeper's answer.
+/// A keeper's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromKeeper {
     Value(Value),

@@ -18,7 +18,7 @@ pub const LISTING: PackId = PackId([0; 16]);
 pub enum ToProgram {
     /// Asks for the blobs of these packs. `missing_bytes` is what the worker has yet to unpack.
     Want { tree: TreeId, packs: Vec<PackId>, missing_bytes: u64 },
-    /// The answer to [`FromProgram::Probe`]. The leader fills in how many workers it has asked.
+    /// The response to [`FromProgram::Probe`]. The leader fills in how many workers it has asked.
     Probed { tree: TreeId, is_shared: bool, workers: u32 },
 }
 

@@ -132,7 +132,7 @@ pub enum FromWorker {
     Reader(FromReader),
     /// Asks which worker is to keep copies of this job's values. Answered by [`ToWorker::Partner`].
     WantPartner(JobId),
-    /// The answer to [`ToWorker::WantValues`].
+    /// The response to [`ToWorker::WantValues`].
     Value(Value),
     /// Adds to [`StoreInfo::results`], within the same limit.
     Holds(Vec<BatchId>),
@@ -418,7 +418,7 @@ pub enum ToWorker {
         /// To be processed in order.
         orders: Vec<Order>,
     },
-    /// The answer to [`FromWorker::WantProgram`].
+    /// The response to [`FromWorker::WantProgram`].
     ProgramPiece {
         program: ProgramId,
         piece: Piece,
@@ -434,7 +434,7 @@ pub enum ToWorker {
         /// The node and its addresses.
         by: Holder,
     },
-    /// The answer to [`FromWorker::WantBlob`].
+    /// The response to [`FromWorker::WantBlob`].
     Holders {
         blob: BlobId,
         /// Nodes that have chunks of the blob or soon will, and whether each is known to have all of it. Empty if
@@ -460,7 +460,7 @@ pub enum ToWorker {
     NoLink {
         job: JobId,
     },
-    /// The client's answer to [`FromWorker::WantArguments`].
+    /// The client's response to [`FromWorker::WantArguments`].
     Arguments(Arguments),
     /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none, or reaches neither
     /// holder, asks for them with [`FromWorker::WantProgram`].
@@ -487,9 +487,9 @@ pub enum ToWorker {
     Partner(JobId, Option<WorkerId>),
     /// The log is to store these resident values. Answered by a [`FromWorker::Value`] for each.
     WantValues(Vec<ValueId>),
-    /// Answers the heartbeat of a draining worker that holds no task: nobody needs its resident values.
+    /// Tells a draining worker without tasks that it may exit, because its resident values are not needed. Sent in response to its heartbeat.
     MayLeave,
-    /// Answers the [`FromWorker::Pulse`] of a worker that was given up.
+    /// Requests the full inventory. Sent in response to a [`FromWorker::ShortHeartbeat`] from a worker that the leader had declared lost.
     WantInventory,
 }
 
@@ -517,14 +517,14 @@ pub enum Order {
     Forget { batch: BatchId },
     /// An outcome that tasks on this worker have asked for.
     Give {
-        /// The owner whose executors may receive it. `None` if the answer is that the task is unknown.
+        /// The owner whose executors may receive it. `None` if the response is that the task is unknown.
         owner: Option<String>,
         given: Given,
     },
-    /// The answer to [`FromWorker::Submit`]: the batch is committed, or never can be.
+    /// The response to [`FromWorker::Submit`]: the batch is committed, or never can be.
     Opened {
         batch: BatchId,
-        /// The submitting attempt. Another attempt that submits the same batch gets its own answer.
+        /// The submitting attempt. Another attempt that submits the same batch gets its own response.
         attempt: AttemptId,
     },
     /// Keep complete copies of these blobs until [`Order::LetGo`], fetching them if necessary. Resent by each leader
@@ -539,7 +539,7 @@ pub enum Order {
     LetGo { blobs: Vec<BlobId> },
     /// The stored results and resident values of these tasks are no longer needed.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// The answer to [`FromWorker::Look`] if the outcome does not exist yet.
+    /// The response to [`FromWorker::Look`] if the outcome does not exist yet.
     NotYet { of: Awaited },
     /// Follows the `Run` of a range that is meant for so many slots. Without it, idle slots steal their shares.
     Spread { attempt: AttemptId, slots: u32 },

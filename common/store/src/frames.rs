@@ -23,7 +23,7 @@ pub const DETAILS: u32 = 2;
 pub const REPORT: u32 = 3;
 /// Without a cluster: the payload is the `Summary` that counts if the program leaves no later one.
 pub const INTERIM: u32 = 4;
-/// Without a cluster: the payload is the path of the socket on which the program answers.
+/// Written by an embedded cluster. The payload is the path of the socket on which the program serves queries.
 pub const SOCKET: u32 = 5;
 /// In a [spool](crate::spool): the payload is the owner of its results, and their `Caching`.
 pub(crate) const SPOOLED_BATCH: u32 = 6;

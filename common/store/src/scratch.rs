@@ -103,7 +103,7 @@ impl Directory {
             let path = parent.join(format!("{PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
             match std::fs::DirBuilder::new().mode(OWN).create(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-                answer => answer?,
+                result => result?,
             }
             // Another process's sweep may have taken it first. Then try the next number.
             if let Some(lock) = lock(&path)? {

@@ -203,7 +203,7 @@ async fn half_open_handshakes_do_not_block_new_peers() {
     const AT_ONCE: usize = 500;
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c1"));
-    // It passes on what they say, and no answer.
+    // The proxy forwards the clients' packets, but no responses.
     let one_way = UdpSocket::bind(LOOPBACK).await.unwrap();
     let deaf = one_way.local_addr().unwrap();
     tokio::spawn(async move {

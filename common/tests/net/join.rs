@@ -47,7 +47,7 @@ fn open_door(ca: &Authority) -> Door {
                     tokio::spawn(async move { connection.closed().await });
                 }
                 Ok(Arrived::Joiner(joiner)) => {
-                    let answer = async |request: allhands_common::net::join::JoinRequest| {
+                    let response = async |request: allhands_common::net::join::JoinRequest| {
                         let validity = Validity::days(SystemTime::now(), 1);
                         let (role, name) = (request.role, &request.name);
                         let certified = issuing.certify(&request.request, role, name, validity);
@@ -56,7 +56,7 @@ fn open_door(ca: &Authority) -> Door {
                         JoinReply::Certified { chain_pem, authority_pem }
                     };
                     // Who says something else is told so, and that is all.
-                    _ = joiner.serve(answer).await;
+                    _ = joiner.serve(response).await;
                 }
                 Err(error) => _ = tell.send(Err(error)),
             }

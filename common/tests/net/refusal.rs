@@ -30,7 +30,7 @@ async fn dial_fails_when_nothing_listens() {
     let alice = identity(&authority(1), Role::Client, "alice");
     let endpoint = Endpoint::bind(alice, LOOPBACK).unwrap();
     let error = soon(dial(&endpoint, free)).await.unwrap_err();
-    assert_eq!(*cause(&error), Cause::NoAnswer);
+    assert_eq!(*cause(&error), Cause::NoResponse);
     assert!(error.retry_can_help());
     assert!(
         chain(&error).starts_with(&format!("cannot connect to {free}: nothing answers: check"))
@@ -206,12 +206,12 @@ async fn error_for_an_outdated_client_names_both_protocol_versions() {
     let connection = soon(client.connect(server.address, &ca)).await.unwrap();
     let (mut send, mut receive) = connection.open_bi().await.unwrap();
     send.write_all(&header_of_former_version(Kind::Hello)).await.unwrap();
-    let mut answer = [0; HEADER_BYTES];
-    soon(receive.read_exact(&mut answer)).await.unwrap();
+    let mut response = [0; HEADER_BYTES];
+    soon(receive.read_exact(&mut response)).await.unwrap();
     // Magic, version and kind stand where every version looks for them.
     let [low, high] = PROTOCOL_VERSION.to_le_bytes();
-    assert_eq!(answer[..8], [b'A', b'H', b'N', b'D', low, high, 3, 0]);
-    assert_eq!(Header::decode(&answer).unwrap().kind(), Kind::Refused);
+    assert_eq!(response[..8], [b'A', b'H', b'N', b'D', low, high, 3, 0]);
+    assert_eq!(Header::decode(&response).unwrap().kind(), Kind::Refused);
     let told = soon(server.refusals.recv()).await.unwrap();
     let both = format!(
         "the connecting side speaks protocol {FORMER_VERSION}, the accepting side protocol {PROTOCOL_VERSION}"

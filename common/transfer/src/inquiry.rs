@@ -1,7 +1,6 @@
-//! Asking the leader who holds a blob: its answer, the timeouts, and when to ask again.
+//! Asking the leader who holds a blob: its response, the timeouts, and when to ask again.
 //!
-//! The code that talks to the leader owns the [`Inquiry`] and feeds it answers. Each waiter has an [`Answers`] subscribed to
-//! it. Workers and programs ask over different links, but share this logic. Nothing survives a crash.
+//! The code that talks to the leader owns the [`Inquiry`] and feeds it responses. Each waiter has a [`HolderUpdates`] subscribed to it. Workers and programs ask over different links, but share this logic. Nothing survives a crash.
 
 use std::time::Duration;
 
@@ -10,11 +9,10 @@ use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// For how long one leader may answer that a blob has no holder. Holders announce themselves at once, and again to a new leader.
-/// Silence does not count: the leader is dead then, or waits for a program that may have the blob.
+/// How long one leader may keep reporting that a blob has no holder. Holders announce themselves at once, and again to a new leader. Time without a response does not count: the leader is then dead, or waits for a program that may have the blob.
 pub const PATIENCE: Duration = Duration::from_millis(BLOB_PATIENCE_MS);
 
-/// How long a leader may take to answer: longer than any failover.
+/// How long to wait for a response from a leader. This is longer than any failover.
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);
 
 /// The time limit of one fetch, even if it makes progress. A blob of 1 TiB takes 15 minutes at 10 Gbit/s.
@@ -29,8 +27,8 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The leader's latest answer.
 #[derive(Debug, Clone)]
-struct LeaderAnswer {
-    /// The latest request has no answer yet.
+struct LeaderResponse {
+    /// The latest request has no response yet.
     unanswered: bool,
     /// The number of leaders that were asked before this one.
     leader: u64,
@@ -39,17 +37,17 @@ struct LeaderAnswer {
 
 /// The sending side of a request about one blob, owned by the code that talks to the leader.
 #[derive(Debug)]
-pub struct Inquiry(watch::Sender<LeaderAnswer>);
+pub struct Inquiry(watch::Sender<LeaderResponse>);
 
 /// One waiter's subscription to an [`Inquiry`].
 #[derive(Debug)]
-pub struct Answers {
-    latest: watch::Receiver<LeaderAnswer>,
-    /// The last answer did not help, so only a newer one counts.
+pub struct HolderUpdates {
+    latest: watch::Receiver<LeaderResponse>,
+    /// The last response did not help, so only a newer one counts.
     stale: bool,
-    /// The leader whose last answer named no holder, and for how long it has answered so.
+    /// The leader whose last response named no holder, and for how long it has been reporting none.
     in_vain: Option<(u64, Duration)>,
-    /// When the last answer came, or the wait began.
+    /// When the last response came, or the wait began.
     heard_at: Instant,
     ask_at: Instant,
 }
@@ -75,17 +73,17 @@ pub enum NoHolder {
 }
 
 impl Default for Inquiry {
-    /// An inquiry without an answer yet.
+    /// An inquiry without a response yet.
     fn default() -> Self {
-        Self(watch::Sender::new(LeaderAnswer { unanswered: true, leader: 0, holders: Vec::new() }))
+        Self(watch::Sender::new(LeaderResponse { unanswered: true, leader: 0, holders: Vec::new() }))
     }
 }
 
 impl Inquiry {
     /// Subscribes a waiter.
-    pub fn answers(&self) -> Answers {
+    pub fn subscribe(&self) -> HolderUpdates {
         let now = Instant::now();
-        Answers {
+        HolderUpdates {
             latest: self.0.subscribe(),
             stale: false,
             in_vain: None,
@@ -94,8 +92,8 @@ impl Inquiry {
         }
     }
 
-    /// Publishes the leader's answer.
-    pub fn answered(&self, holders: Vec<(Holder, bool)>) {
+    /// Publishes the leader's response.
+    pub fn publish(&self, holders: Vec<(Holder, bool)>) {
         self.0.send_modify(|latest| (latest.unanswered, latest.holders) = (false, holders));
     }
 
@@ -105,7 +103,7 @@ impl Inquiry {
     }
 }
 
-impl Answers {
+impl HolderUpdates {
     /// Discards the current answer, whose holders did not help. The caller asks again.
     pub fn anew(&mut self) {
         let now = Instant::now();
@@ -120,10 +118,10 @@ impl Answers {
     /// The wait timed out, or the inquiry was dropped.
     pub async fn next(&mut self) -> Result<NextStep, NoHolder> {
         loop {
-            if let Some(step) = self.read_answer() {
+            if let Some(step) = self.read_response() {
                 return step;
             }
-            // After a stall all branches may be ready: read the answer and ask again before giving up.
+            // After a stall all branches may be ready: read the response and ask again before giving up.
             tokio::select! {
                 biased;
                 changed = self.latest.changed() => {
@@ -141,8 +139,8 @@ impl Answers {
         }
     }
 
-    /// What follows from the latest answer, if it ends the wait.
-    fn read_answer(&mut self) -> Option<Result<NextStep, NoHolder>> {
+    /// Reads the latest response, and returns the result if that response ends the wait.
+    fn read_response(&mut self) -> Option<Result<NextStep, NoHolder>> {
         let latest = self.latest.borrow_and_update();
         self.stale &= !latest.has_changed();
         if latest.unanswered || self.stale {
@@ -168,7 +166,7 @@ impl Answers {
                 // The inquiry's owner ends the fetch as well.
                 std::future::pending().await
             }
-            let LeaderAnswer { unanswered, holders, .. } = self.latest.borrow_and_update().clone();
+            let LeaderResponse { unanswered, holders, .. } = self.latest.borrow_and_update().clone();
             if !unanswered && !holders.is_empty() {
                 return holders;
             }
@@ -191,10 +189,10 @@ mod tests {
     /// Waits on a leader that first names no holder, then reacts to each repeated request. Returns the end, and its second.
     async fn wait_on(leader: impl Fn(&Inquiry, u64)) -> (Result<NextStep, NoHolder>, u64) {
         let (inquiry, began) = (Inquiry::default(), Instant::now());
-        let mut answers = inquiry.answers();
-        inquiry.answered(Vec::new());
+        let mut responses = inquiry.subscribe();
+        inquiry.publish(Vec::new());
         loop {
-            match (answers.next().await, began.elapsed().as_secs()) {
+            match (responses.next().await, began.elapsed().as_secs()) {
                 (Ok(NextStep::AskAgain), second) => leader(&inquiry, second),
                 end => return end,
             }
@@ -204,11 +202,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn blob_is_lost_only_if_one_leader_keeps_saying_so() {
         let lost = Err(NoHolder::NobodyHasIt(PATIENCE));
-        assert_eq!(wait_on(|inquiry, _| inquiry.answered(Vec::new())).await, (lost.clone(), 5));
+        assert_eq!(wait_on(|inquiry, _| inquiry.publish(Vec::new())).await, (lost.clone(), 5));
         assert_eq!(wait_on(|_, _| {}).await, (Err(NoHolder::Leaderless(LEADERLESS_MAX)), 30));
         let late = |inquiry: &Inquiry, second| {
             if second >= 10 {
-                inquiry.answered(Vec::new());
+                inquiry.publish(Vec::new());
             }
         };
         assert_eq!(wait_on(late).await, (lost.clone(), 13));
@@ -216,7 +214,7 @@ mod tests {
             if second == 4 {
                 inquiry.asked_anew();
             }
-            inquiry.answered(Vec::new());
+            inquiry.publish(Vec::new());
         };
         assert_eq!(wait_on(replaced).await, (lost, 9));
     }
@@ -224,50 +222,50 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn blob_location_request_repeats_until_a_source_is_named() {
         let inquiry = Inquiry::default();
-        let mut answers = inquiry.answers();
-        assert_eq!(answers.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
-        inquiry.answered(Vec::new());
-        assert_eq!(answers.next().await, Ok(NextStep::AskAgain));
-        inquiry.answered(holders());
-        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())));
+        let mut responses = inquiry.subscribe();
+        assert_eq!(responses.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
+        inquiry.publish(Vec::new());
+        assert_eq!(responses.next().await, Ok(NextStep::AskAgain));
+        inquiry.publish(holders());
+        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
         assert_eq!(
-            inquiry.answers().next().await,
+            inquiry.subscribe().next().await,
             Ok(NextStep::Holders(holders())),
             "who comes later"
         );
         drop(inquiry);
-        answers.anew();
-        assert_eq!(answers.next().await, Err(NoHolder::Stopped));
+        responses.anew();
+        assert_eq!(responses.next().await, Err(NoHolder::Stopped));
     }
 
     #[tokio::test(start_paused = true)]
     async fn blob_location_is_requested_again_after_all_sources_fail() {
         let inquiry = Inquiry::default();
-        inquiry.answered(holders());
-        let mut answers = inquiry.answers();
-        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())));
-        answers.anew();
+        inquiry.publish(holders());
+        let mut responses = inquiry.subscribe();
+        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
+        responses.anew();
         assert_eq!(
-            answers.next().await,
+            responses.next().await,
             Ok(NextStep::AskAgain),
             "what was said before is not enough"
         );
-        // The same again is an answer: they may have it now.
-        inquiry.answered(holders());
-        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())));
-        inquiry.answered(holders());
-        answers.anew();
-        inquiry.answered(holders());
-        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())), "it came in between");
+        // A repeated response counts too: the same holders may have the blob now.
+        inquiry.publish(holders());
+        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
+        inquiry.publish(holders());
+        responses.anew();
+        inquiry.publish(holders());
+        assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())), "it came in between");
     }
 
     #[tokio::test(start_paused = true)]
     async fn download_learns_of_more_sources_from_a_later_reply_of_the_leader() {
         let inquiry = Inquiry::default();
-        inquiry.answered(Vec::new());
-        let mut answers = inquiry.answers();
+        inquiry.publish(Vec::new());
+        let mut responses = inquiry.subscribe();
         inquiry.asked_anew();
-        inquiry.answered(holders());
-        assert_eq!(answers.more().await, holders());
+        inquiry.publish(holders());
+        assert_eq!(responses.more().await, holders());
     }
 }

@@ -45,7 +45,7 @@ const AVOIDED: Duration = Duration::from_secs(60);
 /// How long a neighbour may take for the next bytes.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The size of an answer's header: the `stored` flag and the blob's length.
+/// The size of a response's header: the `stored` flag and the blob's length.
 const HEAD_BYTES: usize = 9;
 
 const CHUNK_ID_BYTES: usize = 32;
@@ -85,7 +85,7 @@ pub struct Neighbours {
     socket: String,
     /// [`SILENCE`], except in tests.
     silence: Duration,
-    /// Neighbours that did not answer, and when they were asked.
+    /// Neighbours that did not respond, and when each was tried.
     silent: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     _lends: Arc<JoinSet<()>>,
 }
@@ -161,13 +161,13 @@ impl Neighbours {
     }
 }
 
-/// Accepts and answers neighbours' requests.
+/// Accepts and serves neighbours' requests.
 async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
-    let mut answers = JoinSet::new();
+    let mut responses = JoinSet::new();
     loop {
-        while answers.try_join_next().is_some() {}
-        if answers.len() >= REQUESTERS_MAX {
-            answers.join_next().await;
+        while responses.try_join_next().is_some() {}
+        if responses.len() >= REQUESTERS_MAX {
+            responses.join_next().await;
         }
         let requester = match listener.accept().await {
             Ok((requester, _)) => requester.into_std(),
@@ -179,15 +179,15 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
             }
         };
         let lender = Arc::clone(&lender);
-        answers.spawn_blocking(move || {
-            if let Err(error) = requester.and_then(|requester| answer(requester, &*lender)) {
+        responses.spawn_blocking(move || {
+            if let Err(error) = requester.and_then(|requester| respond(requester, &*lender)) {
                 tracing::debug!(%error, "cannot answer a blob request from another allhands process on this machine");
             }
         });
     }
 }
 
-fn answer(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
+fn respond(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
     requester.set_nonblocking(false)?;
     set_timeouts(&requester)?;
     if !is_own(requester.as_fd())? {

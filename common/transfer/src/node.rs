@@ -277,7 +277,7 @@ impl Transfer {
     /// Dials a node that wants chunks from this one, but cannot dial it.
     ///
     /// # Errors
-    /// It does not answer at any of its addresses.
+    /// The node does not respond at any of its addresses.
     pub async fn dial(
         &self,
         endpoint: &Endpoint,
@@ -298,9 +298,9 @@ impl Transfer {
 
     /// The open connection with a worker or a coordinator, if there is one.
     pub async fn connection(&self, node: Node) -> Option<Connection> {
-        let (answer, answered) = oneshot::channel();
-        self.inputs.send(Input::Connection { node, answer }).await.ok()?;
-        answered.await.ok()?
+        let (response, responded) = oneshot::channel();
+        self.inputs.send(Input::Connection { node, response }).await.ok()?;
+        responded.await.ok()?
     }
 
     /// Serves and requests chunks on a connection that was established elsewhere.

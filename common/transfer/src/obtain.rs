@@ -4,7 +4,7 @@
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 
-use crate::inquiry::{Answers, NextStep, NoHolder, ROUNDS_MAX};
+use crate::inquiry::{HolderUpdates, NextStep, NoHolder, ROUNDS_MAX};
 use crate::node::{Fetch, FetchError, Transfer};
 use crate::store::Hold;
 
@@ -22,8 +22,8 @@ pub trait Asks {
     /// The link to the leader has ended for good.
     async fn ask(&mut self, pass_on: bool) -> Result<(), Self::Error>;
 
-    /// The leader's answers.
-    fn answers(&mut self) -> &mut Answers;
+    /// The leader's responses.
+    fn responses(&mut self) -> &mut HolderUpdates;
 
     /// Builds the error for a blob without a named holder.
     fn unnamed(&self, why: NoHolder) -> Self::Error;
@@ -41,14 +41,14 @@ pub async fn obtain<A: Asks>(
     let (mut round, mut pass_on) = (1, false);
     loop {
         let holders = holders(asks, pass_on).await?;
-        match fetch_from(transfer, fetch, holders, asks.answers()).await {
+        match fetch_from(transfer, fetch, holders, asks.responses()).await {
             Ok(hold) => return Ok(hold),
             Err(error @ FetchError::BlobLost { is_cut_off, .. }) if round < ROUNDS_MAX => {
                 let (blob, error) = (fetch.blob, chain(&error));
                 tracing::debug!(%blob, error, "fetch failed; asking the leader for the blob's locations again");
                 round += 1;
                 pass_on |= is_cut_off;
-                asks.answers().anew();
+                asks.responses().anew();
                 asks.ask(pass_on).await?;
             }
             Err(error) => return Err(error.into()),
@@ -56,10 +56,10 @@ pub async fn obtain<A: Asks>(
     }
 }
 
-/// Waits for an answer that names a holder.
+/// Waits for a response that names a holder.
 async fn holders<A: Asks>(asks: &mut A, pass_on: bool) -> Result<Vec<(Holder, bool)>, A::Error> {
     loop {
-        match asks.answers().next().await {
+        match asks.responses().next().await {
             Ok(NextStep::Holders(holders)) => return Ok(holders),
             Ok(NextStep::AskAgain) => asks.ask(pass_on).await?,
             Err(why) => return Err(asks.unnamed(why)),
@@ -72,13 +72,13 @@ async fn fetch_from(
     transfer: &Transfer,
     fetch: &Fetch,
     holders: Vec<(Holder, bool)>,
-    answers: &mut Answers,
+    responses: &mut HolderUpdates,
 ) -> Result<Hold, FetchError> {
     let mut fetching = std::pin::pin!(transfer.fetch(Fetch { holders, ..fetch.clone() }));
     loop {
         tokio::select! {
             fetched = &mut fetching => return fetched.map(|fetched| fetched.hold),
-            more = answers.more() => transfer.holders(fetch.blob, more).await,
+            more = responses.more() => transfer.holders(fetch.blob, more).await,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use axum::extract::State;
 use axum::response::sse::{Event, Sse};
 use futures_util::future::join_all;
@@ -46,7 +46,7 @@ async fn other_pages(site: &Site) -> Vec<String> {
     others.retain(|one| one.coordinator != observer.id());
     let links = others.iter().map(async |one| {
         let asked = observer.ask_at(one.coordinator, "", AdminRequest::Dashboard { login: false });
-        let Answer::Dashboard { link, .. } = asked.await? else { return None };
+        let AdminResponse::Dashboard { link, .. } = asked.await? else { return None };
         // The loopback of another machine is of no use.
         link.filter(|link| link.starts_with("https") || one.place.starts_with("127."))
     });

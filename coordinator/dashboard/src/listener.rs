@@ -58,7 +58,7 @@ pub(crate) struct Peer {
     pub(crate) identity: Option<PeerIdentity>,
 }
 
-/// Answers requests with `router`, for ever.
+/// Serves requests with `router`, for ever.
 pub(crate) async fn serve(
     mut tcp: TcpListener,
     tls: Option<TlsAcceptor>,

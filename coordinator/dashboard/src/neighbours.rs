@@ -1,7 +1,7 @@
 //! Loads the jobs that ran beside a job, to tell when they had the slots that it waited for.
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{Live, Summary};
 use allhands_history::neighbour::{Neighbour, overlap};
 use allhands_history::{Run, Stored};
@@ -27,7 +27,7 @@ impl Neighbours {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
         let history = site.history();
         let mut all = match site.ask(viewer, AdminRequest::Running).await {
-            Ok(Answer::Summaries(running)) => running.jobs,
+            Ok(AdminResponse::Summaries(running)) => running.jobs,
             _ => Vec::new(),
         };
         let own = match all.iter().find(|one| one.job == job) {
@@ -39,7 +39,7 @@ impl Neighbours {
         let mut lives = Vec::new();
         for other in all.iter().take(RUNNING_MAX) {
             lives.push(
-                site.ask(viewer, AdminRequest::Live(other.job)).await.ok().and_then(Answer::into_live),
+                site.ask(viewer, AdminRequest::Live(other.job)).await.ok().and_then(AdminResponse::into_live),
             );
         }
         if !lives.is_empty() {

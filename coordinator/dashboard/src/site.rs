@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::identity::Identity;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_coordinator::{Requester, Observer, Secrets};
 use allhands_history::programs::Programs;
@@ -106,7 +106,7 @@ impl Site {
     }
 
     /// Asks the leader on behalf of `viewer`.
-    pub(crate) async fn ask(&self, viewer: &Viewer, request: AdminRequest) -> Result<Answer, Problem> {
+    pub(crate) async fn ask(&self, viewer: &Viewer, request: AdminRequest) -> Result<AdminResponse, Problem> {
         match &self.source {
             Source::Cluster(observer, _) => {
                 observer.ask_leader(viewer.name(), request).await.ok_or_else(Problem::no_leader)
@@ -132,19 +132,19 @@ impl Site {
         make: impl FnOnce(&Run, &Viewer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let permit = Arc::clone(&self.readers).acquire_owned().await;
-        let answer = self.ask(&viewer, AdminRequest::Live(job)).await;
-        let missing = answer.as_ref().err().cloned().unwrap_or_else(|| {
+        let response = self.ask(&viewer, AdminRequest::Live(job)).await;
+        let missing = response.as_ref().err().cloned().unwrap_or_else(|| {
             Problem::not_found(format!(
                 "There is no job {job}, or it is too old to be in the job history."
             ))
         });
-        if answer.is_ok() {
+        if response.is_ok() {
             self.catch_up().await;
         }
         let stored = self.history().stored(job).await;
         let made = spawn_blocking(move || {
             let _permit = permit;
-            let run = stored.run(answer.ok().and_then(Answer::into_live));
+            let run = stored.run(response.ok().and_then(AdminResponse::into_live));
             run.filter(|run| viewer.sees(&run.summary))
                 .map(|run| make(&run, &viewer))
                 .ok_or(missing)

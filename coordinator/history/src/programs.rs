@@ -1,4 +1,4 @@
-//! The programs that this user has run without a cluster, which answer as a cluster would.
+//! Responds to admin requests about the programs that this user has run without a cluster, as a cluster would.
 //!
 //! Each has a file, which `client/session/src/embedded/history.rs` writes. One that still runs is asked on its socket.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, Jobs, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, JOBS_SHOWN_MAX, Jobs, AdminRequest};
 use allhands_common::wire::history::Summaries;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use crate::history::History;
 use crate::journal::Retention;
 
-/// How long a program may take to answer. One that was stopped never does.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// How long a program may take to respond. A suspended program never does.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number that its job has inside a program.
 const OWN_JOB: JobId = JobId(0);
@@ -41,34 +41,34 @@ impl Programs {
         &self.0
     }
 
-    pub async fn ask(&self, request: AdminRequest) -> Answer {
+    pub async fn ask(&self, request: AdminRequest) -> AdminResponse {
         let running = self.0.follow_programs().await;
         let of_all = async |request: AdminRequest| {
-            let mut answers = Vec::new();
+            let mut responses = Vec::new();
             for (job, socket) in &running {
-                answers.extend(ask(*job, socket, &request).await);
+                responses.extend(ask(*job, socket, &request).await);
             }
-            answers.into_iter()
+            responses.into_iter()
         };
         let mut own = request.clone();
         match &mut own {
             AdminRequest::Jobs => {
-                let jobs = of_all(request).await.flat_map(|answer| match answer {
-                    Answer::Jobs(all) => all.jobs,
+                let jobs = of_all(request).await.flat_map(|response| match response {
+                    AdminResponse::Jobs(all) => all.jobs,
                     _ => Vec::new(),
                 });
-                Answer::Jobs(Jobs { jobs: jobs.collect(), more: 0 })
+                AdminResponse::Jobs(Jobs { jobs: jobs.collect(), more: 0 })
             }
             AdminRequest::Running => {
-                let jobs = of_all(request).await.rev().flat_map(|answer| match answer {
-                    Answer::Summaries(all) => all.jobs,
+                let jobs = of_all(request).await.rev().flat_map(|response| match response {
+                    AdminResponse::Summaries(all) => all.jobs,
                     _ => Vec::new(),
                 });
-                Answer::Summaries(Summaries { jobs: jobs.collect(), more: 0 })
+                AdminResponse::Summaries(Summaries { jobs: jobs.collect(), more: 0 })
             }
-            AdminRequest::Over => Answer::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
+            AdminRequest::Over => AdminResponse::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
             AdminRequest::History { job, from } => {
-                Answer::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
+                AdminResponse::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
             }
             AdminRequest::Job(job)
             | AdminRequest::Notes(job)
@@ -78,37 +78,37 @@ impl Programs {
             | AdminRequest::CancelJob(job) => {
                 let job = std::mem::replace(job, OWN_JOB);
                 let Some((_, socket)) = running.iter().find(|(number, _)| *number == job) else {
-                    return Answer::Unknown(format!(
+                    return AdminResponse::Unknown(format!(
                         "job {job} is not running on this machine: `allhands jobs` lists the jobs"
                     ));
                 };
                 let silent =
-                    || Answer::Unknown(format!("the program of job {job} does not answer"));
+                    || AdminResponse::Unknown(format!("the program of job {job} does not answer"));
                 ask(job, socket, &own).await.unwrap_or_else(silent)
             }
             AdminRequest::Batches(prefix) => {
                 let found =
-                    of_all(request).await.find(|answer| *answer != Answer::Batches(Vec::new()));
+                    of_all(request).await.find(|response| *response != AdminResponse::Batches(Vec::new()));
                 match found {
                     Some(found) => found,
-                    None => Answer::Batches(
+                    None => AdminResponse::Batches(
                         self.0.find(*prefix).await.map(|(_, batch)| batch).into_iter().collect(),
                     ),
                 }
             }
             AdminRequest::Explain(task) | AdminRequest::CancelTask(task) => {
                 let is_explain = matches!(request, AdminRequest::Explain(_));
-                match of_all(request).await.find(|answer| !matches!(answer, Answer::Unknown(_))) {
+                match of_all(request).await.find(|response| !matches!(response, AdminResponse::Unknown(_))) {
                     Some(found) => found,
                     None if is_explain
                         && let Some(lines) = self.explain(*task, &running).await =>
                     {
-                        Answer::Explanation(lines)
+                        AdminResponse::Explanation(lines)
                     }
-                    None => Answer::Unknown(format!("task {task} is over, or was never submitted")),
+                    None => AdminResponse::Unknown(format!("task {task} is over, or was never submitted")),
                 }
             }
-            _ => Answer::Refused(
+            _ => AdminResponse::Refused(
                 "only a cluster can answer this request: name one with --cluster".into(),
             ),
         }
@@ -124,8 +124,8 @@ impl Programs {
     }
 }
 
-/// Asks the program of `job`. The answer has that number in place of the program's own.
-async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<Answer> {
+/// Sends a request to the program of `job`, and replaces the program's internal job id in the response with `job`.
+async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminResponse> {
     let mut bytes = Vec::new();
     codec::encode(request, &mut bytes).ok()?;
     let exchange = async {
@@ -135,18 +135,18 @@ async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<Answer
         bytes.clear();
         stream.read_to_end(&mut bytes).await
     };
-    timeout(ANSWER_MAX, exchange).await.ok()?.ok()?;
-    let mut answer = codec::decode::<Answer>(&bytes).ok()?.received();
-    match &mut answer {
-        Answer::Jobs(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
-        Answer::Summaries(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
-        Answer::Job(view) => view.summary.job = job,
-        Answer::Live(live) => (live.summary.job, live.details.job) = (job, job),
-        Answer::Record(page) => page.job = job,
-        Answer::Done(text) | Answer::Unknown(text) => {
+    timeout(RESPONSE_TIMEOUT, exchange).await.ok()?.ok()?;
+    let mut response = codec::decode::<AdminResponse>(&bytes).ok()?.received();
+    match &mut response {
+        AdminResponse::Jobs(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
+        AdminResponse::Summaries(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
+        AdminResponse::Job(view) => view.summary.job = job,
+        AdminResponse::Live(live) => (live.summary.job, live.details.job) = (job, job),
+        AdminResponse::Record(page) => page.job = job,
+        AdminResponse::Done(text) | AdminResponse::Unknown(text) => {
             *text = text.replace(&format!("job {OWN_JOB} "), &format!("job {job} "));
         }
         _ => {}
     }
-    Some(answer)
+    Some(response)
 }

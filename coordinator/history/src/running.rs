@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use tokio::time::{Instant, sleep};
 
@@ -22,14 +22,14 @@ pub const NO_STACK: &str = "no stack trace: the task may have just started, be b
 ///
 /// # Errors
 /// Those of `ask`.
-pub async fn with_stacks<E, F: Future<Output = Result<Answer, E>>>(
+pub async fn with_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
     job: JobId,
     ask: impl Fn(AdminRequest) -> F,
 ) -> Result<RunningTasks, E> {
     let began = Instant::now();
     let mut request = AdminRequest::Tasks { job, take_stacks: true };
     loop {
-        let Answer::Tasks(mut running) = ask(request).await? else {
+        let AdminResponse::Tasks(mut running) = ask(request).await? else {
             return Ok(RunningTasks::default());
         };
         let waited = began.elapsed();

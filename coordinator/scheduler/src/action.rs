@@ -65,11 +65,9 @@ pub enum Action {
     /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads the bytes. It fills in a
     /// `Run`'s `given` and an `Order::Give` in the same way.
     Give { session: SessionId, of: Vec<Awaited> },
-    /// Look these tasks up in the result cache; their keys are stored beside their arguments. Propose a [`Command::Recall`] for
-    /// the hits, and answer with `Event::LookedUp`.
+    /// Look these tasks up in the result cache; their keys are stored beside their arguments. Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
     LookUp { batch: BatchId, range: TaskRange },
-    /// End tasks with the outcome of another task that has the same cache key ([`Command::Recall`]). If that outcome cannot be
-    /// shared, answer with `Event::NotShared`.
+    /// End tasks with the outcome of another task that has the same cache key ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::NotShared`.
     Share {
         /// The task that has ended.
         of: TaskId,
@@ -95,7 +93,7 @@ pub enum Action {
     },
     /// Ask a keeper for resident values (`ToWorker::WantValues`).
     WantValues { worker: WorkerId, ids: Vec<ValueId> },
-    /// Send a reader the value that is stored in `segment`, or the answer that it is lost (`ToReader::Value`).
+    /// Send a reader the value that is stored in `segment`, or the response that it is lost (`ToReader::Value`).
     GiveValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
     /// Let a drained worker go (`ToWorker::MayLeave`).
     MayLeave { worker: WorkerId },

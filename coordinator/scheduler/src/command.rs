@@ -47,7 +47,7 @@ pub enum Command {
         session: SessionId,
         /// Deduplicates the request within the session.
         request: RequestId,
-        /// The client has the answers to all requests below this one.
+        /// The client has the responses to all requests below this one.
         low: RequestId,
         program: Program,
         /// Shown to users.

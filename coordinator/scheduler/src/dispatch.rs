@@ -6,8 +6,7 @@
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
-//! Each part is a type with private fields. A step that involves several parts runs on one of the [`handlers`].
-//! The dispatcher itself routes events, runs the steps that involve nearly all parts, and answers operators.
+//! Each part is a type with private fields. A step that involves several parts runs on one of the [`handlers`]. The dispatcher itself routes events, runs the steps that involve nearly all parts, and responds to operators.
 //!
 //! | what is decided | where |
 //! |---|---|
@@ -62,7 +61,7 @@ use graph::failures::Failures;
 use health::Health;
 use place::affinity::Affinities;
 use place::balance::Balancing;
-use single_flight::{Answer, SingleFlight};
+use single_flight::{LookupResponse, SingleFlight};
 use timers::{Timer, Timers};
 use view::messages::TaskMessages;
 use view::record::Records;
@@ -228,7 +227,7 @@ impl Dispatcher {
             Event::LookedUp { batch, range, keys, found } => {
                 self.task_handler(state).looked_up(
                     now,
-                    Answer { batch, range, keys: &keys, found: &found },
+                    LookupResponse { batch, range, keys: &keys, found: &found },
                     out,
                 );
             }

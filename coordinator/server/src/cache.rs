@@ -12,9 +12,7 @@
 //! Results published just before a crash may be lost, and are then computed again. Results published while this coordinator was
 //! away are copied from another one (`coordinator/server/src/shell/catch_up.rs`).
 //!
-//! For long results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as
-//! the table needs them (`Answer::Needed`). An embedded cluster keeps them in files next to the table, because its worker's
-//! store ends with the program.
+//! For large results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as the table needs them (`ServiceEvent::BlobsChanged`). An embedded cluster keeps them in files next to the table, because its worker's store ends with the program.
 
 mod count;
 mod entry;
@@ -41,7 +39,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheLimits, CacheRequest, CacheSelection, Caching, RUN_PREFIX,
+    CacheResponse, CacheKey, CacheLimits, CacheRequest, CacheSelection, Caching, RUN_PREFIX,
 };
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
 use allhands_common::names::blobs_of;
@@ -224,16 +222,16 @@ pub(crate) enum Request {
     Show { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
-/// A callback that takes the answer to a request.
-pub(crate) struct Responder(Box<dyn FnOnce(CacheAnswer) + Send>);
+/// A callback that takes the response to a request.
+pub(crate) struct Responder(Box<dyn FnOnce(CacheResponse) + Send>);
 
 impl Responder {
-    pub(crate) fn new(responder: impl FnOnce(CacheAnswer) + Send + 'static) -> Self {
+    pub(crate) fn new(responder: impl FnOnce(CacheResponse) + Send + 'static) -> Self {
         Self(Box::new(responder))
     }
 
-    pub(crate) fn answer(self, answer: CacheAnswer) {
-        (self.0)(answer);
+    pub(crate) fn respond(self, response: CacheResponse) {
+        (self.0)(response);
     }
 }
 
@@ -245,8 +243,8 @@ impl std::fmt::Debug for Responder {
 
 /// A message from the service thread to the loop.
 #[derive(Debug)]
-pub(crate) enum Answer {
-    /// Answers a [`Request::LookUp`].
+pub(crate) enum ServiceEvent {
+    /// The response to a [`Request::LookUp`].
     LookedUp(LookedUp),
     /// Results need `blobs`, and no longer need `no_more`.
     Needed { blobs: Vec<BlobRef>, no_more: Vec<BlobId> },
@@ -256,7 +254,7 @@ pub(crate) enum Answer {
     Missed,
 }
 
-/// The answer to a [`Request::LookUp`].
+/// The response to a [`Request::LookUp`].
 #[derive(Debug)]
 pub(crate) struct LookedUp {
     pub(crate) batch: BatchId,
@@ -275,7 +273,7 @@ pub(crate) struct LookedUp {
     pub(crate) lent: Vec<Blob>,
 }
 
-/// Limit on unanswered lookups. At 1 MiB of hits each, up to 64 MiB of answers may wait for the loop.
+/// Limit on unanswered lookups. At 1 MiB of hits each, up to 64 MiB of responses may wait for the loop.
 const ASKED_MAX: usize = 64;
 
 /// Limit on outcomes waiting to be published, in bytes. If the disk cannot keep up, further outcomes are not cached.
@@ -288,9 +286,9 @@ pub(crate) struct Cache {
     service: Option<(mpsc::Sender<Request>, JoinHandle<()>)>,
     /// Bytes of outcomes that the service has not processed yet.
     unpublished: Arc<AtomicUsize>,
-    /// Holds at most [`ASKED_MAX`] lookup answers, plus the service's other messages.
-    answers: answers::UnboundedReceiver<Answer>,
-    answer: answers::UnboundedSender<Answer>,
+    /// Holds at most [`LOOKUPS_IN_FLIGHT_MAX`] lookup results, plus the service's other events.
+    events: answers::UnboundedReceiver<ServiceEvent>,
+    event_sender: answers::UnboundedSender<ServiceEvent>,
     /// Ranges waiting to be looked up.
     later: VecDeque<(BatchId, TaskRange)>,
     /// Number of unanswered lookups.
@@ -309,13 +307,13 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub(crate) fn new(config: Config) -> Self {
-        let (answer, answers) = answers::unbounded_channel();
+        let (event_sender, events) = answers::unbounded_channel();
         Self {
             config,
             service: None,
             unpublished: Arc::default(),
-            answers,
-            answer,
+            events,
+            event_sender,
             later: VecDeque::new(),
             asked: 0,
             lent: BTreeMap::new(),
@@ -424,14 +422,14 @@ impl Cache {
         if self.service.is_none() {
             let (requests, taken) = mpsc::channel();
             let (config, unpublished) = (self.config.clone(), Arc::clone(&self.unpublished));
-            let service = Service::new(config, taken, self.answer.clone(), unpublished);
+            let service = Service::new(config, taken, self.event_sender.clone(), unpublished);
             let thread = thread::Builder::new().name("allhands-cache".into());
             match thread.spawn(move || service.run()) {
                 Ok(thread) => self.service = Some((requests, thread)),
                 Err(error) => {
                     tracing::warn!(%error, "cannot start the result cache's thread; cached results will be computed again");
                     if let Request::LookUp { batch, range, .. } = request {
-                        service::answer_nothing(batch, range, &self.answer);
+                        service::respond_without_hits(batch, range, &self.event_sender);
                     }
                     return;
                 }
@@ -467,11 +465,11 @@ impl Cache {
         }
     }
 
-    /// The next answer.
-    pub(crate) async fn answer(&mut self) -> Option<Answer> {
-        let answer = self.answers.recv().await;
-        self.asked -= usize::from(matches!(answer, Some(Answer::LookedUp(_))));
-        answer
+    /// Waits for the next event from the service.
+    pub(crate) async fn next_event(&mut self) -> Option<ServiceEvent> {
+        let event = self.events.recv().await;
+        self.asked -= usize::from(matches!(event, Some(ServiceEvent::LookedUp(_))));
+        event
     }
 }
 
@@ -500,15 +498,15 @@ pub fn has_results(directory: &Path) -> bool {
 ///
 /// # Errors
 /// The table cannot be opened.
-pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheAnswer, OpenError> {
+pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheResponse, OpenError> {
     // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
     let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
     let local_store = Some(LocalStore::new(|| None));
     let directory = directory.to_owned();
     let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, local_store });
-    let (answer, answered) = mpsc::channel();
-    let responder = Responder::new(move |reply| _ = answer.send(reply));
+    let (sender, receiver) = mpsc::channel();
+    let responder = Responder::new(move |reply| _ = sender.send(reply));
     let now_ms = machine_ms();
     match request {
         CacheRequest::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),
@@ -520,7 +518,7 @@ pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheAns
         CacheRequest::Find(_) => {}
     }
     drop(cache);
-    Ok(answered.recv().unwrap_or(CacheAnswer::Found(Vec::new())))
+    Ok(receiver.recv().unwrap_or(CacheResponse::Found(Vec::new())))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{self, Down, Event};
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::net::link::{Link, LinkError};
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use bytes::Bytes;
@@ -111,16 +111,16 @@ impl ServerHandle {
     }
 
     /// Sends an administrative request to the loop and returns its response; `None` if the loop has ended.
-    pub async fn ask(&self, requester: Requester, request: AdminRequest) -> Option<Answer> {
-        let (answer, reply) = oneshot::channel();
-        self.link_events.send(LinkEvent::Ask { requester, request, answer }).await.ok()?;
+    pub async fn ask(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
+        let (sender, reply) = oneshot::channel();
+        self.link_events.send(LinkEvent::Ask { requester, request, response: sender }).await.ok()?;
         reply.await.ok()
     }
 
     /// Trades a token for a certificate, or refuses it; `None` if the loop has ended.
     pub async fn join(&self, request: JoinRequest) -> Option<JoinReply> {
-        let (answer, reply) = oneshot::channel();
-        self.link_events.send(LinkEvent::Join { request, answer }).await.ok()?;
+        let (sender, reply) = oneshot::channel();
+        self.link_events.send(LinkEvent::Join { request, response: sender }).await.ok()?;
         reply.await.ok()
     }
 

@@ -1,8 +1,6 @@
 //! How the core loop and the replicated log drive each other.
 //!
-//! The log sends one request at a time over a bounded channel and waits for its answer, so requests are in log
-//! order and the core's state is exactly the applied log whenever it answers. A core that cannot go on (a command
-//! of a newer version, a broken invariant) drops the answer's sender: the node then stops, nothing is skipped.
+//! The log sends one request at a time over a bounded channel and waits for the response. So requests are in log order, and the core's state is exactly the applied log whenever it responds. A core that cannot continue (a command of a newer version, a broken invariant) drops the response's sender. The node then stops, so nothing is skipped.
 
 use std::error::Error;
 use std::fmt::{self, Debug};

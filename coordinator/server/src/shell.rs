@@ -30,7 +30,7 @@ use allhands_common::limit::ENTRIES_IN_FLIGHT_MAX;
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::time::Instant;
 use allhands_common::trust::Change;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
@@ -82,9 +82,9 @@ pub(crate) enum LinkEvent {
     /// A link is gone.
     Down { link: LinkId },
     /// An administrative request from the command line or the dashboard.
-    Ask { requester: Requester, request: AdminRequest, answer: oneshot::Sender<Answer> },
+    Ask { requester: Requester, request: AdminRequest, response: oneshot::Sender<AdminResponse> },
     /// A request to trade a token for a certificate.
-    Join { request: JoinRequest, answer: oneshot::Sender<JoinReply> },
+    Join { request: JoinRequest, response: oneshot::Sender<JoinReply> },
     /// All coordinators speak this protocol.
     Raise { protocol: u16 },
     /// Another coordinator wants to copy results.
@@ -248,7 +248,7 @@ impl Shell {
                 }
                 Some(outcome) = self.in_flight.next() => self.decided(outcome),
                 Some(done) = self.programs.done() => self.program_done(done),
-                Some(answer) = self.cache.answer() => self.handle_cache_answer(answer),
+                Some(response) = self.cache.next_event() => self.handle_cache_response(response),
                 Some(copied) = catch_up::copied(&mut self.catch_up) => self.take_page(copied),
                 event = channels.link_events.recv() => {
                     let Some(event) = event else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Calls over loopback to a coordinator that answers when it may.
+//! Tests calls over loopback to a coordinator that responds only when the test lets it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -22,8 +22,8 @@ fn bind(authority: &Authority, node: NodeId) -> Endpoint {
     Endpoint::bind(Identity::verify(&files, now).unwrap(), address).unwrap()
 }
 
-/// Each permit is an answer. Counts the links.
-async fn answer(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicUsize>) {
+/// Sends one response for each permit, and counts the links.
+async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicUsize>) {
     let connection = endpoint.accept().await.unwrap().establish().await.unwrap();
     while let Some(applicant) = accept_link(&connection).await.unwrap() {
         links.fetch_add(1, Ordering::Relaxed);
@@ -47,7 +47,7 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
     let (one, two) = (bind(&authority, 1), bind(&authority, 2));
     let place = Place::new(&two.local_address().unwrap().to_string()).unwrap();
     let (permits, links) = (Arc::new(Semaphore::new(1)), Arc::<AtomicUsize>::default());
-    tokio::spawn(answer(two, Arc::clone(&permits), Arc::clone(&links)));
+    tokio::spawn(respond(two, Arc::clone(&permits), Arc::clone(&links)));
     let peers = QuicPeers::new(one, Ipv4Addr::LOCALHOST.into(), BTreeMap::from([(2, place)]));
     let call = |ttl| {
         let frame = PeerFrame::Results { from: Bound::Unbounded };
@@ -57,7 +57,7 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
     call(patience).await.unwrap();
 
     let late = call(Duration::from_millis(1)).await;
-    assert!(matches!(late, Err(PeerError::NoAnswer { .. })), "{late:?}");
+    assert!(matches!(late, Err(PeerError::NoResponse { .. })), "{late:?}");
     permits.add_permits(1);
     let is_free =
         || peers.connections.lock().unwrap()[&(2, TrafficClass::Heartbeat)].idle.len() == 1;

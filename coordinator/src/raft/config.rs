@@ -10,8 +10,7 @@ pub use allhands_server::Durability;
 
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 100;
-/// What openraft takes for that interval. It drops an answer that takes more than three quarters of this, and without answers the
-/// lease ends. So this is as long as the election timeout allows, and `leadership::beat` sends the heartbeats.
+/// The heartbeat interval that openraft is configured with. It drops a response that takes more than three quarters of this, and without responses the lease ends. So this is as long as the election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
 const OPENRAFT_HEARTBEAT_MS: u64 = 240;
 /// An election starts between these two; the second is also the leader's lease. Measured: failover p99 1.2 s, max
 /// 1.5 s; twice as long comes too near the promised 2 s.

@@ -16,7 +16,7 @@ use super::types::{TypeConfig, leader_of};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// How long a quorum's answer lets the leader accept proposals.
+/// How long the leader may accept proposals after a quorum has responded.
 const LEASE: Duration = Duration::from_millis(ELECTION_MS.1);
 
 /// How long a leader may fail to commit. A busy disk takes seconds to sync, and an election would not help then.
@@ -32,7 +32,7 @@ fn elected(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     let is_elected = server.vote.committed && server.current_leader.is_some();
     let leader = is_elected.then(|| leader_of(server.vote.leader_id));
-    // A lone voter is its own quorum, and sends no heartbeat whose answer would say so.
+    // A lone voter is its own quorum. It sends no heartbeats, so no acknowledgement would renew its lease.
     let lease = match server.membership_config.membership().voter_ids().eq([server.id]) {
         true => LEASE,
         false => acked.map_or(Duration::ZERO, |at| LEASE.saturating_sub(at.elapsed())),

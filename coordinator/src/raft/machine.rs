@@ -79,10 +79,10 @@ impl Machine {
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> CoreRequest,
     ) -> io::Result<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let stopped = || io::Error::other("the coordinator's main loop has stopped");
         self.core.send(request(reply)).await.map_err(|_| stopped())?;
-        answer.await.map_err(|_| stopped())
+        response.await.map_err(|_| stopped())
     }
 
     async fn apply_buffer(&mut self, buffer: &mut ApplyBuffer) -> io::Result<()> {

@@ -133,14 +133,14 @@ pub enum EntryKind {
     Membership(Membership),
 }
 
-/// The answer to a [`PeerCall`].
+/// The response to a [`PeerCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerReply {
-    /// Answers an append: the last matching entry, or why the logs do not match.
+    /// The response to an append: the last matching entry, or why the logs do not match.
     Append(Result<Option<LogId>, StreamAppendError<TypeConfig>>),
-    /// Answers a vote or a pre-vote.
+    /// The response to a vote or a pre-vote.
     Vote(VoteResponse<TypeConfig>),
-    /// Answers a transfer of leadership.
+    /// The response to a transfer of leadership.
     TransferLeader(TransferLeaderResponse<TypeConfig>),
     /// The part of the snapshot is stored.
     Stored,
@@ -160,7 +160,7 @@ pub enum Refusal {
         "the request reached the wrong node (coordinator {node} of cluster {cluster}): check --members"
     )]
     NotMe {
-        /// The coordinator that answers.
+        /// The coordinator that received the request.
         node: NodeId,
         cluster: ClusterId,
     },

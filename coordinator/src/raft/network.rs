@@ -126,9 +126,9 @@ impl<T: PeerTransport> Peer<T> {
         async move {
             match tokio::time::timeout(ttl, transport.call(target, class, request, bulk, ttl)).await
             {
-                Ok(answer) => answer,
+                Ok(response) => response,
                 Err(_) => {
-                    Err(PeerError::NoAnswer { node: target, cause: format!("waited {ttl:?}") })
+                    Err(PeerError::NoResponse { node: target, cause: format!("waited {ttl:?}") })
                 }
             }
         }
@@ -143,13 +143,13 @@ impl<T: PeerTransport> Peer<T> {
         turn: Option<Turn>,
         request: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
-    ) -> impl Future<Output = Answer> + Send + use<T> {
+    ) -> impl Future<Output = AppendResponse> + Send + use<T> {
         let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit } = request;
         let (entries, bulk) = message::pack(entries);
         let append = Append { turn, vote, previous, committed: leader_commit, entries };
-        let answer = self.call(self.class, PeerCall::Append(append), bulk, ttl);
+        let response = self.call(self.class, PeerCall::Append(append), bulk, ttl);
         async move {
-            match answer.await.map_err(rpc_error)? {
+            match response.await.map_err(rpc_error)? {
                 PeerReply::Append(result) => Ok(result.map_err(Into::into)),
                 other => Err(unexpected(&other)),
             }
@@ -173,8 +173,8 @@ impl<T: PeerTransport> Peer<T> {
     }
 }
 
-type Answer = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
-type InFlight = FuturesOrdered<BoxFuture<'static, Answer>>;
+type AppendResponse = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type InFlight = FuturesOrdered<BoxFuture<'static, AppendResponse>>;
 
 impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
     type SnapshotData = SnapshotHandle;
@@ -183,7 +183,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer {
+    ) -> AppendResponse {
         self.append(None, request, option.soft_ttl()).await
     }
 
@@ -191,7 +191,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Answer>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResponse>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -212,8 +212,8 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
             agreed: false,
             late: None,
         };
-        let answers = stream::unfold(Some(pipeline), Pipeline::next);
-        Box::pin(async move { Ok(answers.boxed()) })
+        let responses = stream::unfold(Some(pipeline), Pipeline::next);
+        Box::pin(async move { Ok(responses.boxed()) })
     }
 
     async fn vote(
@@ -238,8 +238,8 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let call = PeerCall::TransferLeader(request);
-        let answer = self.call(TrafficClass::Heartbeat, call, Bytes::new(), option.soft_ttl());
-        match answer.await.map_err(rpc_error)? {
+        let response = self.call(TrafficClass::Heartbeat, call, Bytes::new(), option.soft_ttl());
+        match response.await.map_err(rpc_error)? {
             PeerReply::TransferLeader(response) => Ok(response),
             other => Err(unexpected(&other)),
         }
@@ -279,18 +279,18 @@ where
     T: PeerTransport,
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    async fn next(this: Option<Self>) -> Option<(Answer, Option<Self>)> {
+    async fn next(this: Option<Self>) -> Option<(AppendResponse, Option<Self>)> {
         let mut this = this?;
         loop {
             let room = this.in_flight.len() < APPENDS_IN_FLIGHT_MAX;
             let Some(input) = this.input.as_mut().filter(|_| room) else {
-                let answer = this.in_flight.next().await?;
-                return Some(this.answered(answer));
+                let response = this.in_flight.next().await?;
+                return Some(this.on_response(response));
             };
             let due = this.late.as_ref().map(|(_, due)| *due);
             tokio::select! {
                 biased;
-                Some(answer) = this.in_flight.next() => return Some(this.answered(answer)),
+                Some(response) = this.in_flight.next() => return Some(this.on_response(response)),
                 request = input.next() => match request {
                     Some(request) if this.may_wait(&request) => {
                         let due = due.unwrap_or_else(|| Instant::now() + COMMIT_PATIENCE);
@@ -311,8 +311,8 @@ where
         }
     }
 
-    /// Whether `request` is only a commit notice. openraft accepts the answer to a later request in place of its answer.
-    /// Heartbeats and probes look the same, but need their own answers.
+    /// Whether `request` is only a commit notice. openraft accepts the response to a later request in place of its response.
+    /// Heartbeats and probes look the same, but need their own responses.
     fn may_wait(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         self.turn.is_some() && self.agreed && request.entries.is_empty()
     }
@@ -326,24 +326,23 @@ where
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         self.ends.push_back(end);
-        let answer: Pin<Box<_>> = Box::pin(self.peer.append(self.turn, request, self.ttl));
-        self.in_flight.push_back(answer);
+        let response: Pin<Box<_>> = Box::pin(self.peer.append(self.turn, request, self.ttl));
+        self.in_flight.push_back(response);
         if let Some(turn) = &mut self.turn {
             turn.number += 1;
         }
     }
 
-    /// The answer for openraft, and the pipeline if it continues. An error or a partial success ends it.
-    fn answered(mut self, answer: Answer) -> (Answer, Option<Self>) {
+    /// The response for openraft, and the pipeline if it continues. An error or a partial success ends it.
+    fn on_response(mut self, response: AppendResponse) -> (AppendResponse, Option<Self>) {
         let end = self.ends.pop_front().flatten();
-        match answer {
+        match response {
             Ok(Ok(matching)) => {
                 self.agreed = true;
                 let goes_on = matching == end;
                 (Ok(Ok(matching)), goes_on.then_some(self))
             }
-            // After an accepted request, a conflict can only be an answer out of turn. openraft would take it for a follower
-            // that lost its log.
+            // After an accepted request, a conflict can only be a response that is out of order. openraft would conclude that the follower has lost its log.
             Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.agreed => {
                 let cause = format!(
                     "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",
@@ -366,7 +365,7 @@ async fn reached(due: Option<Instant>) {
 pub(crate) fn rpc_error(error: PeerError) -> RPCError<TypeConfig> {
     match error {
         PeerError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
-        PeerError::NoAnswer { .. } => RPCError::Network(NetworkError::new(&error)),
+        PeerError::NoResponse { .. } => RPCError::Network(NetworkError::new(&error)),
     }
 }
 
@@ -437,8 +436,8 @@ mod tests {
             numbers: Arc::new(Numbers::new().unwrap()),
         };
         let option = RPCOption::new(Duration::from_secs(60));
-        let answers = peer.stream_append(stream::iter(requests), option).await.unwrap();
-        assert!(answers.all(|answer| async move { matches!(answer, Ok(Ok(_))) }).await);
+        let responses = peer.stream_append(stream::iter(requests), option).await.unwrap();
+        assert!(responses.all(|response| async move { matches!(response, Ok(Ok(_))) }).await);
         transport.0.lock().unwrap().clone()
     }
 

@@ -52,7 +52,7 @@ use super::types::{
 type Raft = openraft::Raft<TypeConfig, Machine>;
 type RaftState = openraft::RaftState<TypeConfig>;
 
-/// A follower is silent after this long without an answer. It normally answers ten times a second.
+/// A follower counts as silent after this long without a response. It normally responds ten times a second.
 pub(crate) const SILENT: Duration = Duration::from_secs(1);
 
 /// A leader counts as gone after this long. It sends ten heartbeats a second, and an election takes a second.
@@ -82,7 +82,7 @@ struct NodeGuards {
 /// Another coordinator, as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Follower {
-    /// How long ago it answered last.
+    /// The time since the follower's last response.
     pub heard: Option<Duration>,
     /// The last entry that it has for certain.
     pub last_index: Option<u64>,
@@ -429,7 +429,7 @@ impl Node {
         StoppedError { cause }
     }
 
-    /// Answers a call of another coordinator, whose identity the link has checked against `request.from`.
+    /// Serves a call of another coordinator, whose identity the link has checked against `request.from`.
     pub async fn serve(&self, request: PeerRequest, bulk: Bytes) -> PeerReply {
         self.server.serve(request, bulk).await
     }

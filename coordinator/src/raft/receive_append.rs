@@ -42,7 +42,7 @@ struct Pipeline {
 struct Waiting {
     number: u64,
     request: Request,
-    answer: oneshot::Sender<PeerReply>,
+    response: oneshot::Sender<PeerReply>,
 }
 
 impl Pipelines {
@@ -57,12 +57,12 @@ impl Pipelines {
         let Some(pipeline) = self.find(raft, from, turn) else {
             return overtaken("the leader has opened a newer stream of log entries");
         };
-        let (answer, answered) = oneshot::channel();
-        let waiting = Waiting { number: turn.number, request, answer };
+        let (response, responded) = oneshot::channel();
+        let waiting = Waiting { number: turn.number, request, response };
         if pipeline.send(waiting).await.is_err() {
             return overtaken("the stream of log entries from the leader was closed");
         }
-        answered
+        responded
             .await
             .unwrap_or_else(|_| overtaken("the stream of log entries from the leader was closed"))
     }
@@ -92,15 +92,15 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
     let (requests, input) = mpsc::channel::<Request>(APPENDS_IN_FLIGHT_MAX);
     let input =
         stream::unfold(input, |mut input| async move { Some((input.recv().await?, input)) });
-    let mut answers = pin!(raft.stream_append(input));
+    let mut responses = pin!(raft.stream_append(input));
     let mut early: BTreeMap<u64, (Request, oneshot::Sender<PeerReply>)> = BTreeMap::new();
     let mut asked: VecDeque<oneshot::Sender<PeerReply>> = VecDeque::new();
     let mut next = 0;
     loop {
         tokio::select! {
-            answer = answers.next(), if !asked.is_empty() => {
+            response = responses.next(), if !asked.is_empty() => {
                 let Some(requester) = asked.pop_front() else { return };
-                let (reply, ends) = match answer {
+                let (reply, ends) = match response {
                     Some(Ok(result)) => (PeerReply::Append(result.clone().map_err(Into::into)), result.is_err()),
                     Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe(&fatal) }), true),
                     None => (overtaken("the stream of log entries from the leader was closed"), true),
@@ -112,18 +112,18 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                 }
             }
             waiting = tokio::time::timeout(IDLE, turns.recv()) => {
-                let Ok(Some(Waiting { number, request, answer })) = waiting else { return };
+                let Ok(Some(Waiting { number, request, response })) = waiting else { return };
                 // Refuse a repeated turn, and a faulty sender that has too many appends in flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
-                    drop(answer.send(overtaken("the request to append log entries is a duplicate, or too many are in flight")));
+                    drop(response.send(overtaken("the request to append log entries is a duplicate, or too many are in flight")));
                     continue;
                 }
-                early.insert(number, (request, answer));
-                while let Some((request, answer)) = early.remove(&next) {
+                early.insert(number, (request, response));
+                while let Some((request, response)) = early.remove(&next) {
                     if requests.send(request).await.is_err() {
                         return;
                     }
-                    asked.push_back(answer);
+                    asked.push_back(response);
                     next += 1;
                 }
             }

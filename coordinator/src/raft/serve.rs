@@ -1,4 +1,4 @@
-//! Answers the raft calls of other coordinators. The link has authenticated the caller, and this module validates the request.
+//! Serves the raft calls of other coordinators. The link has authenticated the caller, and this module validates the request.
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};

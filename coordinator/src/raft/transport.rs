@@ -20,15 +20,15 @@ pub enum TrafficClass {
     Snapshot,
 }
 
-/// Why a call has no answer. It may have been carried out.
+/// Why a call has no response. It may have been carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// No connection: openraft waits before it tries again.
     #[error("cannot reach coordinator {node}: {cause}")]
     Unreachable { node: NodeId, cause: String },
-    /// Connected, but no answer in time, or the stream broke.
+    /// Connected, but no response in time, or the stream broke.
     #[error("no answer from coordinator {node}: {cause}")]
-    NoAnswer { node: NodeId, cause: String },
+    NoResponse { node: NodeId, cause: String },
 }
 
 /// The links to the other coordinators.
@@ -36,7 +36,7 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// Gives the address, from the log, of a coordinator that will be called soon.
     fn learn(&self, _node: NodeId, _member: &Member) {}
 
-    /// Sends `request` with its `bulk` to `target` and waits at most `ttl` for the answer.
+    /// Sends `request` with its `bulk` to `target` and waits at most `ttl` for the response.
     fn call(
         &self,
         target: NodeId,

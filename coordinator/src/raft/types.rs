@@ -68,7 +68,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The answer to a proposal, once it is committed and applied.
+/// The response to a proposal, once it is committed and applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// Index of the entry.

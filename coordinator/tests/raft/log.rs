@@ -128,7 +128,7 @@ async fn acknowledged_entries_survive_power_loss_at_any_point() {
         let found = contents_of(&mut open(copy.path())).await;
         let acknowledged = steps.iter().rposition(|(until, _)| *until <= length).unwrap();
         let later = &steps[acknowledged + 1..];
-        // What came after it may have reached the disk without an answer.
+        // Later entries may have reached the disk without being acknowledged.
         let unanswered = later.iter().position(|(until, _)| *until != usize::MAX);
         let possible = &steps[acknowledged..][..unanswered.map_or(1, |last| last + 2)];
         assert!(possible.iter().any(|(_, state)| *state == found), "{length} bytes: {found:?}");

@@ -22,13 +22,13 @@ impl Server {
     }
 }
 
-/// Serves on a port of `own`, with a thread for each request. `answer` gets its path and its number, from 0.
+/// Serves on a port of `own`, with a thread for each request. `respond` gets the request's path and its number, from 0.
 ///
 /// # Errors
 /// The address is not this machine's.
 pub fn serve(
     own: IpAddr,
-    answer: fn(&str, usize) -> String,
+    respond: fn(&str, usize) -> String,
 ) -> Result<Server, Box<dyn Error + Send + Sync>> {
     let http = tiny_http::Server::http((own, 0))?;
     let address = http.server_addr().to_ip().ok_or("it has no IP address")?;
@@ -38,7 +38,7 @@ pub fn serve(
         for request in http.incoming_requests() {
             let number = requests.fetch_add(1, Relaxed);
             thread::spawn(move || {
-                let text = answer(request.url(), number);
+                let text = respond(request.url(), number);
                 // Whoever has asked may be gone.
                 _ = request.respond(Response::from_string(text));
             });

@@ -38,7 +38,7 @@ pub(crate) fn own(state: &State, batch: BatchId, key: CacheKey) -> Option<CacheK
     Some(own)
 }
 
-/// The cache's answer to a lookup.
+/// The cache's response to a lookup.
 #[derive(Debug, Clone)]
 pub(crate) struct Says {
     batch: BatchId,
@@ -84,10 +84,10 @@ fn key_at(arguments: &Segment, row: u32) -> Option<CacheKey> {
 }
 
 impl World {
-    /// Starts a cache lookup for a leader. The answer comes after a delay.
+    /// Starts a cache lookup for a leader. The response comes after a delay.
     pub(crate) fn look_up(&mut self, term: Term, batch: BatchId, range: TaskRange) {
         let forgets = !self.climate.is_calm();
-        // The real cache answers in parts if it finds much.
+        // The real cache responds in parts if there are many hits.
         let until = match self.rng.chance(300) {
             true => range.start + self.rng.within(1..u64::from(range.len()) + 1) as u32,
             false => range.end,
@@ -110,7 +110,7 @@ impl World {
         self.plan(at, Happening::CacheSays(term, Box::new(says)));
     }
 
-    /// Hands the cache's answer to the leader.
+    /// Hands the cache's response to the leader.
     pub(crate) fn cache_says(&mut self, term: Term, says: Says) -> Result<(), Violation> {
         let Says { batch, range, rest, keys, found } = says;
         let mut there = RangeSet::new();

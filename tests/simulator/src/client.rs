@@ -297,7 +297,7 @@ impl World {
             Action::End { batch, end } if attaches => self.has_read(number, batch, end, events)?,
             Action::End { batch, end } => self.call_ends(number, batch, end)?,
             Action::Dial { job, worker } => self.dial(number, job, &worker),
-            Action::Answer { link, message } => self.answer_worker(link, message),
+            Action::SendToWorker { link, message } => self.respond_to_worker(link, message),
             Action::Given(given) => self.client_is_given(number, given)?,
             Action::Value(id, value) => self.client_has_value(number, id, &value)?,
             Action::Renamed(session) => self.expired(number, session)?,
@@ -473,7 +473,7 @@ impl World {
         if !self.clients[number].left {
             self.drive(number, vec![event])?;
         }
-        self.attach_answered(number)
+        self.attach_responded(number)
     }
 
     /// Checks that no caller waits for these tasks, whose arguments an executor lacks.

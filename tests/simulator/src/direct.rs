@@ -99,7 +99,7 @@ impl World {
         }
     }
 
-    /// The leader's answer to a client that wants a worker to dial.
+    /// The leader's response to a client that wants a worker to dial.
     pub(crate) fn any_worker(&mut self) -> ToClient {
         ToClient::Dial(Some(holder(self.rng.within(0..self.workers.len() as u64) as usize)))
     }
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    pub(crate) fn answer_worker(&mut self, link: WorkerLink, message: ClientToWorker) {
+    pub(crate) fn respond_to_worker(&mut self, link: WorkerLink, message: ClientToWorker) {
         self.stats.count(match &message {
             ClientToWorker::Arguments(_) => "arguments sent over direct links",
             ClientToWorker::Resident(_) => "requests of clients to keepers",

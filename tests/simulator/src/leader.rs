@@ -136,7 +136,7 @@ impl World {
             }
             Action::Give { session, of } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
-                let given = of.into_iter().map(|of| answer(replica, of));
+                let given = of.into_iter().map(|of| respond(replica, of));
                 let given = given.collect::<Result<_, Violation>>()?;
                 self.send_client(term, session, ToClient::Given(given));
             }
@@ -309,8 +309,8 @@ impl World {
                 self.send_worker(term, worker, ToWorker::Arguments(arguments.clone()));
             }
             FromClient::WantWorker => {
-                let answer = self.any_worker();
-                self.send_client(term, session, answer);
+                let response = self.any_worker();
+                self.send_client(term, session, response);
             }
             _ => {}
         }
@@ -359,7 +359,7 @@ impl World {
 }
 
 /// Reads the awaited outcomes from a replica, or encodes why there are none.
-fn answer(replica: &Replica, of: Awaited) -> Result<Given, Violation> {
+fn respond(replica: &Replica, of: Awaited) -> Result<Given, Violation> {
     let given = |first: u32, outcome: Bytes| Given { of, first, outcome: outcome.into() };
     let read = |segment: SegmentId, rows: TaskRange| {
         let lost = |what: String| Violation { rule: "bytes are there while named", what };
@@ -416,10 +416,10 @@ fn fill(replica: &Replica, order: &mut Order) -> Result<(), Violation> {
                 run.segments.push(slice.map_err(|error| lost(error.to_string()))?.into());
             }
             for given in &mut run.given {
-                *given = answer(replica, given.of)?;
+                *given = respond(replica, given.of)?;
             }
         }
-        Order::Give { given, .. } => *given = answer(replica, given.of)?,
+        Order::Give { given, .. } => *given = respond(replica, given.of)?,
         Order::Retract { .. }
         | Order::Cancel { .. }
         | Order::Opened { .. }

@@ -127,7 +127,7 @@ impl World {
         self.send_between(id, AgentEvent::Peer(PeerLink(id as u64), message));
     }
 
-    pub(crate) fn answer_peer(&mut self, number: usize, link: PeerLink, message: FromKeeper) {
+    pub(crate) fn respond_to_peer(&mut self, number: usize, link: PeerLink, message: FromKeeper) {
         self.stats.count(match message {
             FromKeeper::Kept { .. } => "values copied to partners",
             FromKeeper::Value(_) => "values fetched by workers",

@@ -187,7 +187,7 @@ impl World {
             AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
             AgentAction::DialKeeper { worker, .. } => self.dial_keeper(number, worker),
             AgentAction::AskKeeper { worker, message } => self.ask_keeper(number, worker, message),
-            AgentAction::AnswerPeer { link, message } => self.answer_peer(number, link, message),
+            AgentAction::RespondToPeer { link, message } => self.respond_to_peer(number, link, message),
             AgentAction::FetchProgram(program) => {
                 let (start, nobody) = (self.workers[number].start, ExecutorId(u32::MAX));
                 let at = self.now + self.rng.skewed(100..500 * MS);
@@ -215,7 +215,7 @@ impl World {
             AgentAction::Cancel { .. } => {}
             AgentAction::Opened { .. } => {}
             AgentAction::LetGo { attempt, range } => self.abandon_arrays(number, attempt, range),
-            // Simulated tasks ignore the answer to a poll.
+            // Simulated tasks ignore the response to a poll.
             AgentAction::NotYet { .. } => {}
             AgentAction::Give { executor, given } => return self.give(number, executor, &given),
             AgentAction::Warn(text) if text.ends_with("runs again") => {

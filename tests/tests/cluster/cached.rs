@@ -48,7 +48,7 @@ fn callers(dev: &Dev, tally: &Path) -> Vec<Child> {
     (0..PROGRAMS).map(start).collect()
 }
 
-fn all_are_answered(callers: Vec<Child>) {
+fn all_are_responded(callers: Vec<Child>) {
     for caller in callers {
         let output = caller.wait_with_output().unwrap();
         assert!(output.status.success());
@@ -65,7 +65,7 @@ pub(crate) fn a_result_is_computed_once_for_all_programs() {
     let dev = cluster();
     let directory = tempfile::tempdir().unwrap();
     let tally = directory.path().join("tally");
-    all_are_answered(callers(&dev, &tally));
+    all_are_responded(callers(&dev, &tally));
     assert_eq!(counted(&tally), 1);
     let leader = eventually("a leader", || dev.leader());
     kill_9(dev.pid(&format!("coordinator-{leader}")));
@@ -89,7 +89,7 @@ pub(crate) fn thousand_waiters_for_one_result_survive_a_leader_kill() {
         (status["running"].as_u64()? > 0).then_some(())
     });
     kill_9(dev.pid(&format!("coordinator-{leader}")));
-    all_are_answered(callers);
+    all_are_responded(callers);
     let times = counted(&tally);
     println!("a leader is killed while a thousand wait: computed {times} times");
     assert!((1..=2).contains(&times));

@@ -12,7 +12,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::{local, place};
 use allhands_common::trust::Change;
-use allhands_common::wire::admin::{Answer, InspectRequest, MemberChange, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, InspectRequest, MemberChange, AdminRequest};
 use serde_json::Value;
 
 use crate::batch::{connect_to, wait_for};
@@ -32,7 +32,7 @@ fn ask(user: &Path, line: &str) -> (Option<i32>, String, String) {
     run(allhands(line.split(' ')).args(["--patience", "60"]).env("ALLHANDS_CLUSTER", user))
 }
 
-fn answer(user: &Path, line: &str) -> String {
+fn respond(user: &Path, line: &str) -> String {
     let (code, out, error) = ask(user, line);
     assert_eq!(code, Some(0), "{line}: {error}");
     out
@@ -40,13 +40,13 @@ fn answer(user: &Path, line: &str) -> String {
 
 /// The owners of the jobs that run, and of those that are over.
 fn owners(user: &Path) -> [Vec<Value>; 2] {
-    let jobs: Value = serde_json::from_str(&answer(user, "jobs --json")).unwrap();
+    let jobs: Value = serde_json::from_str(&respond(user, "jobs --json")).unwrap();
     ["jobs", "over"]
         .map(|list| jobs[list].as_array().unwrap().iter().map(|job| job["owner"].clone()).collect())
 }
 
 /// Asks the only coordinator without the command, which refuses some requests by itself.
-fn ask_directly(user: &Path, request: AdminRequest) -> Answer {
+fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
     let identity = Identity::load(&user.join("client")).unwrap();
     let places =
         place::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();
@@ -54,11 +54,11 @@ fn ask_directly(user: &Path, request: AdminRequest) -> Answer {
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
         let dialler =
             Dialler { endpoint, place: places[0].clone(), purpose: Purpose::Admin, build: "test" };
-        let (link, _connection): (Link<AdminRequest, Answer>, _) = dialler.dial().await.unwrap();
+        let (link, _connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await.unwrap();
         let (mut sender, mut receiver) = link.split();
         sender.say(request).await.unwrap();
         sender.flush().await.unwrap();
-        Answer::received(receiver.hear().await.unwrap().unwrap())
+        AdminResponse::received(receiver.hear().await.unwrap().unwrap())
     })
     .unwrap()
 }
@@ -87,7 +87,7 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
         ["0", "0 --group any", &batch, &format!("{batch}:0")].map(|what| format!("cancel {what}"));
     let only_ann_sees = || {
         for line in looks {
-            answer(&ann, line);
+            respond(&ann, line);
         }
         for line in looks.into_iter().chain(cancels.iter().map(String::as_str)) {
             let (code, out, error) = ask(&bob, line);
@@ -97,24 +97,24 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
         assert!(owners(&bob).concat().is_empty());
         let history = |user| match ask_directly(user, AdminRequest::History { job: JobId(0), from: 0 })
         {
-            Answer::History(excerpt) => excerpt.details,
+            AdminResponse::History(excerpt) => excerpt.details,
             other => panic!("{other:?}"),
         };
         assert!(!history(&ann).is_empty() && history(&bob).is_empty());
         let running = ask_directly(&bob, AdminRequest::Running);
-        assert!(matches!(&running, Answer::Summaries(all) if all.jobs.is_empty()), "{running:?}");
+        assert!(matches!(&running, AdminResponse::Summaries(all) if all.jobs.is_empty()), "{running:?}");
     };
 
     assert_eq!(owners(&ann), [vec!["ann"], vec![]]);
     only_ann_sees();
-    assert!(answer(&ann, &format!("explain {batch}:0")).contains("on worker worker-1"));
-    assert!(answer(&ann, "cancel 0").contains("is being cancelled"));
+    assert!(respond(&ann, &format!("explain {batch}:0")).contains("on worker worker-1"));
+    assert!(respond(&ann, "cancel 0").contains("is being cancelled"));
     assert!(waits.wait().unwrap_err().to_string().contains("cancelled"));
 
     drop((failed, program));
     eventually("the job is over", || (owners(&ann) == [vec![], vec!["ann"]]).then_some(()));
     only_ann_sees();
-    assert!(answer(&ann, &explain).contains("a secret"));
+    assert!(respond(&ann, &explain).contains("a secret"));
 }
 
 pub(crate) fn user_may_not_query_cluster_state() {
@@ -132,8 +132,8 @@ pub(crate) fn user_may_not_query_cluster_state() {
         AdminRequest::Trust(Change::Revoke { name: "admin".into() }),
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {
-        let answer = ask_directly(&ann, request.clone());
-        let is_refused = matches!(&answer, Answer::Refused(why) if why.contains("only an admin"));
-        assert!(is_refused, "{request:?}: {answer:?}");
+        let response = ask_directly(&ann, request.clone());
+        let is_refused = matches!(&response, AdminResponse::Refused(why) if why.contains("only an admin"));
+        assert!(is_refused, "{request:?}: {response:?}");
     }
 }

@@ -71,7 +71,7 @@ impl Agent {
             }
         }
         if let Some((_, executor, attempt, share)) = best {
-            // One steal at a time: the answer comes at once and triggers the next.
+            // One steal at a time: the response comes at once and triggers the next.
             out.push(AgentAction::Take { executor, attempt, share });
             if let Some(executor_state) = self.executors.get_mut(&executor) {
                 executor_state.since = now;

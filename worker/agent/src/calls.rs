@@ -20,8 +20,8 @@ use super::holdings::Owed;
 use super::suspended::Wait;
 use super::{Agent, AgentAction};
 
-/// A call is resent after this many heartbeats without an answer.
-const ANSWER_HEARTBEATS: u64 = 4;
+/// A call is resent after this many heartbeats without a response.
+const RESEND_HEARTBEATS: u64 = 4;
 
 /// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new leader gets it again.
 const CANCEL_HEARTBEATS: u64 = 8;
@@ -66,8 +66,8 @@ struct Call {
     sent: Option<u64>,
     /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
     unwanted_by: Option<String>,
-    /// Whether an answer about its outcome was dropped while it waited.
-    has_hidden_answer: bool,
+    /// Whether a response about the call's outcome was dropped while the call was uncommitted.
+    has_dropped_response: bool,
 }
 
 impl Calls {
@@ -82,7 +82,7 @@ impl Calls {
             executor,
             sent: None,
             unwanted_by: None,
-            has_hidden_answer: false,
+            has_dropped_response: false,
         };
         if self.all.insert(id, call).is_none() {
             *self.by_task.entry(by).or_insert(0) += 1;
@@ -168,7 +168,7 @@ impl Agent {
     /// Queues overdue calls to be sent again, or `all` of them for a new leader.
     pub(crate) fn repeat_calls(&mut self, all: bool) {
         let now = self.heartbeats.count();
-        let late = |sent: u64| all || sent + ANSWER_HEARTBEATS <= now;
+        let late = |sent: u64| all || sent + RESEND_HEARTBEATS <= now;
         let Calls { all, unsent, .. } = &mut self.calls;
         for (id, call) in all.iter_mut().filter(|(_, call)| call.sent.is_some_and(late)) {
             call.sent = None;
@@ -232,14 +232,14 @@ impl Agent {
         }
     }
 
-    /// Handles the leader's answer that a call is committed, or never can be.
+    /// Handles the leader's response that a call is committed, or never can be.
     pub(crate) fn opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
-        let Some(Call { child, executor, unwanted_by, has_hidden_answer, .. }) =
+        let Some(Call { child, executor, unwanted_by, has_dropped_response, .. }) =
             self.calls.remove(call)
         else {
             return;
         };
-        if has_hidden_answer {
+        if has_dropped_response {
             self.heartbeats.require_inventory();
         }
         if let Some(owner) = unwanted_by {
@@ -368,8 +368,8 @@ impl Agent {
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
     pub(crate) fn give(&mut self, owner: Option<&str>, given: &Given, out: &mut Vec<AgentAction>) {
         if let Some(call) = self.calls.find(given.of.task.batch) {
-            // This answer says "unknown task" and is about an earlier try of the same call. The inventory asks again.
-            call.has_hidden_answer = true;
+            // This response says "unknown task", and is about an earlier try of the same call. The next inventory makes the leader respond again.
+            call.has_dropped_response = true;
             return;
         }
         let mut looks = self.looks.remove(&given.of).unwrap_or_default();

@@ -145,7 +145,7 @@ pub enum ExecutorEvent {
     },
     /// A load is done. All its outcomes were reported earlier.
     Finished { attempt: AttemptId },
-    /// The answer to [`AgentAction::Take`]: these tasks were taken back unstarted, maybe none.
+    /// The response to [`AgentAction::TakeBack`]: these tasks were taken back unstarted. The range may be empty.
     Taken { attempt: AttemptId, range: TaskRange },
     /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were reported earlier.
     Blocked {
@@ -209,19 +209,19 @@ pub enum AgentAction {
     Send(FromWorker),
     /// Send a request over a direct link.
     Direct { client: JobClient, message: WorkerToClient },
-    /// Open a link to a keeper of values, unless there is one; answer `Up` or `Down`.
+    /// Open a link to a replica of values, unless there is one. Respond with `Up` or `Down`.
     DialKeeper { worker: WorkerId, address: Holder },
     /// Send a request over that link.
     AskKeeper { worker: WorkerId, message: ToKeeper },
-    /// Answer the request of another worker.
-    AnswerPeer { link: PeerLink, message: FromKeeper },
-    /// Fetch this program into the store; answer `ProgramReady` or `ProgramFailed`.
+    /// Respond to the request of another worker.
+    RespondToPeer { link: PeerLink, message: FromKeeper },
+    /// Fetch this program into the store. Respond with `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
     Spawn(Box<Spawn>),
     /// Give an executor a load, to run now or after its current ones.
     Load { executor: ExecutorId, load: Load },
-    /// Take unstarted tasks back from the end of a load; answer `Taken`.
+    /// Take unstarted tasks back from the end of a load. Respond with `TakenBack`.
     Take {
         executor: ExecutorId,
         /// Identifies the load.
@@ -229,7 +229,7 @@ pub enum AgentAction {
         /// How many of the unstarted tasks to take.
         share: Share,
     },
-    /// End an executor and all its descendants, now; answer `Died`.
+    /// Kill an executor and all its descendants now. Respond with `Died`.
     Kill { executor: ExecutorId },
     /// Ask an idle executor to exit.
     Stop { executor: ExecutorId },
@@ -243,7 +243,7 @@ pub enum AgentAction {
     Cancel { executor: ExecutorId, attempt: AttemptId },
     /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
     LetGo { attempt: AttemptId, range: TaskRange },
-    /// Take the stacks of an executor's running tasks; answer `Stack` for those that give one.
+    /// Capture the stacks of an executor's running tasks. Respond with `Stack` for each that was captured.
     TakeStacks { executor: ExecutorId },
     /// Write a warning into the worker's log.
     Warn(String),

@@ -280,7 +280,7 @@ impl Agent {
         }
     }
 
-    /// Ends a retraction after an executor has answered. If all tasks are wanted it goes on: other executors may still answer.
+    /// Ends a retraction after an executor has responded. A retraction of all tasks continues, because other executors may still respond.
     pub(crate) fn end_retraction(&mut self, id: AttemptId) {
         if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back != ALL_TASKS) {
             attempt.wanted_back = 0;

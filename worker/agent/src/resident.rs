@@ -118,11 +118,11 @@ impl Agent {
                 fetcher.link_down(now, worker);
                 copies.give_up_on(worker);
             }
-            KeeperEvent::Received(answer) => {
+            KeeperEvent::Received(response) => {
                 fetcher.heard(now, worker);
-                match answer {
+                match response {
                     FromKeeper::Value(value) => self.take_input(Some(worker), &value, out),
-                    FromKeeper::Kept { id, by } => copies.answered(now, worker, id, by),
+                    FromKeeper::Kept { id, by } => copies.handle_response(now, worker, id, by),
                 }
             }
         }
@@ -135,10 +135,10 @@ impl Agent {
         request: ToKeeper,
         out: &mut Vec<AgentAction>,
     ) {
-        let answer = |message| AgentAction::AnswerPeer { link, message };
+        let respond = |message| AgentAction::RespondToPeer { link, message };
         match request {
             ToKeeper::Want(ids) => {
-                out.extend(self.values(ids, None).map(FromKeeper::Value).map(answer))
+                out.extend(self.values(ids, None).map(FromKeeper::Value).map(respond))
             }
             ToKeeper::Keep { owner, value } => {
                 // The leader of an earlier term may not know the batch, and would have it forgotten.
@@ -150,7 +150,7 @@ impl Agent {
                     shelf.keep(value.id, &owner, bytes);
                     self.config.boot
                 });
-                out.push(answer(FromKeeper::Kept { id: value.id, by }));
+                out.push(respond(FromKeeper::Kept { id: value.id, by }));
             }
         }
     }

@@ -14,8 +14,8 @@ use super::{Agent, AgentAction};
 /// Watches repeated per heartbeat and executor: 5 KiB.
 const REPEATED_MAX: usize = 256;
 
-/// A poll is repeated after this many heartbeats without an answer, because its task waits for that answer.
-const ANSWER_HEARTBEATS: u64 = 2;
+/// A poll is repeated after this many heartbeats without a response, because its task waits for that answer.
+const RESEND_HEARTBEATS: u64 = 2;
 
 impl Agent {
     /// Forwards a task's poll for an outcome to the leader.
@@ -35,7 +35,7 @@ impl Agent {
         for (of, by) in self.looks.iter_mut() {
             by.retain(|id, _| executors.contains_key(id));
             for (id, sent) in by.iter_mut() {
-                let is_late = is_new || *sent + ANSWER_HEARTBEATS <= now;
+                let is_late = is_new || *sent + RESEND_HEARTBEATS <= now;
                 if let Some(executor) = executors.get(id).filter(|_| is_late) {
                     *sent = now;
                     let (owner, of) = (executor.kind.owner.clone(), *of);

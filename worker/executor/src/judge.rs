@@ -1,5 +1,4 @@
-//! Runs the user's predicates on a finished task: whether to retry a failure, and whether a result is final. They run right
-//! after the task, and the cluster learns only their answer.
+//! Runs the user's predicates on a finished task: whether to retry a failure, and whether a result is final. They run right after the task, and the cluster learns only their verdict.
 
 use allhands_common::failure::Cause;
 
@@ -16,10 +15,10 @@ pub const PANICKED: &[u8] = b"panicked";
 pub fn is_for_good(
     judge: CallFn,
     codec: Codec,
-    answer: &Result<CallStatus, Cause>,
+    result: &Result<CallStatus, Cause>,
     out: &[u8],
 ) -> bool {
-    let strings = match answer {
+    let strings = match result {
         Ok(CallStatus::Failed) => [RETURNED, out],
         Err(Cause::Panicked { message, .. }) => [PANICKED, message.as_bytes()],
         _ => return false,

@@ -72,7 +72,7 @@ pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
 /// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before entering. Returns the file, and
 /// the signals that ask for a stack. The interpreter's handlers must call the ones that they replace.
 pub fn leave_stacks_to_interpreter() -> Option<(RawFd, [i32; 2])> {
-    Some((stacks::answer(&parent_worker()?.1, None)?, [stack::LOOK, stack::LAST_LOOK]))
+    Some((stacks::serve_requests(&parent_worker()?.1, None)?, [stack::LOOK, stack::LAST_LOOK]))
 }
 
 /// Returns whether this process was an executor.
@@ -95,7 +95,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     surroundings::install();
     allhands_os::c_output::buffer_lines();
     program::set(program);
-    stacks::answer(&socket, Some(stacks::describe));
+    stacks::serve_requests(&socket, Some(stacks::describe));
     if let Err(error) = workspace::open(program) {
         exit_with(REFUSES, &error.to_string());
     }

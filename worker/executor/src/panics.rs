@@ -55,9 +55,9 @@ pub fn catch<T>(task: impl FnOnce() -> T) -> Result<T, Cause> {
     // A task may itself run tasks inline.
     let outer = IN_TASK.replace(true);
     // A panic can corrupt only the task's own state; the caller clears its buffer.
-    let answer = catch_unwind(AssertUnwindSafe(task)).map_err(cause);
+    let result = catch_unwind(AssertUnwindSafe(task)).map_err(cause);
     IN_TASK.set(outer);
-    answer
+    result
 }
 
 /// The place and the message of a panic, short enough to be quoted whole.

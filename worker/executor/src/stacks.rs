@@ -12,13 +12,13 @@ use rustix::process::Pid;
 use crate::panics;
 
 /// Answers the worker that has `socket`. Returns `None` if its file for stacks cannot be opened.
-pub(crate) fn answer(socket: &Path, describe: Option<Describe>) -> Option<RawFd> {
-    Some(stack::answer(File::options().append(true).open(stack::path(socket)).ok()?, describe))
+pub(crate) fn serve_requests(socket: &Path, describe: Option<Describe>) -> Option<RawFd> {
+    Some(stack::install_handlers(File::options().append(true).open(stack::path(socket)).ok()?, describe))
 }
 
 /// Tells the worker which thread runs the tasks of `lane`.
 pub(crate) fn enter(cell: &Cell, lane: u32, thread: impl FnOnce() -> Pid) {
-    if stack::is_answered() {
+    if stack::has_handlers() {
         cell.set_thread(lane, thread());
     }
 }

@@ -73,7 +73,7 @@ impl Subprocesses {
         if is_slow || now_ms - counts.at_ms >= RECOUNT_MS || had_child() {
             let newer = Counts::read();
             if newer.kills > counts.kills && had_child() {
-                // The counts stay, so that the tasks of other threads get the same answer.
+                // The old counts stay, so that the tasks of other threads get the same result.
                 return true;
             }
             *counts = newer;

@@ -1,4 +1,4 @@
-//! Blobs that this worker waits for, and the leader's answers about their holders.
+//! Blobs that this worker waits for, and the leader's responses about their holders.
 //!
 //! All waiters for one blob share one request. It is sent for the first waiter, to each new leader, and again if the named holders fail.
 
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
-use allhands_transfer::inquiry::{Answers, Inquiry, NoHolder};
+use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder};
 use allhands_transfer::obtain::Asks;
 use tokio::sync::{mpsc, watch};
 
@@ -39,7 +39,7 @@ pub(super) struct Want {
     blob: BlobRef,
     wants: Wants,
     reporter: BlobReporter,
-    answers: Answers,
+    responses: HolderUpdates,
     changed: watch::Receiver<Option<String>>,
 }
 
@@ -63,9 +63,9 @@ impl Wants {
             let new = || OpenRequest { bytes: blob.bytes, ..OpenRequest::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
             entry.waiting += 1;
-            let (answers, changed) = (entry.inquiry.answers(), entry.changed.subscribe());
+            let (responses, changed) = (entry.inquiry.subscribe(), entry.changed.subscribe());
             let (wants, reporter) = (self.clone(), reporter.clone());
-            let want = Want { blob, wants, reporter, answers, changed };
+            let want = Want { blob, wants, reporter, responses, changed };
             (want, entry.waiting == 1)
         };
         if first {
@@ -97,10 +97,10 @@ impl Wants {
         self.open().iter().map(again).collect()
     }
 
-    pub(super) fn answered(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
+    pub(super) fn handle_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
         if let Some(open) = self.open().get(&blob) {
             open.changed.send_replace(None);
-            open.inquiry.answered(holders);
+            open.inquiry.publish(holders);
         }
     }
 
@@ -135,8 +135,8 @@ impl Asks for Want {
         self.wants.to_leader.send(message).await.map_err(stopped)
     }
 
-    fn answers(&mut self) -> &mut Answers {
-        &mut self.answers
+    fn responses(&mut self) -> &mut HolderUpdates {
+        &mut self.responses
     }
 
     fn unnamed(&self, why: NoHolder) -> FetchError {

@@ -35,7 +35,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::handle::{ExecutorHandle, StartedTask};
 use crate::blobs::{Blobs, Lent, Producer};
 
-/// Requests in progress: one per lane, since each lane waits for its answer.
+/// Requests in progress: one per lane, since each lane waits for its response.
 const REQUESTS_MAX: usize = LANES_MAX as usize;
 
 /// Arrays that one executor may write at a time, including those being abandoned. Each occupies a thread until it is written.
@@ -129,7 +129,7 @@ pub(super) async fn serve(
         };
         let (blobs, handle, events) = (blobs.clone(), Rc::clone(handle), events.clone());
         others.spawn_local(async move {
-            let (answer, file) = match request {
+            let (response, file) = match request {
                 BlobRequest::Borrow { content, start, end } => {
                     lend(blobs, content, start..end, &handle, &events).await
                 }
@@ -154,11 +154,11 @@ pub(super) async fn serve(
                     )
                 }
             };
-            if let Reply::Lent { in_place: Some(file), .. } = &answer {
+            if let Reply::Lent { in_place: Some(file), .. } = &response {
                 handle.lent.0.borrow_mut().insert(*file);
             }
-            // An executor that has gone wants no answer.
-            _ = send_reply(&reply, &answer, file.as_ref());
+            // Sending fails only if the executor is gone.
+            _ = send_reply(&reply, &response, file.as_ref());
         });
     }
 }
@@ -228,7 +228,7 @@ async fn reply_when_stored<E: Display>(
 /// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's limited blocking pool.
 async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (tell, told) = oneshot::channel();
-    // An executor that has gone wants no answer.
+    // Sending fails only if the executor is gone.
     let job = move || drop(tell.send(job()));
     thread::Builder::new().name("allhands-array".into()).spawn(job)?;
     told.await.map_err(io::Error::other)

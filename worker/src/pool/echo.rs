@@ -141,7 +141,7 @@ impl Echo {
     pub(super) async fn flush(&self) {
         if self.is_behind.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
             let (done, is_done) = oneshot::channel();
-            // The listener answers by dropping `done`, also when the stream has ended.
+            // The listener signals completion by dropping `done`, also when the stream has ended.
             _ = self.flushes.send(done).await;
             _ = is_done.await;
         }

@@ -47,9 +47,9 @@ impl Spawner {
     /// # Errors
     /// When the system cannot start it: no such file, no memory, too many processes.
     pub(super) async fn spawn(&self, command: Command) -> io::Result<Child> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let gone = || io::Error::other("the worker can no longer start processes: restart it");
         self.0.send(Request { command, reply }).map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+        response.await.map_err(|_| gone())?
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::handle::ExecutorHandle;
 
-/// How long a thread may take to begin its answer, and how often it is asked.
+/// How long a thread may take to begin writing its stack.
 const BEGIN_MAX: Duration = Duration::from_millis(400);
 const TRIES: usize = 4;
 
@@ -24,10 +24,10 @@ const END_MAX: Duration = Duration::from_secs(2);
 /// The file is polled: a signal handler writes it, and cannot use the executor's link.
 const POLL_EVERY: Duration = Duration::from_millis(2);
 
-/// How many threads of one executor are asked. They answer one after the other.
+/// The most threads of one executor whose stacks are requested. They respond one after the other.
 const THREADS_MAX: usize = 32;
 
-/// An answer is read up to this length.
+/// The most bytes that are read of one stack.
 const READ_BYTES_MAX: usize = 64 << 10;
 
 /// Makes the file for the executor that will connect to `socket`. As for that, the directory's permissions restrict who can open it.
@@ -92,7 +92,7 @@ async fn read_until(
     None
 }
 
-/// The text of an answer, without Python's heading and the frames of our package's runner.
+/// The text of a stack, without Python's heading and the frames of our package's runner.
 fn tidy(bytes: &[u8]) -> String {
     const OURS: [&str; 2] = ["allhands/_runner.py", "allhands/_wrapper.py"];
     let text = bytes.split(|byte| *byte == ENDED).next().unwrap_or_default();

@@ -37,8 +37,8 @@ use crate::workspace::Workspace;
 /// fork. Executors that differ only in those share a template. The worker sets it to `serve` for the template.
 const VARIABLE: &str = "ALLHANDS_TEMPLATE";
 
-/// How long a template that is ready may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// How long a template that is ready may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The templates of a pool. Each lives as long as an executor of its kind does.
 #[derive(Debug, Default)]
@@ -120,7 +120,7 @@ impl Template {
             *state = started.map_or(State::Failed, State::Running);
         }
         if let State::Running(server @ Server { is_ready: false, .. }) = &mut *state {
-            match server.answer().await {
+            match server.read_response().await {
                 Ok(_) => server.is_ready = true,
                 Err(_) => *state = State::Failed,
             }
@@ -151,19 +151,19 @@ impl Template {
         Some(ExitStatus::from_raw(status))
     }
 
-    /// The answer, and the template's process id.
+    /// Sends a request. Returns the response and the template's process id.
     async fn ask(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
         let mut state = self.0.lock().await;
         let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
         let process = server.child.as_ref()?.id();
-        let answer = match passing::send_now(&server.socket, request, files) {
-            Ok(_) => timeout(ANSWER_MAX, server.answer()).await.ok().and_then(Result::ok),
+        let response = match passing::send_now(&server.socket, request, files) {
+            Ok(_) => timeout(RESPONSE_TIMEOUT, server.read_response()).await.ok().and_then(Result::ok),
             Err(_) => None,
         };
-        if answer.is_none() {
+        if response.is_none() {
             *state = State::Failed;
         }
-        Some((answer?, process))
+        Some((response?, process))
     }
 }
 
@@ -187,7 +187,7 @@ impl Server {
         })
     }
 
-    async fn answer(&self) -> io::Result<i32> {
+    async fn read_response(&self) -> io::Result<i32> {
         let receive = |socket: &OwnedFd| passing::receive(socket, size_of::<i32>());
         let (bytes, _) = self.socket.async_io(Interest::READABLE, receive).await?;
         Ok(i32::from_le_bytes(bytes.try_into().map_err(|_| io::ErrorKind::UnexpectedEof)?))

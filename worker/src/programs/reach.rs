@@ -33,9 +33,9 @@ impl Reach {
     /// The holder to fetch from: the worker if possible, because the relay is one for all.
     pub(super) fn choose(&self, holders: Holders, now: Instant) -> Option<Holder> {
         let cut_off = self.lock();
-        let may_answer =
+        let may_be_reachable =
             |holder: &Holder| cut_off.get(&holder.node.role).is_none_or(|at| *at + AVOIDED <= now);
-        holders.worker.into_iter().chain(holders.relay).find(may_answer)
+        holders.worker.into_iter().chain(holders.relay).find(may_be_reachable)
     }
 }
 

@@ -35,7 +35,7 @@ pub(super) struct Download<'a> {
     owner: &'a str,
     job: JobId,
     tree: TreeId,
-    answers: broadcast::Receiver<(JobId, FromProgram)>,
+    responses: broadcast::Receiver<(JobId, FromProgram)>,
     /// The blobs of the packs, as far as they are known.
     blobs: BTreeMap<PackId, BlobRef>,
     ask_at: Instant,
@@ -44,9 +44,9 @@ pub(super) struct Download<'a> {
 
 impl<'a> Download<'a> {
     pub(super) fn new(trees: &'a Trees, spawn: &'a Spawn, tree: TreeId) -> Self {
-        let (owner, job, answers) = (&*spawn.owner, spawn.first_job, trees.answers.subscribe());
+        let (owner, job, responses) = (&*spawn.owner, spawn.first_job, trees.responses.subscribe());
         let (blobs, ask_at, pause) = (BTreeMap::new(), Instant::now(), PAUSES.0);
-        Self { trees, owner, job, tree, answers, blobs, ask_at, pause }
+        Self { trees, owner, job, tree, responses, blobs, ask_at, pause }
     }
 
     /// The tree's listing. `kept` is its blob, if the cluster keeps the tree for a detached job.
@@ -121,10 +121,10 @@ impl<'a> Download<'a> {
         read(self.trees.fetcher.clone(), self.blobs[&pack.id], unpack)
     }
 
-    /// Takes the next answer, or asks for `packs` if that is due first. Cancel-safe.
+    /// Handles the next response, or requests `packs` if that is due first. Cancel-safe.
     async fn ask(&mut self, packs: Vec<PackId>, missing_bytes: u64) -> Result<(), TreeError> {
-        let answer = tokio::select! {
-            answer = self.answers.recv() => answer.ok(),
+        let response = tokio::select! {
+            response = self.responses.recv() => response.ok(),
             () = sleep_until(self.ask_at) => {
                 self.tell(packs, missing_bytes).await;
                 self.ask_at = Instant::now() + self.pause;
@@ -132,7 +132,7 @@ impl<'a> Download<'a> {
                 None
             }
         };
-        match answer {
+        match response {
             Some((_, FromProgram::Packs { tree, blobs })) if tree == self.tree => {
                 self.blobs.extend(blobs)
             }

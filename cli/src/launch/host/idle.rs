@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use allhands_common::id::JobId;
 use allhands_common::net::place::ADMIN;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use tokio::time::{Instant, sleep};
 
 use super::{Plan, operator};
@@ -17,7 +17,7 @@ use crate::operator::Operator;
 /// The longest pause between two looks.
 const LOOK_MAX: Duration = Duration::from_secs(30);
 
-/// The least and the most that a host waits for coordinators that do not answer. It is the idle timeout in between.
+/// A host waits for unreachable coordinators for the idle timeout, clamped to these bounds.
 const ALONE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
 /// Why a host stops its daemons.
@@ -41,7 +41,7 @@ pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<End> {
         sleep(pause(timeout)).await;
         let is_needed = match coordinates {
             true => has_jobs(&operator, &mut last_job).await,
-            false => Some(operator.any_answers().await),
+            false => Some(operator.any_reachable().await),
         };
         match is_needed {
             Some(true) => (needed, unused) = (Instant::now(), Duration::ZERO),
@@ -67,11 +67,11 @@ fn end(unused: Duration, timeout: Duration) -> End {
 /// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it keeps results. `None` without
 /// a leader.
 async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
-    let Ok(Answer::Jobs(jobs)) = operator.ask(&AdminRequest::Jobs).await else { return None };
+    let Ok(AdminResponse::Jobs(jobs)) = operator.ask(&AdminRequest::Jobs).await else { return None };
     if !jobs.jobs.is_empty() {
         return Some(true);
     }
-    let Ok(Answer::Summaries(over)) = operator.ask(&AdminRequest::Over).await else { return None };
+    let Ok(AdminResponse::Summaries(over)) = operator.ask(&AdminRequest::Over).await else { return None };
     let latest = over.jobs.iter().map(|job| job.job).max();
     Some(std::mem::replace(last_job, latest) != latest)
 }

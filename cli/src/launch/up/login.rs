@@ -26,8 +26,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long `ssh` may take to end once its input has.
 const LOGOUT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The most that is read in search of one answer.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// The maximum number of bytes that are read while waiting for one response.
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// What to do about the last words of `ssh`.
 const ADVICE: [(&str, &str); 3] = [
@@ -51,7 +51,7 @@ const GPU_REQUESTS: [&str; 8] = [
     "SLURM_TRES_BIND",
 ];
 
-/// Held until a shell answers, so that one `ssh` at a time asks about a host key or for a password.
+/// Held until the remote shell responds, so that only one `ssh` at a time prompts about a host key or for a password.
 static TERMINAL: Mutex<()> = Mutex::new(());
 
 /// Dropping it logs out. A step of a Slurm job goes on.
@@ -106,7 +106,7 @@ impl Login {
         Ok(login)
     }
 
-    /// Reads the next answer. Sends `command` if the host asks for it.
+    /// Reads the next response. Uploads `executable` if the host asks for it.
     pub(super) fn hear<T: DeserializeOwned>(&mut self, command: &[u8]) -> anyhow::Result<T> {
         loop {
             let line = self.next_line()?;
@@ -137,7 +137,7 @@ impl Login {
     }
 
     fn next_line(&mut self) -> anyhow::Result<String> {
-        let mut stream = (&mut self.stream).take(ANSWER_BYTES_MAX);
+        let mut stream = (&mut self.stream).take(RESPONSE_BYTES_MAX);
         loop {
             let mut line = Vec::new();
             match stream.read_until(b'\n', &mut line) {
@@ -149,13 +149,13 @@ impl Login {
                 }
                 Ok(0) | Err(_) => return Err(self.failure("the shell on the host has exited")),
             }
-            if let Some(answer) = String::from_utf8_lossy(&line).strip_prefix(MARK) {
-                return Ok(answer.trim_end().to_owned());
+            if let Some(response) = String::from_utf8_lossy(&line).strip_prefix(MARK) {
+                return Ok(response.trim_end().to_owned());
             }
         }
     }
 
-    /// Explains why no answer comes.
+    /// Logs out, and builds an error that explains why the host does not respond.
     fn failure(&mut self, otherwise: &str) -> anyhow::Error {
         self.log_out();
         // Each of these fails only if the process has ended.

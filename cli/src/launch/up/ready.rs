@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{self, ADMIN};
-use allhands_common::wire::admin::{Answer, AdminRequest, Status};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest, Status};
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
@@ -37,7 +37,7 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
             let status = match operator.ask(&AdminRequest::Status).await {
-                Ok(Answer::Status(status)) => Ok(status),
+                Ok(AdminResponse::Status(status)) => Ok(status),
                 Ok(_) => Err(AskError::Unexpected),
                 Err(error) => Err(error),
             };

@@ -53,7 +53,7 @@ fn deliver(bench: &mut Bench, batch: BatchId, range: TaskRange, segment: &Bytes)
     let segment = segment.clone().into();
     let outcomes = WorkerToClient::Outcomes { attempt: ATTEMPT, batch, range, segment };
     match bench.step(Event::Worker(LINK, WorkerEvent::Received(outcomes)))[..] {
-        [Action::Answer { message: ClientToWorker::Received { is_kept, .. }, .. }] => is_kept,
+        [Action::SendToWorker { message: ClientToWorker::Received { is_kept, .. }, .. }] => is_kept,
         ref other => panic!("{other:?}"),
     }
 }
@@ -107,10 +107,10 @@ fn dropped_arguments_are_answered_with_a_segment_of_as_many_tasks() {
     let (mut bench, batch) = opened(Some(0));
     let wanted = WantArguments { attempt: ATTEMPT, batch, range: TaskRange::new(3, 8) };
     let asked = WorkerEvent::Received(WorkerToClient::WantArguments(wanted));
-    let answers = bench.step(Event::Worker(LINK, asked));
-    let [Action::Answer { message: ClientToWorker::Arguments(answer), .. }] = &answers[..] else {
-        panic!("{answers:?}")
+    let responses = bench.step(Event::Worker(LINK, asked));
+    let [Action::SendToWorker { message: ClientToWorker::Arguments(response), .. }] = &responses[..] else {
+        panic!("{responses:?}")
     };
-    let segment = Segment::parse(answer.segment.bytes.clone()).unwrap();
+    let segment = Segment::parse(response.segment.bytes.clone()).unwrap();
     assert_eq!((segment.tasks(), Stub::of(&segment)), (5, None));
 }

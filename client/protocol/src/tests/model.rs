@@ -180,7 +180,7 @@ impl Model {
                 | Action::Slots(_)
                 | Action::Workers(_)
                 | Action::Notes(_) => {}
-                Action::Dial { .. } | Action::DialRelay { .. } | Action::Answer { .. } => {
+                Action::Dial { .. } | Action::DialRelay { .. } | Action::SendToWorker { .. } => {
                     unreachable!("direct links are not allowed")
                 }
                 Action::NoWorkers => unreachable!("there are two slots"),

@@ -34,7 +34,7 @@ const TREES_MAX: usize = 8;
 /// Most threads that pack one tree. Together they fill 10 Gbit/s.
 const THREADS_MAX: usize = 4;
 
-/// How long the next worker may take to answer a probe.
+/// How long to wait for each worker's response to a probe.
 const PROBE_MAX: Duration = Duration::from_secs(2);
 
 /// The trees that a session serves.
@@ -92,7 +92,7 @@ impl Trees {
 }
 
 impl DataPlane {
-    /// Handles a worker's message. Returns the answer. It does not block.
+    /// Handles a worker's message without blocking, and returns the response.
     pub(crate) fn hear(
         self: &Arc<Self>,
         worker: WorkerId,
@@ -197,9 +197,9 @@ impl Served {
         let (tell, told) = channel();
         self.state().probe = Some(tell);
         plane.session().probe(stamp.to_owned());
-        let answers = (1..).zip(std::iter::from_fn(|| told.recv_timeout(PROBE_MAX).ok()));
+        let responses = (1..).zip(std::iter::from_fn(|| told.recv_timeout(PROBE_MAX).ok()));
         let mut same =
-            answers.map_while(|(count, (is_shared, all))| is_shared.then_some(count >= all));
+            responses.map_while(|(count, (is_shared, all))| is_shared.then_some(count >= all));
         plane.session().slots() > 0 && same.any(|is_last| is_last)
     }
 

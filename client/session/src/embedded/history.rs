@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use allhands_common::codec;
 use allhands_common::id::JobId;
 use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::{Exit, Report};
 use allhands_server::{Requester, Recorder, ServerHandle};
@@ -84,7 +84,7 @@ impl History {
             let server = server.clone();
             spawn_local(async move {
                 while let Ok((stream, _)) = listener.accept().await {
-                    spawn_local(answer(stream, server.clone()));
+                    spawn_local(serve_connection(stream, server.clone()));
                 }
             });
         }
@@ -142,17 +142,17 @@ impl Recorder for History {
     }
 }
 
-async fn ask(server: &ServerHandle, request: AdminRequest) -> Option<Answer> {
+async fn ask(server: &ServerHandle, request: AdminRequest) -> Option<AdminResponse> {
     server.ask(Requester::Operator("its user".into()), request).await
 }
 
 /// Serves the single request of a connection. Only this user can access the socket's directory.
-async fn answer(mut stream: UnixStream, server: ServerHandle) -> Option<()> {
+async fn serve_connection(mut stream: UnixStream, server: ServerHandle) -> Option<()> {
     let mut bytes = Vec::new();
     (&mut stream).take(REQUEST_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
-    let answer = ask(&server, codec::decode(&bytes).ok()?).await?;
+    let response = ask(&server, codec::decode(&bytes).ok()?).await?;
     bytes.clear();
-    codec::encode(&answer.sent(), &mut bytes).ok()?;
+    codec::encode(&response.sent(), &mut bytes).ok()?;
     stream.write_all(&bytes).await.ok()
 }
 

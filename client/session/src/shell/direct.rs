@@ -23,7 +23,7 @@ pub(super) struct Direct {
 }
 
 impl Direct {
-    pub(super) fn answer(&self, link: WorkerLink, message: ClientToWorker) {
+    pub(super) fn send(&self, link: WorkerLink, message: ClientToWorker) {
         if let Some(out) = self.out.get(&link) {
             // A closed link is reported by its own event.
             _ = out.send(message);

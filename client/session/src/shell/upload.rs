@@ -1,4 +1,4 @@
-//! Answers coordinators that ask for the program's executable. Its chunks are read and compressed outside the loop.
+//! Uploads the program's executable to coordinators that request it. Its chunks are read and compressed outside the loop.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,10 +32,10 @@ impl Upload {
     /// Sends a piece soon. The coordinator asks for few at a time.
     pub(super) fn send(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
-        spawn_blocking(move || upload.answer(piece, &out));
+        spawn_blocking(move || upload.send_blocking(piece, &out));
     }
 
-    fn answer(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
+    fn send_blocking(&self, piece: Piece, out: &UnboundedSender<FromClient>) {
         let (program, builds) = (self.executable.program.id, Builds(builds_directory()));
         // A closed link is reported by its own event.
         let send = |message| _ = out.send(message);

@@ -88,7 +88,7 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
             if manner.ends && matches!(message, FromClient::OpenBatch { .. }) {
                 break;
             }
-            fake.answer(message).await;
+            fake.respond(message).await;
         }
     });
     let cluster = Cluster::of(running);
@@ -129,7 +129,7 @@ impl Fake {
         _ = self.link.out.send(message);
     }
 
-    async fn answer(&mut self, message: FromClient) {
+    async fn respond(&mut self, message: FromClient) {
         match message {
             FromClient::Reader(_) | FromClient::Dropped { .. } => {
                 panic!("no value is resident here")

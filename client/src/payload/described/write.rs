@@ -59,7 +59,7 @@ struct Writer<'a> {
     out: &'a mut Vec<u8>,
     names: Box<Names>,
     levels: Levels,
-    /// The answer to `is_human_readable`.
+    /// The value that `is_human_readable` returns.
     is_readable: bool,
     /// Whether the `Serialize` that runs has asked, and was told `false`.
     was_asked: Cell<bool>,

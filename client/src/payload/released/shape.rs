@@ -213,7 +213,7 @@ impl<'a, 'w> Probe<'a, 'w> {
     }
 }
 
-macro_rules! answers {
+macro_rules! dummy_values {
     ($($method:ident => $visit:ident($value:expr);)*) => {$(
         fn $method<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
             self.step()?;
@@ -226,7 +226,7 @@ macro_rules! answers {
 impl<'de> Deserializer<'de> for Probe<'_, '_> {
     type Error = Stop;
 
-    answers! {
+    dummy_values! {
         deserialize_bool => visit_bool(false);
         deserialize_i8 => visit_i8(0);
         deserialize_i16 => visit_i16(0);

@@ -284,10 +284,10 @@ fn send_request(
 }
 
 fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
-    let (answer, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
-    if answer.is_empty() {
+    let (response, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
+    if response.is_empty() {
         return Err(io::Error::other("the worker closed the connection without a reply"));
     }
-    let reply = codec::decode(&answer).map_err(io::Error::other)?;
+    let reply = codec::decode(&response).map_err(io::Error::other)?;
     Ok((reply, files.into_iter().next()))
 }

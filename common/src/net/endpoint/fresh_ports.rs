@@ -1,8 +1,6 @@
-//! Dials from a fresh port where the usual one gets no answer.
+//! Dials from a fresh port if the usual one gets no response.
 //!
-//! A NAT decides at the first packet where a pair of ports leads, and each further packet keeps that decision alive. A Kubernetes
-//! Service that was dialled before it had a pod would thus never answer. Firewalls may admit only the usual port, so the two take
-//! turns.
+//! A NAT picks the destination for a pair of ports at the first packet, and each further packet keeps that mapping alive. A Kubernetes Service that was dialled before it had a pod would thus never respond. Firewalls may admit only the usual port, so dials alternate between the usual port and a fresh one.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,7 +1,6 @@
 //! The UDP sockets of an endpoint. One task receives on each, so several let transfers use several cores.
 //!
-//! Those that accept share one port, and the kernel assigns each peer to one of them by its address. They cannot dial, because
-//! the answer might arrive at another one. So those that dial have ports of their own, which no peer needs to reach.
+//! The accepting sockets share one port, and the kernel assigns each peer to one of them by its address. They cannot dial, because the response might arrive at another socket. So the dialling sockets have their own ports, which no peer needs to reach.
 
 use std::future::poll_fn;
 use std::io;

@@ -14,7 +14,7 @@ pub enum OpenError {
     #[error("{peer} refused the link")]
     Refused { peer: Arc<str>, source: Refusal },
     #[error("{peer} did not answer the connection request in time")]
-    NoAnswer { peer: Arc<str> },
+    NoResponse { peer: Arc<str> },
     #[error("the connection request failed")]
     Link {
         #[from]
@@ -32,7 +32,7 @@ impl OpenError {
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Refused { source, .. } => source.retry_can_help(),
-            Self::NoAnswer { .. } => true,
+            Self::NoResponse { .. } => true,
             Self::Link { source } => source.retry_can_help(),
             Self::Kinds { .. } => false,
         }

@@ -49,7 +49,7 @@ impl Gateway {
         self.host.as_ref().map_or_else(|| self.command.clone(), |host| format!("ssh {host}"))
     }
 
-    /// `ssh` with `options` to a host. It never asks: nobody may be there to answer.
+    /// An `ssh` command to `host` with `options`. It never prompts, since no user may be present.
     pub fn ssh(host: &str, options: &[&str]) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=10"]);

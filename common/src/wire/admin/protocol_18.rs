@@ -1,7 +1,7 @@
 //! Lets a command inspect a coordinator of protocol 18, which has a separate request for each part
 //! of an [`InspectRequest`].
 
-use super::{Answer, InspectRequest, InspectResponse, AdminRequest, WorkerDetails};
+use super::{AdminResponse, InspectRequest, InspectResponse, AdminRequest, WorkerDetails};
 use crate::frame::INSPECT_VERSION;
 
 impl AdminRequest {
@@ -24,7 +24,7 @@ impl AdminRequest {
     }
 }
 
-impl Answer {
+impl AdminResponse {
     /// The reply to [`AdminRequest::Inspect`], in whichever protocol it has come.
     pub fn into_inspection(self) -> Option<InspectResponse> {
         match self {
@@ -76,13 +76,13 @@ mod tests {
 
     #[test]
     fn replies_of_protocol_18_fill_their_fields() {
-        let paths = Answer::Paths(alloc::vec![(WorkerId(7), Paths::Same)]);
+        let paths = AdminResponse::Paths(alloc::vec![(WorkerId(7), Paths::Same)]);
         let workers = paths.into_inspection().unwrap().workers.unwrap();
         assert_eq!(workers[&WorkerId(7)].paths, Some(Paths::Same));
 
-        let running = Answer::Demand(Some(Demand::default())).into_inspection().unwrap();
+        let running = AdminResponse::Demand(Some(Demand::default())).into_inspection().unwrap();
         assert_eq!(running.demand, Some(Demand::default()));
         assert_eq!(running.is_dismissed, Some(false));
-        assert_eq!(Answer::Demand(None).into_inspection().unwrap().is_dismissed, Some(true));
+        assert_eq!(AdminResponse::Demand(None).into_inspection().unwrap().is_dismissed, Some(true));
     }
 }

@@ -22,7 +22,7 @@ pub enum Action {
         /// Peers that failed to deliver the chunk.
         failed: Vec<Peer>,
     },
-    /// Tell `peer` that an answer is not needed any more.
+    /// Tell `peer` that a response is not needed any more.
     Cancel { peer: Peer, request: Request },
     /// Subscribe to the chunks that `peer` has of a blob, now and later.
     Follow { peer: Peer, blob: BlobId },
@@ -37,14 +37,14 @@ pub enum Action {
 
     /// Read a chunk and send it; then [`Event::Served`](super::Event::Served).
     Serve {
-        /// The request to answer.
+        /// The request to respond to.
         ticket: Ticket,
         blob: BlobId,
         chunk: u32,
     },
-    /// Answer that `to` has the chunk.
+    /// Redirect the request to the peer `to`, which has the chunk.
     Redirect { ticket: Ticket, to: Peer },
-    /// Answer that the chunk will not be sent.
+    /// Respond that the chunk will not be sent.
     Refuse { ticket: Ticket, why: super::Refused },
     /// Find out which chunks of a blob are here; then [`Event::Present`](super::Event::Present).
     LookUp {

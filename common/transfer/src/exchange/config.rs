@@ -13,10 +13,9 @@ pub struct Config {
     pub peer_chunks_max: u32,
     /// The same limit over all peers. It bounds a node's memory for incoming chunks: 64 MiB.
     pub total_chunks_max: u32,
-    /// A peer that owes an answer and is silent for this long is given up. QUIC detects a dead peer in 1.5 s; this is for a
-    /// live one that does not answer. Longer than `park`.
+    /// A peer with outstanding requests is disconnected after being silent for this long. QUIC detects a dead peer in 1.5 s; this is for a live one that does not respond. Longer than `park_timeout`.
     pub silence: Duration,
-    /// A request is moved to another peer after this long, counted from the request or its peer's last answer, whichever is
+    /// A request is moved to another peer after this long, counted from the request or its peer's last response, whichever is
     /// later. It is moved after `peer_chunks_max` times this in any case.
     pub reply: Duration,
     /// How long a chunk may have no known holder before it counts as lost: adverts and redirects may be in flight.
@@ -29,8 +28,7 @@ pub struct Config {
     pub redials_max: u32,
     /// How many redirects a request follows before the last holder must serve it.
     pub hops_max: u32,
-    /// How often a fellow may answer that it is busy or still fetching the chunk (each time after `park`) before another is
-    /// asked.
+    /// How often a peer that is not a source may respond that it is busy or still fetching the chunk (each time after `park_timeout`) before another peer is tried.
     pub waits_max: u32,
     /// The most holders that a node tracks for one blob.
     pub holders_max: usize,

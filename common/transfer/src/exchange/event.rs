@@ -30,7 +30,7 @@ pub enum Event {
         /// Each holder, and whether it has the whole blob.
         holders: Vec<(Peer, bool)>,
     },
-    /// An answer has arrived in full, and is being verified and stored. That time does not count against its peer.
+    /// A response has arrived in full, and is being verified and stored. That time does not count against its peer.
     Came { request: Request },
     /// A manifest has been verified and stored.
     ManifestCame {
@@ -49,7 +49,7 @@ pub enum Event {
     Stored { request: Request, blob: BlobId, chunk: u32 },
     /// A stored chunk turned out to be damaged. Its waiters wait for it again.
     Damaged { blob: BlobId, chunk: u32 },
-    /// An answer failed verification.
+    /// A response failed verification.
     Wrong { request: Request },
     /// A holder redirected a request to another peer.
     Redirected { request: Request, to: Peer },
@@ -65,7 +65,7 @@ pub enum Event {
         chunks: Vec<ChunkRange>,
         others: Vec<Peer>,
     },
-    /// Part of an answer has arrived from `peer`.
+    /// Part of a response has arrived from `peer`.
     Coming { peer: Peer },
     /// `peer` cannot be asked: there is no link, or it has ended.
     HolderGone { peer: Peer },
@@ -98,7 +98,7 @@ pub enum Event {
     Followed { peer: Peer, blob: BlobId },
     /// A requester ends that subscription.
     Unfollowed { peer: Peer, blob: BlobId },
-    /// The answer to [`Action::LookUp`](super::Action::LookUp).
+    /// The response to [`Action::LookUp`](super::Action::LookUp).
     Present {
         /// The follower for which it was looked up.
         peer: Peer,

@@ -5,7 +5,7 @@
 //! a source sends about one copy, however many nodes want it. Each node starts at a different offset, so nodes get different
 //! chunks from the source and the rest from each other.
 
-mod answers;
+mod responses;
 mod blob;
 mod choose;
 #[cfg(test)]
@@ -82,7 +82,7 @@ struct InFlight {
     peer: Peer,
     piece: BlobPiece,
     asked: Instant,
-    /// When the answer has arrived, if it is not stored yet.
+    /// When the response has arrived, if it is not stored yet.
     came: Option<Instant>,
     retry: RetryState,
 }
@@ -91,16 +91,16 @@ struct InFlight {
 #[derive(Debug, Clone, Copy)]
 struct PeerLoad {
     requests: u32,
-    /// How many of them have an answer that is not stored yet.
+    /// How many of the requests have a response that is not stored yet.
     came: u32,
     /// When any bytes last arrived from the peer.
     heard: Instant,
     /// When a complete answer last arrived.
-    answered: Instant,
+    last_response_at: Instant,
 }
 
 impl PeerLoad {
-    /// When the peer will count as silent, if it owes an answer.
+    /// When the peer will count as silent. `None` if no response from it is outstanding.
     fn silent_at(&self, config: &Config) -> Option<Instant> {
         (self.requests > self.came).then(|| self.heard + config.silence)
     }
@@ -179,11 +179,11 @@ impl Fetcher {
     /// Records a complete answer from `peer`.
     fn heard(&mut self, peer: Peer, now: Instant) {
         if let Some(load) = self.loads.get_mut(&peer) {
-            (load.heard, load.answered) = (now, now);
+            (load.heard, load.last_response_at) = (now, now);
         }
     }
 
-    /// Records that an answer has arrived and is being stored.
+    /// Records that a response has arrived and is being stored.
     pub(super) fn came(&mut self, now: Instant, request: Request) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
         if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.came.is_none()) {
@@ -201,14 +201,14 @@ impl Fetcher {
         }
     }
 
-    /// When a request times out; `None` if its answer has arrived.
+    /// When a request times out; `None` if its response has arrived.
     fn overdue_at(&self, config: &Config, request: &InFlight) -> Option<Instant> {
         if request.came.is_some() {
             return None;
         }
-        let answered = self.loads.get(&request.peer).map_or(request.asked, |load| load.answered);
+        let responded = self.loads.get(&request.peer).map_or(request.asked, |load| load.last_response_at);
         let last = request.asked + config.reply * config.peer_chunks_max;
-        Some((request.asked.max(answered) + config.reply).min(last))
+        Some((request.asked.max(responded) + config.reply).min(last))
     }
 
     fn wake_after(&self, config: &Config, now: Instant) -> Option<Instant> {

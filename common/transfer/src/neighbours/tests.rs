@@ -95,7 +95,7 @@ async fn blob_in_a_writable_file_on_the_same_machine_is_copied_instead_of_hard_l
 async fn unresponsive_store_on_the_same_machine_is_asked_only_once() {
     let machine = tempfile::tempdir().unwrap();
     let mut requester = start(&machine, CLUSTER, 1 << 30, of_store);
-    // The system takes the connections of a process that is stopped, and nobody answers.
+    // The kernel still accepts connections for a stopped process, but no response comes.
     let stopped = [(); 2].map(|()| {
         let directory = Directory::within(machine.path()).unwrap();
         let socket = directory.path().join(&requester.neighbours.socket);

@@ -8,7 +8,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
 use allhands_common::net::handshake::{OpenError, open_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
-use allhands_common::wire::data::{Answer, Ask, Node};
+use allhands_common::wire::data::{DataResponse, Ask, Node};
 use bytes::Bytes;
 use std::net::SocketAddr;
 use tokio::sync::mpsc;
@@ -19,7 +19,7 @@ use super::shell::Input;
 use super::traffic::Counter;
 use crate::exchange::{Event, Peer};
 
-/// How long one address may take to answer; a live one takes a few milliseconds.
+/// How long connecting to one address may take. A live node takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow peer does not count as
@@ -41,15 +41,15 @@ pub(super) struct Route {
     pub(super) counter: Counter,
 }
 
-/// An answer from a holder.
+/// A response from a holder.
 #[derive(Debug)]
-pub(super) enum HolderAnswer {
+pub(super) enum HolderResponse {
     /// A chunk, in the pieces in which it came.
     Chunk {
         request: u64,
         pieces: Vec<Bytes>,
     },
-    Other(Answer),
+    Other(DataResponse),
 }
 
 /// Why a link to a holder could not be opened, or has ended.
@@ -101,7 +101,7 @@ async fn serve(
             connection
         }
     };
-    let (link, _): (Link<Ask, Answer>, _) = open_link(&connection, Purpose::Chunks, BUILD).await?;
+    let (link, _): (Link<Ask, DataResponse>, _) = open_link(&connection, Purpose::Chunks, BUILD).await?;
     let (mut sender, receiver) = link.split();
     sender.say(Ask::Here { addresses: here }).await?;
     tokio::select! {
@@ -143,7 +143,7 @@ async fn write(
 async fn read(
     peer: Peer,
     link: u64,
-    mut receiver: LinkReceiver<Answer>,
+    mut receiver: LinkReceiver<DataResponse>,
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), HolderLinkError> {
@@ -157,24 +157,24 @@ async fn read(
             }
             continue;
         };
-        let Some((answer, pieces)) = heard? else { break };
+        let Some((response, pieces)) = heard? else { break };
         counter.received(pieces.iter().map(Bytes::len).sum());
-        let answer = match answer {
+        let response = match response {
             // Within one process, the chunk is in the message itself, in one piece.
-            Answer::Chunk { request, bytes } if pieces.is_empty() => {
-                HolderAnswer::Chunk { request, pieces: vec![bytes.bytes] }
+            DataResponse::Chunk { request, bytes } if pieces.is_empty() => {
+                HolderResponse::Chunk { request, pieces: vec![bytes.bytes] }
             }
-            Answer::Chunk { request, .. } => HolderAnswer::Chunk { request, pieces },
+            DataResponse::Chunk { request, .. } => HolderResponse::Chunk { request, pieces },
             mut other => {
                 if !pieces.is_empty() {
                     // The length was checked on receipt.
                     let attached = bulk::attach(&mut other, pieces.concat().into());
                     debug_assert!(attached.is_ok(), "its length fits");
                 }
-                HolderAnswer::Other(other)
+                HolderResponse::Other(other)
             }
         };
-        if inputs.send(Input::Answered { peer, link, answer }).await.is_err() {
+        if inputs.send(Input::ResponseReceived { peer, link, response }).await.is_err() {
             break;
         }
     }

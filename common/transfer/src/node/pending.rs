@@ -79,7 +79,7 @@ impl Requests {
         self.pending.remove(&request)
     }
 
-    /// Marks a request as cancelled. If its answer still arrives, it is used.
+    /// Marks a request as cancelled. If its response still arrives, it is used.
     pub(super) fn cancel(&mut self, request: Request) {
         self.late.push_back(request);
         if self.late.len() > LATE_MAX

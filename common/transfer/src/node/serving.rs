@@ -6,7 +6,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::{Applicant, Refusal, accept_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
-use allhands_common::wire::data::{Answer, Ask};
+use allhands_common::wire::data::{DataResponse, Ask};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -15,9 +15,9 @@ use super::shell::Input;
 use super::traffic::Counter;
 use crate::exchange::{Event, Peer, Ticket};
 
-/// The capacity of a link's answer queue. The exchange bounds chunks; adverts, redirects and refusals come on top. A requester
+/// The capacity of a link's response queue. The exchange bounds chunks; adverts, redirects and refusals come on top. A requester
 /// that lets the queue fill up is dropped.
-pub(super) const ANSWERS_MAX: usize = 1024;
+pub(super) const RESPONSES_MAX: usize = 1024;
 
 /// The most links per connection: one, and its replacement.
 const LINKS_MAX: usize = 2;
@@ -25,7 +25,7 @@ const LINKS_MAX: usize = 2;
 /// An outgoing answer, and the chunk request that it completes.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    pub(super) answer: Answer,
+    pub(super) response: DataResponse,
     pub(super) settles: Option<Ticket>,
 }
 
@@ -105,18 +105,18 @@ async fn link(
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let link: Link<Answer, Ask> = applicant.welcome(BUILD).await?;
+    let link: Link<DataResponse, Ask> = applicant.welcome(BUILD).await?;
     let (sender, receiver) = link.split();
-    let (answers, queue) = mpsc::channel(ANSWERS_MAX);
+    let (responses, queue) = mpsc::channel(RESPONSES_MAX);
     // The queue identifies the link. It stays open as long as the loop holds its sender.
-    let name = answers.downgrade();
+    let name = responses.downgrade();
     let ended = tokio::select! {
         ended = write(sender, queue, counter, inputs) => ended,
-        ended = read(peer, receiver, answers, inputs) => ended,
+        ended = read(peer, receiver, responses, inputs) => ended,
     };
-    if let Some(answers) = name.upgrade() {
+    if let Some(responses) = name.upgrade() {
         // Fails only if the loop has ended.
-        let _ = inputs.send(Input::RequesterLinkEnded { peer, answers }).await;
+        let _ = inputs.send(Input::RequesterLinkEnded { peer, responses }).await;
     }
     ended.map_err(Into::into)
 }
@@ -124,15 +124,15 @@ async fn link(
 async fn read(
     peer: Peer,
     mut receiver: LinkReceiver<Ask>,
-    answers: mpsc::Sender<Outgoing>,
+    responses: mpsc::Sender<Outgoing>,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), LinkError> {
-    let name = answers.downgrade();
-    let mut first = Some(answers);
+    let name = responses.downgrade();
+    let mut first = Some(responses);
     while let Some(ask) = receiver.hear().await? {
-        // The loop drops the sender if the requester does not read its answers, or has opened another link.
-        let Some(answers) = first.take().or_else(|| name.upgrade()) else { break };
-        if inputs.send(Input::Asked { peer, ask, answers }).await.is_err() {
+        // The loop drops the sender if the requester does not read its responses, or has opened another link.
+        let Some(responses) = first.take().or_else(|| name.upgrade()) else { break };
+        if inputs.send(Input::Asked { peer, ask, responses }).await.is_err() {
             break;
         }
     }
@@ -140,14 +140,14 @@ async fn read(
 }
 
 async fn write(
-    mut sender: LinkSender<Answer>,
+    mut sender: LinkSender<DataResponse>,
     mut queue: mpsc::Receiver<Outgoing>,
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), LinkError> {
-    while let Some(Outgoing { answer, settles }) = queue.recv().await {
-        counter.sent(&answer);
-        sender.say(answer).await?;
+    while let Some(Outgoing { response, settles }) = queue.recv().await {
+        counter.sent(&response);
+        sender.say(response).await?;
         if queue.is_empty() || settles.is_some() {
             sender.flush().await?;
         }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::expected::ExpectedClients;
 use self::idle::Sweeper;
-use super::asking::{HolderAnswer, HolderLinkError};
+use super::asking::{HolderResponse, HolderLinkError};
 use super::error::FetchError;
 use super::jobs::{Opened, Store, WriteResult};
 use super::peers::Peers;
@@ -59,18 +59,18 @@ pub(super) enum Input {
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     Connected(Connection),
     Disconnected(Peer),
-    Connection { node: Node, answer: oneshot::Sender<Option<Connection>> },
+    Connection { node: Node, response: oneshot::Sender<Option<Connection>> },
     AcceptDirect(mpsc::Sender<Applicant>),
     Direct(Box<Applicant>),
 
-    Answered { peer: Peer, link: u64, answer: HolderAnswer },
+    ResponseReceived { peer: Peer, link: u64, response: HolderResponse },
     AskingEnded { peer: Peer, link: u64, why: HolderLinkError },
     ChunkKept { request: Request, blob: BlobId, chunk: u32, kept: WriteResult<()> },
     ManifestKept { request: Request, blob: BlobId, kept: WriteResult<Fetched> },
     Reserved { want: Want, blob: BlobId, reserved: Result<Opened, StoreError> },
 
-    Asked { peer: Peer, ask: Ask, answers: mpsc::Sender<Outgoing> },
-    RequesterLinkEnded { peer: Peer, answers: mpsc::Sender<Outgoing> },
+    Asked { peer: Peer, ask: Ask, responses: mpsc::Sender<Outgoing> },
+    RequesterLinkEnded { peer: Peer, responses: mpsc::Sender<Outgoing> },
     ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: Found },
     ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
     Repaired { blob: BlobId, chunk: u32 },

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use allhands_common::wire::data::Answer;
+use allhands_common::wire::data::DataResponse;
 
 /// A node's blob traffic since its start. Headers, requests and transport overhead are not counted; duplicate and discarded
 /// chunks are.
@@ -25,14 +25,14 @@ struct Counts {
 }
 
 impl Counter {
-    pub(super) fn sent(&self, answer: &Answer) {
-        let bytes = match answer {
-            Answer::Manifest { ids, .. } => ids.bytes.len(),
-            Answer::Chunk { bytes, .. } => bytes.bytes.len(),
-            Answer::Redirect { .. }
-            | Answer::NotHere { .. }
-            | Answer::Busy { .. }
-            | Answer::Have { .. } => 0,
+    pub(super) fn sent(&self, response: &DataResponse) {
+        let bytes = match response {
+            DataResponse::Manifest { ids, .. } => ids.bytes.len(),
+            DataResponse::Chunk { bytes, .. } => bytes.bytes.len(),
+            DataResponse::Redirect { .. }
+            | DataResponse::NotHere { .. }
+            | DataResponse::Busy { .. }
+            | DataResponse::Have { .. } => 0,
         };
         self.0.sent.fetch_add(bytes as u64, Ordering::Relaxed);
     }

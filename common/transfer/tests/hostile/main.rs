@@ -12,7 +12,7 @@ use allhands_common::frame::{Header, Kind};
 use allhands_common::id::BlobId;
 use allhands_common::net::access::Role;
 use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
-use allhands_common::wire::data::{Answer, Ask, ChunkRange, Holder, Node};
+use allhands_common::wire::data::{DataResponse, Ask, ChunkRange, Holder, Node};
 use allhands_transfer::node::FetchError;
 use proptest::prelude::*;
 
@@ -68,14 +68,14 @@ fn hostile_asks() -> Vec<Attack> {
     all
 }
 
-fn hostile_answers() -> Vec<Attack> {
+fn hostile_responses() -> Vec<Attack> {
     let kind = Kind::ChunkReply;
     let blob = [7; 32];
     let runs = [&[5][..], &blob, &huge()].concat();
     let others = [&[5][..], &blob, &[0], &huge()].concat();
     // A manifest whose ids are said to be 4 GiB, and do not come.
     let ids = [&[0, 1, 9, 0, 252][..], &u32::MAX.to_le_bytes()].concat();
-    let cut = encoded(&Answer::Have {
+    let cut = encoded(&DataResponse::Have {
         blob: BlobId(blob),
         chunks: vec![ChunkRange::new(0, 4)],
         others: Vec::new(),
@@ -154,16 +154,16 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn fetch_switches_away_from_sources_that_send_malformed_answers() {
+async fn fetch_switches_away_from_sources_that_send_malformed_responses() {
     let cluster = Cluster::new();
     let (from, to) = (cluster.node("source"), cluster.node("sink"));
-    for (number, attack) in (0_u8..).zip(hostile_answers()) {
+    for (number, attack) in (0_u8..).zip(hostile_responses()) {
         let name = format!("mallory-{number}");
         let endpoint = cluster.endpoint(Role::Worker, &name);
         let addresses = vec![endpoint.local_address().unwrap()];
         let holder = Holder { node: Node { role: Role::Worker, name }, addresses };
         let bytes = attack.bytes.clone();
-        let answering = tokio::spawn(answer_with(endpoint, bytes));
+        let answering = tokio::spawn(respond_to_with(endpoint, bytes));
         // Nobody else has it: that is what the fetch says, and not what the hostile one would like.
         let wanted = content((2 << 20) + usize::from(number));
         let put = Put::of(&wanted);
@@ -187,9 +187,9 @@ proptest! {
             let again = encoded(&ask);
             prop_assert_eq!(codec::decode::<Ask>(&again).unwrap(), ask);
         }
-        if let Ok(answer) = codec::decode::<Answer>(&bytes) {
+        if let Ok(response) = codec::decode::<DataResponse>(&bytes) {
             // Bulk is not part of it.
-            let again = encoded(&answer);
+            let again = encoded(&response);
             prop_assert_eq!(again.first(), bytes.first());
         }
     }
@@ -202,8 +202,8 @@ proptest! {
         let cut = at % ask.len();
         prop_assert!(codec::decode::<Ask>(&ask[..cut]).is_err());
         let holder = Holder { node, addresses: vec![LOOPBACK] };
-        let answer = encoded(&Answer::Redirect { request, holder });
-        let cut = at % answer.len();
-        prop_assert!(codec::decode::<Answer>(&answer[..cut]).is_err());
+        let response = encoded(&DataResponse::Redirect { request, holder });
+        let cut = at % response.len();
+        prop_assert!(codec::decode::<DataResponse>(&response[..cut]).is_err());
     }
 }

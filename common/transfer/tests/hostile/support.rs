@@ -169,8 +169,8 @@ pub(crate) async fn raw_hello(connection: &Connection) -> (quinn::SendStream, qu
     (send, receive)
 }
 
-/// Welcomes the first link of every connection, answers with `bytes`, and says how the first ended.
-pub(crate) async fn answer_with(endpoint: Endpoint, bytes: Vec<u8>) -> Cause {
+/// Accepts the first link of every connection, responds with `bytes`, and reports how the first connection ended.
+pub(crate) async fn respond_to_with(endpoint: Endpoint, bytes: Vec<u8>) -> Cause {
     let connection = endpoint.accept().await.unwrap().establish().await.unwrap();
     let (mut send, _receive) = connection.quinn().accept_bi().await.unwrap();
     write_frame(&mut send, Kind::Welcome, &Welcome { build: String::new() }).await;

@@ -13,7 +13,7 @@ use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::endpoint::Expected;
 use allhands_common::net::handshake::{OpenError, Refusal, open_link};
 use allhands_common::net::link::Link;
-use allhands_common::wire::data::{Answer, Ask, Holder, Node};
+use allhands_common::wire::data::{DataResponse, Ask, Holder, Node};
 use allhands_test_support::eventually_async;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Options, Report, Transfer};
@@ -202,7 +202,7 @@ async fn client_may_not_fetch_from_a_client() {
     let options = Options { addresses, config: Config::default() };
     let (_transfer, _reports) = Transfer::start(open, store, options);
     let connection = asking.connect(address, expected, DEADLINE).await.unwrap();
-    let opened: Result<(Link<Ask, Answer>, _), _> =
+    let opened: Result<(Link<Ask, DataResponse>, _), _> =
         open_link(&connection, Purpose::Chunks, "test").await;
     let Err(OpenError::Refused { source, .. }) = opened else { panic!("{opened:?}") };
     assert!(matches!(source, Refusal::Role { opener: Role::Client, .. }), "{source}");
@@ -210,7 +210,7 @@ async fn client_may_not_fetch_from_a_client() {
 
 /// Who has started again numbers its requests anew: it gets nothing of what was read for it before.
 #[tokio::test(flavor = "multi_thread")]
-async fn reconnected_peer_gets_no_answers_to_its_earlier_requests() {
+async fn reconnected_peer_gets_no_responses_to_its_earlier_requests() {
     let cluster = Cluster::new();
     let slow = TestStore::with(Fault { hangs_after: Some(0), ..Fault::default() });
     let from = cluster.worker("source", &slow);
@@ -224,14 +224,14 @@ async fn reconnected_peer_gets_no_answers_to_its_earlier_requests() {
     say(&mut earlier, ask(1, 0)).await;
     eventually_async("the first read begins", async || slow.reads.load(Ordering::SeqCst) == 1)
         .await;
-    let (mut asks, mut answers) = asking(&connection).await;
+    let (mut asks, mut responses) = asking(&connection).await;
     say(&mut asks, ask(1, 1)).await;
     eventually_async("the second read begins", async || slow.reads.load(Ordering::SeqCst) == 2)
         .await;
     slow.release();
     for number in [1, 2] {
-        let answer = tokio::time::timeout(DEADLINE, answers.hear()).await.unwrap().unwrap();
-        let Some(Answer::Chunk { request, bytes }) = answer else { panic!("{answer:?}") };
+        let response = tokio::time::timeout(DEADLINE, responses.hear()).await.unwrap().unwrap();
+        let Some(DataResponse::Chunk { request, bytes }) = response else { panic!("{response:?}") };
         assert_eq!(request, number);
         assert!(*bytes.bytes == content[number as usize * MIB..][..MIB]);
         say(&mut asks, ask(2, 2)).await;

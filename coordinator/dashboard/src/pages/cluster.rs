@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use allhands_common::caching::{CacheAnswer, CacheRequest};
-use allhands_common::wire::admin::{Answer, OwnView, AdminRequest, Status};
+use allhands_common::caching::{CacheResponse, CacheRequest};
+use allhands_common::wire::admin::{AdminResponse, OwnView, AdminRequest, Status};
 use allhands_coordinator::Observer;
 use allhands_history::words::{count, duration};
 use axum::Extension;
@@ -28,7 +28,7 @@ pub(super) async fn workers(
     let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
     status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
     let loads: BTreeMap<_, _> = match site.ask(&viewer, AdminRequest::Usage).await {
-        Ok(Answer::Usage(usage)) => {
+        Ok(AdminResponse::Usage(usage)) => {
             usage.workers.into_iter().map(|(id, _, load)| (id, load)).collect()
         }
         _ => BTreeMap::new(),
@@ -70,7 +70,7 @@ pub(super) async fn data(
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
     check(&site, &viewer)?;
-    let Answer::Blobs(mut all) = site.ask(&viewer, AdminRequest::Blobs).await? else {
+    let AdminResponse::Blobs(mut all) = site.ask(&viewer, AdminRequest::Blobs).await? else {
         return Err(Problem::no_leader());
     };
     all.blobs.sort_by_key(|blob| Reverse(blob.bytes));
@@ -92,8 +92,8 @@ pub(super) async fn data(
             }
         }))
         h2 { "Cached results" }
-        @if let Answer::Cache(CacheAnswer::Failed { cause }) = &cache { p.notice { "Cannot read the cache: " (cause) } }
-        @if let Answer::Cache(CacheAnswer::Functions { functions, .. }) = &cache {
+        @if let AdminResponse::Cache(CacheResponse::Failed { cause }) = &cache { p.notice { "Cannot read the cache: " (cause) } }
+        @if let AdminResponse::Cache(CacheResponse::Functions { functions, .. }) = &cache {
             (table(&["Function", "Owner", "#Results", "#Hits", "#Misses", "#Size", "#Time saved"], html! {
                 @for one in functions.iter().take(ROWS) {
                     tr {
@@ -119,7 +119,7 @@ pub(super) async fn coordinators(
     let members = observer.members().all;
     let own = members.iter().map(async |one| {
         match observer.ask_at(one.coordinator, viewer.name(), AdminRequest::Own).await? {
-            Answer::Own(own) => Some(own),
+            AdminResponse::Own(own) => Some(own),
             _ => None,
         }
     });
@@ -160,7 +160,7 @@ fn state(own: &OwnView) -> &'static str {
 
 async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
     match site.ask(viewer, AdminRequest::Status).await {
-        Ok(Answer::Status(status)) => Some(status),
+        Ok(AdminResponse::Status(status)) => Some(status),
         _ => None,
     }
 }

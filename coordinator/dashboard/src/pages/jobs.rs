@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::progress::exit_text;
 use allhands_history::words::{count, headline, short};
@@ -54,7 +54,7 @@ pub(super) async fn page(
     Query(params): Query<Params>,
 ) -> Page {
     let (mut jobs, problem) = match site.ask(&viewer, AdminRequest::Running).await {
-        Ok(Answer::Summaries(running)) => {
+        Ok(AdminResponse::Summaries(running)) => {
             site.catch_up().await;
             (
                 running.jobs,

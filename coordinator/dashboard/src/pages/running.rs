@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use allhands_common::id::JobId;
 use allhands_common::resources::Size;
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
 use allhands_history::words::{duration, short};
@@ -22,7 +22,7 @@ const ROWS: usize = 12;
 /// Empty if the leader does not say. The caller checks that `viewer` may see the job.
 pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
     match site.ask(viewer, AdminRequest::Tasks { job, take_stacks: false }).await {
-        Ok(Answer::Tasks(running)) => running,
+        Ok(AdminResponse::Tasks(running)) => running,
         _ => RunningTasks::default(),
     }
 }

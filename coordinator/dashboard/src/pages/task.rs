@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use allhands_common::id::{JobId, TaskId};
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{QueuedFor, Span};
 use allhands_history::phase::bars;
 use allhands_history::words::{count, headline};
@@ -29,13 +29,13 @@ pub(super) async fn page(
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Page, Problem> {
     let task = task.parse().map_err(|_| unknown())?;
-    let answer = site.ask(&viewer, AdminRequest::Explain(task)).await;
+    let response = site.ask(&viewer, AdminRequest::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
-        // Use the leader's answer only for a task of this job: the viewer may not be allowed to see others.
+        // Use the leader's response only for a task of this job: the viewer may not be allowed to see others.
         let recorded = run.explain(task).ok_or_else(unknown)?;
         let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
-        let explanation = match answer {
-            Ok(Answer::Explanation(lines)) if is_open => lines,
+        let explanation = match response {
+            Ok(AdminResponse::Explanation(lines)) if is_open => lines,
             _ => recorded,
         };
         let body = html! {

@@ -209,14 +209,13 @@ pub(super) enum Hold {
     Nothing,
 }
 
-/// How long to wait for the answer to an `Order::Retract`. No answer comes if all tasks have started, or if the order was
-/// lost.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for the response to an `Order::Retract`. None comes if all tasks have started, or if the order was lost.
+const RETRACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Attempt {
     /// When the next `Order::Retract` may be sent. Counts from `now` if none is unanswered.
     fn next_retract(&self, now: Instant) -> Instant {
-        self.retract_sent.unwrap_or(now) + ANSWER_PATIENCE
+        self.retract_sent.unwrap_or(now) + RETRACT_TIMEOUT
     }
 
     pub(super) fn may_retract(&self, now: Instant) -> bool {

@@ -4,9 +4,7 @@
 //! offers after each attach. Nodes that lack chunks ask each new leader again. Sessions ask too, for long results, which
 //! stay on the worker that computed them.
 //!
-//! An answer names a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that
-//! has asked is named to later ones, because it will have chunks soon. If a complete holder exists, one is always named: all
-//! partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
+//! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that has asked is listed for later requesters, because it will have chunks soon. If a complete holder exists, one is always listed: all partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
 
 mod calls;
 mod check;
@@ -116,7 +114,7 @@ struct BlobEntry {
     offered: SortedSet<SessionId>,
     /// Sessions whose in-place file for the blob has changed, with the file's path.
     changed: SortedMap<SessionId, String>,
-    /// Workers that want it, with the last answer for each.
+    /// Workers that want it, with the last response for each.
     wanting: SortedMap<WorkerId, Availability>,
     /// Sessions that want it, and whether a holder was named to them.
     wanting_sessions: SortedMap<SessionId, bool>,
@@ -124,7 +122,7 @@ struct BlobEntry {
     named: [Option<WorkerId>; 3],
 }
 
-/// What an answer says about a blob's holders.
+/// What a response says about a blob's holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Availability {
     /// Nobody has it.
@@ -320,7 +318,7 @@ impl Blobs {
         })
     }
 
-    /// Classifies an answer that names these holders.
+    /// Classifies a response that names these holders.
     fn told(&self, clients: &Clients, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
         let Some(named) = named else { return Availability::Nobody };
         let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
@@ -444,14 +442,14 @@ impl BlobHandler<'_> {
         let named = self.name_holders(Some(worker), blob.id);
         let told = self.blobs.told(self.clients, blob.id, named.as_ref());
         self.blobs.add_want(worker, blob, told);
-        // Without an answer the worker asks again. By then the offering client may be back, or gone for good.
-        let is_answer = match told {
+        // Without a response the worker asks again. By then the offering client may be back, or gone for good.
+        let should_respond = match told {
             Availability::All => true,
             Availability::Partial => before.is_none_or(|before| before == Availability::Nobody),
             Availability::Nobody => !self.blobs.may_come_back(self.clients, blob.id),
         };
-        if is_answer {
-            self.answer_want(worker, blob.id, named.unwrap_or_default(), out);
+        if should_respond {
+            self.send_holders(worker, blob.id, named.unwrap_or_default(), out);
         }
     }
 
@@ -469,13 +467,13 @@ impl BlobHandler<'_> {
             let told = self.blobs.told(self.clients, blob, Some(&named));
             if told != before {
                 self.blobs.add_want(worker, reference, told);
-                self.answer_want(worker, blob, named, out);
+                self.send_holders(worker, blob, named, out);
             }
         }
         self.serve_sessions(blob, out);
     }
 
-    fn answer_want(
+    fn send_holders(
         &mut self,
         worker: WorkerId,
         blob: BlobId,

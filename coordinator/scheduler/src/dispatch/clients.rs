@@ -151,7 +151,7 @@ impl Clients {
         self.cancelled.push_front((session, operator));
     }
 
-    /// Answers a client whose session was closed while it was away. It submits its calls again, unless they are refused first.
+    /// Tells a client that its session was closed while it was disconnected. The client then submits its calls again, unless it has received a refusal first.
     fn tell_expired(&self, session: SessionId, out: &mut Vec<Action>) {
         if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
             let reason = format!(
@@ -466,7 +466,7 @@ impl Dispatcher {
             FromClient::Withdraw { blobs } => {
                 return self.blob_handler().withdrawn(session, &blobs);
             }
-            // The shell answers this.
+            // The shell handles this request.
             FromClient::AskCache { .. } => return,
             FromClient::WantBlob { blob, pass_on } => {
                 if !self.blob_handler().try_relay(now, Requester::Session(session), blob, pass_on, out)

@@ -172,7 +172,7 @@ impl Dispatcher {
         self.clients.tell_appended(state, id, argument_bytes(state, id, range));
     }
 
-    /// Handles tasks that now have an outcome: stops tracking them, and answers their waiters.
+    /// Handles tasks that now have an outcome: stops tracking them, and notifies their waiters.
     fn ended(&mut self, state: &State, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
         if let Some(active) = self.backlog.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {

@@ -194,7 +194,7 @@ impl Graph {
     pub(super) fn client_awaits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
         for awaited in of {
             if self.awaited.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
-                self.answer_client(state, session, awaited);
+                self.respond_to_client(state, session, awaited);
             }
         }
     }
@@ -235,7 +235,7 @@ impl Graph {
         }
     }
 
-    fn answer_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
+    fn respond_to_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
         let owner = state.sessions.get(&session).map(|session_state| session_state.owner.as_str());
         self.advance(state, awaited);
         if let Some((end, unheard)) = self.wait_at(state, owner, awaited) {
@@ -263,7 +263,7 @@ impl Graph {
         self.blocked.get(&task).map(|waits| waits.on.as_slice())
     }
 
-    fn answer_worker(
+    fn respond_to_worker(
         &mut self,
         workers: &mut Workers,
         state: &State,
@@ -287,13 +287,13 @@ impl Graph {
         owner: &str,
         all: Vec<Awaited>,
     ) {
-        // The worker repeats the request until the answer arrives.
+        // The worker repeats the request until the response arrives.
         for of in all {
             if workers.was_given(worker, of) {
                 continue;
             }
             match may_read(state, Some(owner), of.task) {
-                true => self.answer_worker(workers, state, worker, of),
+                true => self.respond_to_worker(workers, state, worker, of),
                 false => workers.refuse(worker, Some(owner), of),
             }
         }
@@ -317,7 +317,7 @@ impl Graph {
         }
     }
 
-    /// Ends a step: fails hopeless dependants, sets timers for unknown tasks, and answers clients.
+    /// Ends a step: fails the dependants whose dependencies cannot be met, sets timers for unknown tasks, and sends outcomes to clients.
     pub(super) fn settle(
         &mut self,
         clients: &mut Clients,
@@ -369,7 +369,7 @@ impl Workers {
         self.note_given(id, of);
     }
 
-    /// Answers tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
+    /// Responds to tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
     fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
         self.order_sized(id, give(owner, of), GIVE_BYTES);
     }
@@ -445,10 +445,10 @@ impl TaskHandler<'_> {
                         changed.insert(task.batch);
                         self.recheck_dependant(task, named, need);
                     }
-                    Watcher::Worker(worker, awaited) => self.answer_again(worker, awaited),
+                    Watcher::Worker(worker, awaited) => self.recheck_worker_wait(worker, awaited),
                     Watcher::Session(session, awaited) => {
                         self.graph.count_awaited(session, false);
-                        self.graph.answer_client(self.state, session, awaited);
+                        self.graph.respond_to_client(self.state, session, awaited);
                     }
                 }
             }
@@ -493,7 +493,7 @@ impl TaskHandler<'_> {
         });
         for awaited in &on {
             if !self.workers.was_given(worker, *awaited) {
-                self.graph.answer_worker(self.workers, self.state, worker, *awaited);
+                self.graph.respond_to_worker(self.workers, self.state, worker, *awaited);
             }
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
@@ -508,12 +508,12 @@ impl TaskHandler<'_> {
     }
 }
 
-/// An answer for tasks of `owner`. The shell fills in the outcome.
+/// The order that sends an outcome to tasks of `owner`. The shell fills in the outcome.
 fn give(owner: Option<&str>, of: Awaited) -> Order {
     Order::Give { owner: owner.map(Into::into), given: unfilled(of) }
 }
 
-/// An answer whose outcome is not filled in yet.
+/// A response whose outcome the shell has yet to fill in.
 pub(super) fn unfilled(of: Awaited) -> Given {
     Given { of, first: 0, outcome: Bulk::default() }
 }

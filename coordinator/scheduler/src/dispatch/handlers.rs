@@ -18,7 +18,7 @@ use super::workers::Workers;
 use super::{Config, Dispatcher};
 use crate::State;
 
-/// Answers those who ask for blobs, and chooses the workers that keep them.
+/// Handles requests for blobs, and chooses the workers that keep them.
 pub(super) struct BlobHandler<'a> {
     pub(super) blobs: &'a mut Blobs,
     pub(super) workers: &'a mut Workers,

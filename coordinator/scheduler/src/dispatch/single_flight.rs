@@ -53,9 +53,9 @@ pub(super) struct SingleFlight {
     reservations: Reservations,
 }
 
-/// The cache's answer to a look-up.
+/// The cache's response to a look-up.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Answer<'a> {
+pub(super) struct LookupResponse<'a> {
     pub(super) batch: BatchId,
     pub(super) range: TaskRange,
     pub(super) keys: &'a [Option<CacheKey>],
@@ -245,17 +245,16 @@ impl TaskHandler<'_> {
         true
     }
 
-    /// Handles the answer to a look-up. Tasks in `found` end with the cached result. The others are computed, unless their
-    /// key has a computation in progress.
-    pub(super) fn looked_up(&mut self, now: Instant, answer: Answer<'_>, out: &mut Vec<Action>) {
-        let Answer { batch: id, range, .. } = answer;
+    /// Handles the response to a lookup. Tasks in `hits` end with the cached result. The others are computed, unless their key has a computation in progress.
+    pub(super) fn looked_up(&mut self, now: Instant, response: LookupResponse<'_>, out: &mut Vec<Action>) {
+        let LookupResponse { batch: id, range, .. } = response;
         let first = TaskId { batch: id, index: range.start };
         let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
         if range.end < end {
             let rest = TaskId { batch: id, index: range.end };
             self.single_flight.open_look_ups.insert(rest, (look_up, end));
         }
-        for (step, key) in self.compute_missing(answer, look_up) {
+        for (step, key) in self.compute_missing(response, look_up) {
             self.take_step(now, step, key, out);
         }
         let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
@@ -268,7 +267,7 @@ impl TaskHandler<'_> {
     /// Lets the misses compute or wait. Returns those that are steps of their callers' computations.
     fn compute_missing(
         &mut self,
-        Answer { batch: id, range, keys, found }: Answer<'_>,
+        LookupResponse { batch: id, range, keys, found }: LookupResponse<'_>,
         look_up: u64,
     ) -> Vec<((TaskId, CacheStep), CacheKey)> {
         let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())

@@ -35,7 +35,7 @@ pub(super) struct Values {
     pairs: BTreeMap<[Keeper; 2], Pair>,
     /// The keeper that was asked for each value that is to be stored, and the value's length.
     storing: BTreeMap<TaskId, (Keeper, u32)>,
-    /// Keepers that have answered without the value.
+    /// The replicas that have responded that they do not have a value.
     lacking: BTreeSet<(TaskId, Keeper)>,
     /// Who waits for a value to be stored.
     readers: BTreeMap<ValueId, SortedSet<Requester>>,
@@ -153,7 +153,7 @@ impl Values {
         self.is_due = true;
     }
 
-    /// Handles a keeper's answer.
+    /// Handles a keeper's response.
     pub(super) fn received(&mut self, worker: WorkerId, value: Value, out: &mut Vec<Action>) {
         let task = value.id.task;
         let Some(&(keeper, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
@@ -177,7 +177,7 @@ impl Values {
         (self.is_due, self.has_timer) = (true, false);
     }
 
-    /// Ends a step: answers readers, and asks keepers for the values that are to be stored.
+    /// Ends a step: responds to readers, and asks replicas for the values that must be stored.
     pub(super) fn tend(
         &mut self,
         workers: &Workers,
@@ -196,11 +196,11 @@ impl Values {
             let is_away = !keepers.iter().any(|keeper| workers.is_there(*keeper));
             *away_since = is_away.then(|| away_since.unwrap_or(now));
         }
-        self.answer_readers(workers, now, state, out);
+        self.respond_to_readers(workers, now, state, out);
         self.ask_keepers(workers, state, out);
     }
 
-    fn answer_readers(
+    fn respond_to_readers(
         &mut self,
         workers: &Workers,
         now: Instant,

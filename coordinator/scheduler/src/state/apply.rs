@@ -183,7 +183,7 @@ impl State {
         }
     }
 
-    /// Handles a repeated `OpenBatch` from a client that missed the answer. It may carry more than the first one.
+    /// Handles a repeated `OpenBatch` from a client that missed the response. It may carry more than the first one.
     pub(super) fn open_again(
         &mut self,
         session: SessionId,

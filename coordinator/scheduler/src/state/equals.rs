@@ -80,7 +80,7 @@ impl State {
             let Some(key) = CallKey::of(&spec, how, &segment, index - range.start) else { return };
             let existing = self.jobs.get(&job).and_then(|job| job.equals.get(&key)).copied();
             let first =
-                existing.filter(|first| *how == EqualCalls::Memo && self.can_answer(*first));
+                existing.filter(|first| *how == EqualCalls::Memo && self.may_yield_value(*first));
             if let Some(first) = first {
                 self.make_same(task, first, out);
                 continue;
@@ -99,7 +99,7 @@ impl State {
     }
 
     /// Whether a task has a value that can be read, or may get one.
-    fn can_answer(&self, task: TaskId) -> bool {
+    fn may_yield_value(&self, task: TaskId) -> bool {
         let (end, fate) = self.follow(task);
         matches!(fate, Fate::Unfinished | Fate::Value)
             && !self.resident(end).is_some_and(|it| self.is_lost(it))
@@ -118,7 +118,7 @@ impl State {
         if self.fate(task) != Fate::Unfinished {
             return;
         }
-        let newest = self.newest_of(task).filter(|newest| self.can_answer(*newest));
+        let newest = self.newest_of(task).filter(|newest| self.may_yield_value(*newest));
         match newest {
             Some(newest) => self.make_same(task, newest, out),
             None => out.push(Effect::NotForwarded { task }),

@@ -22,7 +22,7 @@ pub enum Located {
         /// The task of the first of these rows.
         first: u32,
     },
-    /// There is no outcome: this failure is the answer.
+    /// There is no outcome, and the requester gets this failure instead.
     Failed(Failed),
 }
 

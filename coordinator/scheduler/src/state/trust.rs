@@ -53,7 +53,7 @@ impl Trust {
                 }
                 let existing = self.identities.get(name).filter(|existing| existing.until > *at);
                 if existing.is_some_and(|existing| existing.serial == issued.serial) {
-                    // A repeated request: the answer was lost.
+                    // A repeated request: the response was lost.
                     return Ok(());
                 }
                 if token.until <= *at {

@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use allhands_common::caching::{CacheAnswer, CachedFunction, CachedNamespace, FUNCTIONS_SHOWN_MAX};
+use allhands_common::caching::{CacheResponse, CachedFunction, CachedNamespace, FUNCTIONS_SHOWN_MAX};
 
 /// Lists the largest functions and namespaces. A namespace's totals include all of its functions.
-pub(super) fn answer(functions: impl Iterator<Item = CachedFunction>, now_ms: u64) -> CacheAnswer {
+pub(super) fn summarize(functions: impl Iterator<Item = CachedFunction>, now_ms: u64) -> CacheResponse {
     let (mut listed, mut spaces) = (Vec::new(), BTreeMap::new());
     for function in functions {
         let CachedFunction { owner, namespace, .. } = &function;
@@ -29,7 +29,7 @@ pub(super) fn answer(functions: impl Iterator<Item = CachedFunction>, now_ms: u6
     listed.sort_by_key(|function| Reverse(function.bytes));
     namespaces.sort_by_key(|space| Reverse(space.bytes));
     let (more, more_namespaces) = (first(&mut listed), first(&mut namespaces));
-    CacheAnswer::Functions { functions: listed, more, namespaces, more_namespaces, now_ms }
+    CacheResponse::Functions { functions: listed, more, namespaces, more_namespaces, now_ms }
 }
 
 /// Truncates a list to the length that is shown. Returns how many items were cut.

@@ -1,4 +1,4 @@
-//! Builds the answer to a lookup.
+//! Builds the response to a lookup.
 
 use allhands_common::caching::CacheKey;
 use allhands_common::id::{BatchId, BlobId};

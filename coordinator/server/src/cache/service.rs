@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheLimits, CacheSelection, CachedFunction, CachedResult, Caching,
+    CacheResponse, CacheKey, CacheLimits, CacheSelection, CachedFunction, CachedResult, Caching,
     key_of,
 };
 use allhands_common::chain::chain;
@@ -35,7 +35,7 @@ use super::outcomes::Outcomes;
 use super::refresh::PendingRefresh;
 use super::stale::Stale;
 use super::table::{Changes, Reader, Removal, Table, function_id};
-use super::{Answer, Config, Owner, Request, Rows, count, evict, is_young_enough};
+use super::{ServiceEvent, Config, Owner, Request, Rows, count, evict, is_young_enough};
 use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
@@ -79,7 +79,7 @@ pub(super) struct Service {
     spools: BTreeMap<BatchId, Spool>,
     links: logged::Links,
     unpublished: Arc<AtomicUsize>,
-    answers: UnboundedSender<Answer>,
+    events: UnboundedSender<ServiceEvent>,
 }
 
 /// The results in a [`Request::Publish`]. The fields are described there.
@@ -94,17 +94,17 @@ struct Publication<'a> {
     task_us: u32,
 }
 
-/// Answers for the tasks of a [`Request::LookUp`] as if there were no results.
-pub(super) fn answer_nothing(batch: BatchId, range: TaskRange, answers: &UnboundedSender<Answer>) {
+/// Responds to a [`Request::LookUp`] as if there were no results.
+pub(super) fn respond_without_hits(batch: BatchId, range: TaskRange, events: &UnboundedSender<ServiceEvent>) {
     let (keys, found) = (vec![None; range.len() as usize], Outcomes::default());
-    _ = answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
+    _ = events.send(ServiceEvent::LookedUp(found.finish(batch, range, keys)));
 }
 
 impl Service {
     pub(super) fn new(
         config: Config,
         requests: Receiver<Request>,
-        answers: UnboundedSender<Answer>,
+        events: UnboundedSender<ServiceEvent>,
         unpublished: Arc<AtomicUsize>,
     ) -> Self {
         Self {
@@ -124,7 +124,7 @@ impl Service {
             spools: BTreeMap::new(),
             links: logged::Links::default(),
             unpublished,
-            answers,
+            events,
         }
     }
 
@@ -140,7 +140,7 @@ impl Service {
             let trim_wait = self.links.wait();
             let next = self.next.take().map(Ok);
             match next.unwrap_or_else(|| self.requests.recv_timeout(wait.min(trim_wait))) {
-                Ok(request) => self.take_or_answer(request),
+                Ok(request) => self.handle_catching_panics(request),
                 Err(RecvTimeoutError::Timeout) if trim_wait < wait => {}
                 Err(RecvTimeoutError::Timeout) => self.write(),
                 Err(RecvTimeoutError::Disconnected) => return self.finish(),
@@ -163,7 +163,7 @@ impl Service {
 
     /// Runs between two steps of an eviction, which may take minutes. Serves the requests that tasks wait for, in order, and
     /// stops at the first request of another kind.
-    fn answer_meanwhile(&mut self) {
+    fn serve_during_eviction(&mut self) {
         while self.next.is_none()
             && let Ok(request) = self.requests.try_recv()
         {
@@ -175,7 +175,7 @@ impl Service {
                 | Request::BeginSpool { .. }
                 | Request::EndSpool { .. }
                 | Request::Find { .. } => {
-                    self.take_or_answer(request);
+                    self.handle_catching_panics(request);
                     if self.has_much() {
                         self.write();
                     }
@@ -185,8 +185,8 @@ impl Service {
         }
     }
 
-    /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for the answer.
-    fn take_or_answer(&mut self, request: Request) {
+    /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for the response.
+    fn handle_catching_panics(&mut self, request: Request) {
         let asked = match &request {
             Request::LookUp { batch, range, .. } => Some((*batch, *range)),
             _ => None,
@@ -198,7 +198,7 @@ impl Service {
             );
             self.is_evicting = false;
             if let Some((batch, range)) = asked {
-                answer_nothing(batch, range, &self.answers);
+                respond_without_hits(batch, range, &self.events);
             }
         }
     }
@@ -232,7 +232,7 @@ impl Service {
             Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
                 let (keys, found) = self.look_up(range, true, &arguments, &owner, &caching, now_ms);
                 // The loop may be gone.
-                _ = self.answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
+                _ = self.events.send(ServiceEvent::LookedUp(found.finish(batch, range, keys)));
             }
             Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
                 // Do not count these hits: the regular lookup counts them.
@@ -242,7 +242,7 @@ impl Service {
                 let found = found.finish(batch, range, Vec::new());
                 let all = found.found.covers(range);
                 if all_hits.swap(all, Ordering::Relaxed) && !all {
-                    _ = self.answers.send(Answer::Missed);
+                    _ = self.events.send(ServiceEvent::Missed);
                 }
                 for (range, segment) in found.outcomes {
                     // A disconnected client gets the outcomes when it reconnects.
@@ -301,8 +301,8 @@ impl Service {
                 }
                 let gone = self.reduce(owner.as_deref(), &which, room, now_ms);
                 if let Some(responder) = responder {
-                    let failed = |cause| CacheAnswer::Failed { cause };
-                    responder.answer(gone.map_or_else(failed, CacheAnswer::Gone));
+                    let failed = |cause| CacheResponse::Failed { cause };
+                    responder.respond(gone.map_or_else(failed, CacheResponse::Gone));
                 }
             }
             Request::Count { owner, now_ms, responder } => {
@@ -311,9 +311,9 @@ impl Service {
                 self.finish();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
                 let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);
-                responder.answer(match self.opened().and_then(read) {
-                    Ok(all) => count::answer(all.into_values().filter(is_theirs), now_ms),
-                    Err(cause) => CacheAnswer::Failed { cause },
+                responder.respond(match self.opened().and_then(read) {
+                    Ok(all) => count::summarize(all.into_values().filter(is_theirs), now_ms),
+                    Err(cause) => CacheResponse::Failed { cause },
                 });
             }
             Request::Find { owner, keys, now_ms, responder } => {
@@ -335,7 +335,7 @@ impl Service {
                 };
                 let found = keys.iter().map(find).collect();
                 drop(pending);
-                responder.answer(CacheAnswer::Found(found));
+                responder.respond(CacheResponse::Found(found));
             }
             Request::CatchUp { missed } => {
                 if missed {
@@ -562,7 +562,7 @@ impl Service {
     fn tell_needed(&self, blobs: Vec<BlobRef>, no_more: Vec<BlobId>) {
         if self.config.local_store.is_none() && !(blobs.is_empty() && no_more.is_empty()) {
             // Only a leader uses this.
-            _ = self.answers.send(Answer::Needed { blobs, no_more });
+            _ = self.events.send(ServiceEvent::Needed { blobs, no_more });
         }
     }
 
@@ -579,7 +579,7 @@ impl Service {
         if let Some(table) = self.table().filter(|_| is_new && !self.is_evicting) {
             let config = self.config.clone();
             self.is_evicting = true;
-            match evict::make_room(&table, &config, &mut || self.answer_meanwhile()) {
+            match evict::make_room(&table, &config, &mut || self.serve_during_eviction()) {
                 Ok(gone) => self.tell_needed(Vec::new(), gone),
                 Err(error) => tracing::warn!(%error, "cannot shrink the result cache"),
             }
@@ -649,7 +649,7 @@ impl Service {
                     })
                 };
                 self.is_evicting = true;
-                let gone = table.reduce(theirs, room, now_ms, &mut || self.answer_meanwhile());
+                let gone = table.reduce(theirs, room, now_ms, &mut || self.serve_during_eviction());
                 self.is_evicting = false;
                 gone
             }),

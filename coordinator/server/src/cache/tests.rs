@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::mpsc;
 
 use allhands_common::caching::{
-    CacheAnswer, CacheKey, CacheLimits, CacheSelection, CachedFunction, Caching,
+    CacheResponse, CacheKey, CacheLimits, CacheSelection, CachedFunction, Caching,
     FUNCTIONS_SHOWN_MAX,
 };
 use allhands_common::codec;
@@ -28,8 +28,8 @@ fn config(directory: &Path, bytes_max: u64) -> Config {
 /// Waits for the cache's next lookup result.
 fn next(cache: &mut Cache) -> LookedUp {
     loop {
-        if let Answer::LookedUp(answer) = cache.answers.blocking_recv().unwrap() {
-            return answer;
+        if let ServiceEvent::LookedUp(response) = cache.events.blocking_recv().unwrap() {
+            return response;
         }
     }
 }
@@ -93,31 +93,31 @@ fn look_up(
     let (batch, range) = (BATCH, TaskRange::new(10, 10 + numbers.len() as u32));
     let (arguments, owner) = (vec![arguments(numbers)], owner.to_owned());
     cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
-    let answer = next(cache);
-    assert_eq!((answer.batch, answer.range), (batch, range));
-    assert!(answer.keys.iter().all(Option::is_some));
+    let response = next(cache);
+    assert_eq!((response.batch, response.range), (batch, range));
+    assert!(response.keys.iter().all(Option::is_some));
     let mut found = Vec::new();
-    for (range, bytes) in answer.outcomes {
+    for (range, bytes) in response.outcomes {
         let segment = Segment::parse(bytes).unwrap();
         assert_eq!(segment.tasks(), range.len());
         for (row, index) in (0..).zip(range.start..range.end) {
-            assert!(answer.found.contains(index));
+            assert!(response.found.contains(index));
             found.push((index - 10, segment.value(row).unwrap().1[0]));
         }
     }
-    assert_eq!(found.len(), answer.found.len() as usize);
+    assert_eq!(found.len(), response.found.len() as usize);
     found
 }
 
-fn ask(cache: &mut Cache, request: impl FnOnce(Responder) -> Request) -> CacheAnswer {
-    let (responder, answers) = mpsc::channel();
-    cache.ask(request(Responder::new(move |answer| responder.send(answer).unwrap())));
-    answers.recv().unwrap()
+fn ask(cache: &mut Cache, request: impl FnOnce(Responder) -> Request) -> CacheResponse {
+    let (responder, responses) = mpsc::channel();
+    cache.ask(request(Responder::new(move |response| responder.send(response).unwrap())));
+    responses.recv().unwrap()
 }
 
 fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
     match ask(cache, |responder| Request::Count { owner: None, now_ms: 0, responder }) {
-        CacheAnswer::Functions { functions, .. } => functions,
+        CacheResponse::Functions { functions, .. } => functions,
         other => panic!("{other:?}"),
     }
 }
@@ -164,11 +164,11 @@ fn large_lookup_is_answered_in_parts() {
         let arguments = vec![Rows { first: range.start, ..arguments(&rest) }];
         let (batch, owner, caching) = (BATCH, "ann".to_owned(), caching("f"));
         cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
-        let answer = next(&mut cache);
-        assert_eq!(answer.range, TaskRange::new(range.start, answer.rest.start));
-        assert_eq!(answer.keys.len(), answer.range.len() as usize);
-        found.push(answer.found.len());
-        range = answer.rest;
+        let response = next(&mut cache);
+        assert_eq!(response.range, TaskRange::new(range.start, response.rest.start));
+        assert_eq!(response.keys.len(), response.range.len() as usize);
+        found.push(response.found.len());
+        range = response.rest;
     }
     assert_eq!(found, [4, 4, 2]);
 }
@@ -183,14 +183,14 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let (batch, range, owner) = (BATCH, TaskRange::new(10, 14), "ann".to_owned());
     let caching = caching("f");
     cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
-    let answer = next(&mut cache);
-    let found: Vec<_> = answer.outcomes.iter().map(|(range, _)| (range.start, range.end)).collect();
+    let response = next(&mut cache);
+    let found: Vec<_> = response.outcomes.iter().map(|(range, _)| (range.start, range.end)).collect();
     assert_eq!(found, [(11, 12), (13, 14)]);
     assert_eq!(
-        answer.keys.iter().map(Option::is_some).collect::<Vec<_>>(),
+        response.keys.iter().map(Option::is_some).collect::<Vec<_>>(),
         [false, true, false, true]
     );
-    let values = answer.outcomes.into_iter().map(|(_, bytes)| Segment::parse(bytes).unwrap());
+    let values = response.outcomes.into_iter().map(|(_, bytes)| Segment::parse(bytes).unwrap());
     assert!(values.zip([1, 2]).all(|(segment, n)| segment.value(0).unwrap().1 == [n]));
 }
 
@@ -231,8 +231,8 @@ fn long(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
 fn needed(cache: &mut Cache) -> (Vec<u8>, Vec<u8>) {
     functions(cache);
     let (mut all, mut none) = (Vec::new(), Vec::new());
-    while let Ok(answer) = cache.answers.try_recv() {
-        if let Answer::Needed { blobs, no_more } = answer {
+    while let Ok(response) = cache.events.try_recv() {
+        if let ServiceEvent::Needed { blobs, no_more } = response {
             all.extend(blobs.iter().map(|blob| blob.id.0[0]));
             none.extend(no_more.iter().map(|blob| blob.0[0]));
         }
@@ -275,10 +275,10 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let (arguments, owner) = (vec![arguments(&[1, 2, 3])], "ann".to_owned());
     let caching = caching("f");
     cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
-    let answer = next(&mut cache);
+    let response = next(&mut cache);
     let needs = [(10, vec![BlobId([2; 32])]), (12, vec![BlobId([3; 32])])];
-    assert_eq!((answer.found.len(), answer.needs), (2, needs.to_vec()));
-    let segment = Segment::parse(answer.outcomes[0].1.clone()).unwrap();
+    assert_eq!((response.found.len(), response.needs), (2, needs.to_vec()));
+    let segment = Segment::parse(response.outcomes[0].1.clone()).unwrap();
     assert_eq!(segment.value(0), Some((STORED, &long(2, 300 << 20).1[0][..])));
     assert_eq!(Names::read(segment.names(0).unwrap()).unwrap().worker, None);
     drop(cache);
@@ -331,18 +331,18 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
         function: function.clone(),
         key: Owner::of("ann").key(&key(2)),
     };
-    assert_eq!(ask(&mut cache, reduce(one, CacheLimits::NONE)), CacheAnswer::Gone(1));
+    assert_eq!(ask(&mut cache, reduce(one, CacheLimits::NONE)), CacheResponse::Gone(1));
     assert_eq!(look_up(&mut cache, "ann", &[1, 2, 3], caching("f"), 0), [(0, 1), (2, 3)]);
     let other = CacheSelection::Function { namespace: namespace.clone(), function: "g".into() };
-    assert_eq!(ask(&mut cache, reduce(other, CacheLimits::NONE)), CacheAnswer::Gone(0));
+    assert_eq!(ask(&mut cache, reduce(other, CacheLimits::NONE)), CacheResponse::Gone(0));
     let room = CacheLimits { results: Some(1), ..CacheLimits::default() };
     assert_eq!(
         ask(&mut cache, reduce(CacheSelection::Function { namespace, function }, room)),
-        CacheAnswer::Gone(1)
+        CacheResponse::Gone(1)
     );
     assert_eq!(
         ask(&mut cache, reduce(CacheSelection::All, CacheLimits::NONE)),
-        CacheAnswer::Gone(1)
+        CacheResponse::Gone(1)
     );
     assert_eq!(look_up(&mut cache, "bob", &[1], caching("f"), 0), [(0, 1)], "bob's stay");
 }
@@ -437,10 +437,10 @@ fn clearing_the_cache_reports_a_disk_failure() {
         responder: Some(responder),
     };
     Table::open(dir.path()).unwrap().refuses.store(1, Ordering::Relaxed);
-    let CacheAnswer::Failed { cause } = ask(&mut cache, clear) else { panic!("it was refused") };
+    let CacheResponse::Failed { cause } = ask(&mut cache, clear) else { panic!("it was refused") };
     assert!(!cause.is_empty());
     assert_eq!(look_up(&mut cache, "ann", &[1], caching("f"), 0), [(0, 1)]);
-    assert_eq!(ask(&mut cache, clear), CacheAnswer::Gone(1));
+    assert_eq!(ask(&mut cache, clear), CacheResponse::Gone(1));
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     let (told, tells) = mpsc::channel();
     let responder = || {
         let told = told.clone();
-        Responder::new(move |answer| told.send(answer).unwrap())
+        Responder::new(move |response| told.send(response).unwrap())
     };
     let (which, room, since, now_ms) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
     cache.ask(Request::Reduce {
@@ -469,8 +469,8 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     let (owner, keys) = ("ann".to_owned(), vec![key(1)]);
     cache.ask(Request::Find { owner, keys, now_ms, responder: responder() });
     drop(gate);
-    assert!(matches!(tells.recv().unwrap(), CacheAnswer::Found(_)));
-    assert_eq!(tells.recv().unwrap(), CacheAnswer::Gone(100));
+    assert!(matches!(tells.recv().unwrap(), CacheResponse::Found(_)));
+    assert_eq!(tells.recv().unwrap(), CacheResponse::Gone(100));
 }
 
 #[test]
@@ -489,7 +489,7 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
         now_ms: 0,
         responder,
     }) {
-        CacheAnswer::Functions { functions, more, namespaces, .. } => {
+        CacheResponse::Functions { functions, more, namespaces, .. } => {
             (functions.len(), more, namespaces)
         }
         other => panic!("{other:?}"),
@@ -507,7 +507,7 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
         since,
         responder: Some(responder),
     };
-    assert_eq!(ask(&mut cache, clear), CacheAnswer::Gone(2));
+    assert_eq!(ask(&mut cache, clear), CacheResponse::Gone(2));
     // Nothing is left to be listed, and what was counted stays.
     let (listed, _, namespaces) = count(&mut cache);
     assert_eq!((listed, namespaces[0].misses, namespaces[0].results), (0, FUNCTIONS, 0));
@@ -526,9 +526,9 @@ fn panic_in_one_cache_request_does_not_affect_the_next() {
 /// What the cache says next that others have and it has not, if it says so.
 fn lacks(cache: &mut Cache) -> Option<Bound<CacheKey>> {
     functions(cache);
-    let answers = std::iter::from_fn(|| cache.answers.try_recv().ok());
-    answers
-        .filter_map(|answer| if let Answer::Lacks(from) = answer { Some(from) } else { None })
+    let responses = std::iter::from_fn(|| cache.events.try_recv().ok());
+    responses
+        .filter_map(|response| if let ServiceEvent::Lacks(from) = response { Some(from) } else { None })
         .last()
 }
 

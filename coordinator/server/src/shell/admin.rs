@@ -4,7 +4,7 @@ use allhands_common::id::{BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::admin::{
-    Answer, BatchPrefix, Demand, InspectRequest, InspectResponse, AdminRequest,
+    AdminResponse, BatchPrefix, Demand, InspectRequest, InspectResponse, AdminRequest,
 };
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Batch, Ending, Explanation};
@@ -12,7 +12,7 @@ use allhands_scheduler::{Batch, Ending, Explanation};
 use crate::shell::{Log, Shell};
 
 impl Shell {
-    pub(crate) fn answer(&mut self, name: String, request: AdminRequest) -> Answer {
+    pub(crate) fn respond_to_operator(&mut self, name: String, request: AdminRequest) -> AdminResponse {
         // The caller may read the history next.
         if let AdminRequest::Live(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) = request {
             self.record();
@@ -29,11 +29,11 @@ impl Shell {
                     status.term = self.leadership.leader.map_or(status.term, |l| Term(l.term));
                     status.coordinators = log.coordinators();
                 }
-                Answer::Status(status)
+                AdminResponse::Status(status)
             }
-            AdminRequest::Jobs => Answer::Jobs(dispatcher.jobs(state, None)),
+            AdminRequest::Jobs => AdminResponse::Jobs(dispatcher.jobs(state, None)),
             AdminRequest::Job(id) => match dispatcher.job(state, *id) {
-                Some(job) => Answer::Job(job),
+                Some(job) => AdminResponse::Job(job),
                 None => self.unknown_job(*id),
             },
             AdminRequest::Explain(task) => {
@@ -43,12 +43,12 @@ impl Shell {
                 explained(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
             }
             AdminRequest::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
-                Some(notes) => Answer::Notes(notes),
+                Some(notes) => AdminResponse::Notes(notes),
                 None => self.unknown_job(*job),
             },
             AdminRequest::Record { job, from } => {
                 match dispatcher.record(self.now(), state, *job, *from) {
-                    Some(page) => Answer::Record(Box::new(page)),
+                    Some(page) => AdminResponse::Record(Box::new(page)),
                     None => self.unknown_job(*job),
                 }
             }
@@ -59,58 +59,58 @@ impl Shell {
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
                 live.summary.report.used = used;
-                Answer::Live(Box::new(live))
+                AdminResponse::Live(Box::new(live))
             }
             AdminRequest::Batches(prefix) => self.batches_like(*prefix, None),
-            AdminRequest::Usage => Answer::Usage(dispatcher.usage(self.now(), state)),
+            AdminRequest::Usage => AdminResponse::Usage(dispatcher.usage(self.now(), state)),
             AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
             AdminRequest::Tasks { job, take_stacks } => {
                 if *take_stacks {
                     self.links.take_stacks(*job);
                 }
-                Answer::Tasks(dispatcher.running_tasks(self.now(), state, *job))
+                AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
-            AdminRequest::Inspect(selection) => Answer::Inspect(self.inspect(selection)),
-            AdminRequest::Demand(offer) => Answer::Demand(self.demand(offer, None)),
-            AdminRequest::DemandOn { offer, arch } => Answer::Demand(self.demand(offer, Some(arch))),
+            AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
+            AdminRequest::Demand(offer) => AdminResponse::Demand(self.demand(offer, None)),
+            AdminRequest::DemandOn { offer, arch } => AdminResponse::Demand(self.demand(offer, Some(arch))),
             AdminRequest::Dismiss => {
                 self.links.dismiss();
-                Answer::Done(
+                AdminResponse::Done(
                     "all `allhands scale` commands and the workers that they started are stopping"
                         .into(),
                 )
             }
             AdminRequest::Drain { worker, now } => self.drain(&name, *worker, *now),
-            AdminRequest::Paths => Answer::Paths(dispatcher.paths()),
-            AdminRequest::Blobs => Answer::Blobs(dispatcher.blobs()),
+            AdminRequest::Paths => AdminResponse::Paths(dispatcher.paths()),
+            AdminRequest::Blobs => AdminResponse::Blobs(dispatcher.blobs()),
             AdminRequest::Tokens => {
                 let tokens = state.trust.tokens.iter();
-                Answer::Tokens(tokens.map(|(id, token)| (*id, token.clone())).collect())
+                AdminResponse::Tokens(tokens.map(|(id, token)| (*id, token.clone())).collect())
             }
-            AdminRequest::Identities => Answer::Identities(self.identities()),
+            AdminRequest::Identities => AdminResponse::Identities(self.identities()),
             // A leader handles this in `trust.rs`.
-            AdminRequest::Trust(_) => Answer::NotLeader { leader: None },
+            AdminRequest::Trust(_) => AdminResponse::NotLeader { leader: None },
             // A leader handles this in `recall.rs`.
-            AdminRequest::Cache(_) => Answer::NotLeader { leader: None },
+            AdminRequest::Cache(_) => AdminResponse::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
             AdminRequest::Own
             | AdminRequest::Members
             | AdminRequest::ChangeMembers(_)
             | AdminRequest::Over
             | AdminRequest::History { .. }
-            | AdminRequest::Dashboard { .. } => Answer::NotLeader { leader: None },
+            | AdminRequest::Dashboard { .. } => AdminResponse::NotLeader { leader: None },
             AdminRequest::CancelJob(id) => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job(*id) };
                 if let Some(cancelled) = &job.cancelled {
-                    return Answer::Done(format!("job {id} is already over ({})", cancelled.cause));
+                    return AdminResponse::Done(format!("job {id} is already over ({})", cancelled.cause));
                 }
                 // An attached client may submit more.
                 if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.over()) {
-                    return Answer::Done(format!("job {id} has no tasks left to cancel"));
+                    return AdminResponse::Done(format!("job {id} has no tasks left to cancel"));
                 }
                 let text = format!("job {id} is being cancelled");
                 self.handle_operator(name, request);
-                Answer::Done(text)
+                AdminResponse::Done(text)
             }
             AdminRequest::CancelGroup(id, group) => {
                 if !state.jobs.contains_key(id) {
@@ -118,14 +118,14 @@ impl Shell {
                 }
                 let theirs = |batch: &Batch| batch.spec.policy.group.as_ref() == Some(group);
                 if !state.batches_of(*id).any(|(_, batch)| theirs(batch) && !batch.over()) {
-                    return Answer::Done(format!(
+                    return AdminResponse::Done(format!(
                         "job {id} has no tasks left to cancel in group {group}: `allhands job \
                          {id}` lists its groups"
                     ));
                 }
                 let text = format!("group {group} of job {id} is being cancelled");
                 self.handle_operator(name, request);
-                Answer::Done(text)
+                AdminResponse::Done(text)
             }
             AdminRequest::CancelTask(task) => {
                 let Some(batch) = state.batches.get(&task.batch) else {
@@ -140,29 +140,29 @@ impl Shell {
                         "task {task} was not submitted: its batch has {} task(s) so far",
                         batch.tasks
                     );
-                    return Answer::Unknown(text);
+                    return AdminResponse::Unknown(text);
                 }
                 if batch.over() || batch.unfinished(one).is_empty() {
                     return nothing_left(*task);
                 }
                 let text = format!("execution {task} is being cancelled");
                 self.handle_operator(name, request);
-                Answer::Done(text)
+                AdminResponse::Done(text)
             }
             AdminRequest::CancelTasks(id, range) => {
                 let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
                 if range.is_empty() || range.end > batch.tasks {
-                    return Answer::Unknown(format!(
+                    return AdminResponse::Unknown(format!(
                         "the range is empty or out of bounds: batch {id} has {} task(s) so far",
                         batch.tasks
                     ));
                 }
                 let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
                 if batch.over() || batch.unfinished(*range).is_empty() {
-                    return Answer::Done(format!("{tasks} have ended: nothing is left to cancel"));
+                    return AdminResponse::Done(format!("{tasks} have ended: nothing is left to cancel"));
                 }
                 self.handle_operator(name, request);
-                Answer::Done(format!("{tasks} are being cancelled"))
+                AdminResponse::Done(format!("{tasks} are being cancelled"))
             }
             AdminRequest::CancelBatch(id) => {
                 let batch = state.batches.get(id);
@@ -174,21 +174,21 @@ impl Shell {
                         Some(stop) => stop.rest.cause.to_string(),
                         None => "all its tasks have ended".into(),
                     };
-                    return Answer::Done(format!("batch {id} is already over ({how})"));
+                    return AdminResponse::Done(format!("batch {id} is already over ({how})"));
                 }
                 let text = format!("batch {id} is being cancelled");
                 self.handle_operator(name, request);
-                Answer::Done(text)
+                AdminResponse::Done(text)
             }
         }
     }
 
-    /// Answers only what concerns the jobs of `owner`. The jobs of others are answered like those that do not exist.
-    pub(crate) fn answer_owner(&mut self, owner: String, request: AdminRequest) -> Answer {
+    /// Serves only requests that concern the jobs of `owner`. Other owners' jobs are treated as if they did not exist.
+    pub(crate) fn respond_to_owner(&mut self, owner: String, request: AdminRequest) -> AdminResponse {
         let Some(dispatcher) = &self.dispatcher else { return self.not_leader() };
         let state = &self.state;
         let (job, subject) = match &request {
-            AdminRequest::Jobs => return Answer::Jobs(dispatcher.jobs(state, Some(&owner))),
+            AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.jobs(state, Some(&owner))),
             AdminRequest::Running => return self.running(Some(&owner)),
             AdminRequest::Batches(prefix) => {
                 // The caller may search the history next.
@@ -228,17 +228,17 @@ impl Shell {
             | AdminRequest::Identities
             | AdminRequest::Members
             | AdminRequest::ChangeMembers(_) => {
-                return Answer::Refused(format!(
+                return AdminResponse::Refused(format!(
                     "only an admin may make this request, and {owner} is not one"
                 ));
             }
         };
         if job.is_none_or(|job| job.owner != owner) {
-            return Answer::Unknown(format!(
+            return AdminResponse::Unknown(format!(
                 "{subject} is over, or does not belong to {owner}: `allhands jobs` lists your jobs"
             ));
         }
-        self.answer(owner, request)
+        self.respond_to_operator(owner, request)
     }
 
     fn inspect(&mut self, selection: &InspectRequest) -> InspectResponse {
@@ -260,26 +260,26 @@ impl Shell {
     }
 
     /// Tells a worker to drain, unless it does. Its own report is the proof, so a change of the leader loses nothing.
-    fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> Answer {
+    fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
         if self.links.of_worker(worker).is_none() {
             return match self.state.workers.contains_key(&worker) {
-                true => Answer::Awaits(format!("worker {name} is not connected")),
-                false => Answer::Done("has left the cluster".into()),
+                true => AdminResponse::Awaits(format!("worker {name} is not connected")),
+                false => AdminResponse::Done("has left the cluster".into()),
             };
         }
         if !now && self.dispatcher.as_ref().is_some_and(|it| it.is_draining(worker)) {
-            return Answer::Done(
+            return AdminResponse::Done(
                 "takes no new tasks, and exits once its running ones have ended".into(),
             );
         }
         tracing::info!(%worker, name, operator, now, "telling a worker to drain");
         self.links.send_to_worker(worker, ToWorker::Drain { now });
-        Answer::Underway(format!("worker {name} does not react"))
+        AdminResponse::Underway(format!("worker {name} does not react"))
     }
 
     /// The jobs of the state; with an `owner`, only theirs.
-    fn running(&mut self, owner: Option<&str>) -> Answer {
+    fn running(&mut self, owner: Option<&str>) -> AdminResponse {
         let mut all = self.state.summaries();
         if let Some(owner) = owner {
             all.jobs
@@ -287,27 +287,27 @@ impl Shell {
             all.more = 0;
         }
         self.add_reports(&mut all.jobs);
-        Answer::Summaries(all)
+        AdminResponse::Summaries(all)
     }
 
     /// The batches of the state whose ids begin with `prefix`; with an `owner`, only theirs.
-    fn batches_like(&self, prefix: BatchPrefix, owner: Option<&str>) -> Answer {
+    fn batches_like(&self, prefix: BatchPrefix, owner: Option<&str>) -> AdminResponse {
         let like = self.state.batches.iter().filter(|(id, _)| id.0.starts_with(&prefix));
         let seen = like.filter(|(_, batch)| {
             let job = self.state.jobs.get(&batch.job);
             job.is_some_and(|job| owner.is_none_or(|owner| job.owner == owner))
         });
-        Answer::Batches(seen.map(|(id, _)| *id).take(LISTED_MAX).collect())
+        AdminResponse::Batches(seen.map(|(id, _)| *id).take(LISTED_MAX).collect())
     }
 
-    fn not_leader(&self) -> Answer {
+    fn not_leader(&self) -> AdminResponse {
         // A node that still names itself as leader has lost its majority.
         let leader = self.leadership.leader.map(|leader| leader.id);
-        Answer::NotLeader { leader: leader.filter(|leader| *leader != self.id) }
+        AdminResponse::NotLeader { leader: leader.filter(|leader| *leader != self.id) }
     }
 
-    fn unknown_job(&self, id: JobId) -> Answer {
-        Answer::Unknown(if self.state.job_was_opened(id) {
+    fn unknown_job(&self, id: JobId) -> AdminResponse {
+        AdminResponse::Unknown(if self.state.job_was_opened(id) {
             format!("job {id} is over and no longer kept: its program has disconnected")
         } else {
             format!("job {id} does not exist: `allhands jobs` lists those that do")
@@ -336,8 +336,8 @@ fn time(ms: u64) -> String {
     }
 }
 
-fn unknown_batch(id: BatchId) -> Answer {
-    Answer::Unknown(format!(
+fn unknown_batch(id: BatchId) -> AdminResponse {
+    AdminResponse::Unknown(format!(
         "batch {id} is unknown: it is over and its results were read, or it was never submitted"
     ))
 }
@@ -364,18 +364,18 @@ fn ended(fate: &Ending, attempts: u32, worker: Option<&str>) -> Vec<String> {
     [how].into_iter().chain(ran).collect()
 }
 
-fn nothing_left(task: TaskId) -> Answer {
-    Answer::Done(format!("execution {task} has ended: nothing is left to cancel"))
+fn nothing_left(task: TaskId) -> AdminResponse {
+    AdminResponse::Done(format!("execution {task} has ended: nothing is left to cancel"))
 }
 
 /// An explanation in sentences.
-fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation) -> Answer {
+fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation) -> AdminResponse {
     let mut lines = match found {
         Explanation::UnknownBatch => return unknown_batch(task.batch),
         Explanation::NotSubmitted { tasks } => {
             let text =
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
-            return Answer::Unknown(text);
+            return AdminResponse::Unknown(text);
         }
         Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
@@ -461,5 +461,5 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         }
     };
     lines.extend(group.map(|group| format!("the task belongs to group {group}")));
-    Answer::Explanation(lines)
+    AdminResponse::Explanation(lines)
 }

@@ -90,7 +90,7 @@ impl Shell {
     }
 }
 
-/// Asks the coordinators in turn until one that has applied `since` answers. Prefers one with a complete table.
+/// Asks the coordinators in turn until one that has applied `since` responds. Prefers one with a complete table.
 async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPage {
     loop {
         let mut second_best = None;

@@ -87,7 +87,7 @@ impl Shell {
         }
     }
 
-    /// Passes the answer back, if it comes from that client.
+    /// Forwards requested arguments to the worker, if they come from the client of their batch.
     pub(super) fn pass_arguments(&self, from: SessionId, worker: WorkerId, arguments: Arguments) {
         if self.session_of(arguments.wanted.batch) == Some(from) {
             self.links.send_to_worker(worker, ToWorker::Arguments(arguments));

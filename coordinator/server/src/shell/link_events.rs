@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use allhands_common::wire::admin::{Answer, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
@@ -57,21 +57,21 @@ impl Shell {
             LinkEvent::Client { link, message } => self.handle_client(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker(link, message),
             LinkEvent::Down { link } => self.leave(link),
-            LinkEvent::Ask { requester: Requester::Owner(owner), request, answer } => {
-                _ = answer.send(self.answer_owner(owner, request));
+            LinkEvent::Ask { requester: Requester::Owner(owner), request, response } => {
+                _ = response.send(self.respond_to_owner(owner, request));
             }
-            LinkEvent::Ask { request: AdminRequest::Cache(request), answer, .. } if self.leads() => {
-                let responder = Responder::new(move |says| _ = answer.send(Answer::Cache(says)));
+            LinkEvent::Ask { request: AdminRequest::Cache(request), response, .. } if self.leads() => {
+                let responder = Responder::new(move |says| _ = response.send(AdminResponse::Cache(says)));
                 self.ask_cache(None, request, responder);
             }
             LinkEvent::Ask {
                 requester: Requester::Operator(name),
                 request: AdminRequest::Trust(change),
-                answer,
+                response,
             } if self.leads() => {
-                self.change_trust(&name, change, answer);
+                self.change_trust(&name, change, response);
             }
-            LinkEvent::Join { request, answer } => self.join(&request, answer),
+            LinkEvent::Join { request, response } => self.join(&request, response),
             LinkEvent::Raise { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
                     // The command is short, and the request is repeated until it takes effect.
@@ -82,10 +82,10 @@ impl Shell {
                     );
                 }
             }
-            LinkEvent::Ask { requester: Requester::Operator(name), request, answer } => {
-                let reply = self.answer(name, request);
+            LinkEvent::Ask { requester: Requester::Operator(name), request, response } => {
+                let reply = self.respond_to_operator(name, request);
                 // The operator may have given up.
-                let _ = answer.send(reply);
+                let _ = response.send(reply);
             }
             LinkEvent::Copy { to } => {
                 self.cache.ask(Request::Show { applied: self.state.applied, to });
@@ -124,8 +124,8 @@ impl Shell {
             FromClient::OpenJob { .. } => {}
             FromClient::AskCache { request, query } if term.is_some() => {
                 let request = *request;
-                let responder = Responder::new(move |answer| {
-                    _ = out.send(ToClient::CacheSays { request, answer });
+                let responder = Responder::new(move |response| {
+                    _ = out.send(ToClient::CacheSays { request, response });
                 });
                 return self.ask_cache(Some(owner), query.clone(), responder);
             }

@@ -1,9 +1,9 @@
-//! The loop's requests to the result cache, and the handling of the answers.
+//! The loop's requests to the result cache, and the handling of the responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::caching::{CacheAnswer, CacheLimits, CacheRequest, CacheSelection, Caching};
+use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSelection, Caching};
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
-use crate::cache::{Answer, LookedUp, Owner, Request, Responder, Rows, machine_ms};
+use crate::cache::{ServiceEvent, LookedUp, Owner, Request, Responder, Rows, machine_ms};
 use crate::extent::Extent;
 use crate::shell::Shell;
 
@@ -114,7 +114,7 @@ impl Shell {
     /// Starts one lookup. The arguments are read here, because they may be gone when the service gets to them.
     fn look_for(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cached(batch) else {
-            // The batch is gone, but the dispatcher expects an answer.
+            // The batch is gone, but the dispatcher expects a response.
             let (keys, found) = (vec![None; range.len() as usize], RangeSet::new());
             return self.events.push(Event::LookedUp { batch, range, keys, found });
         };
@@ -136,20 +136,20 @@ impl Shell {
         Some((self.state.job_of(batch_state)?.owner.clone(), caching))
     }
 
-    pub(crate) fn handle_cache_answer(&mut self, answer: Answer) {
-        match answer {
-            Answer::LookedUp(found) => self.looked_up(found),
-            Answer::Needed { blobs, no_more } => {
+    pub(crate) fn handle_cache_response(&mut self, response: ServiceEvent) {
+        match response {
+            ServiceEvent::LookedUp(found) => self.looked_up(found),
+            ServiceEvent::Needed { blobs, no_more } => {
                 self.events.push(Event::CacheNeeds { blobs, no_more });
             }
-            Answer::Lacks(from) => self.copy(from),
-            Answer::Missed => self.proposals.hurry(),
+            ServiceEvent::Lacks(from) => self.copy(from),
+            ServiceEvent::Missed => self.proposals.hurry(),
         }
     }
 
     /// Proposes the hits of a lookup as outcomes.
-    fn looked_up(&mut self, answer: LookedUp) {
-        let LookedUp { batch, range, rest, keys, mut found, outcomes, needs, lent } = answer;
+    fn looked_up(&mut self, response: LookedUp) {
+        let LookedUp { batch, range, rest, keys, mut found, outcomes, needs, lent } = response;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !rest.is_empty() {
             self.cache.look_later(batch, rest, true);
@@ -353,7 +353,7 @@ impl Shell {
             (CacheRequest::Find(keys), Some(owner)) => {
                 self.cache.ask(Request::Find { owner, keys, now_ms, responder });
             }
-            (CacheRequest::Find(_), None) => responder.answer(CacheAnswer::Found(Vec::new())),
+            (CacheRequest::Find(_), None) => responder.respond(CacheResponse::Found(Vec::new())),
             (CacheRequest::Reduce { mut which, room }, owner) => {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut which, &owner) {
                     *key = Owner::of(owner).key(key);

@@ -23,8 +23,8 @@ impl Shell {
                 if job_state.is_none_or(|job| job.detached.is_some()) =>
             {
                 let cause = "the program has disconnected".to_owned();
-                let answer = FromProgram::Unreachable { tree, cause };
-                self.links.send_to_worker(worker, ToWorker::Tree(job, answer));
+                let response = FromProgram::Unreachable { tree, cause };
+                self.links.send_to_worker(worker, ToWorker::Tree(job, response));
             }
             (None, ToProgram::Want { .. } | ToProgram::Probed { .. }) => {}
         }

@@ -18,7 +18,7 @@ use allhands_common::time::ClusterTime;
 use allhands_common::trust::{
     Change, IDENTITIES_SHOWN_MAX, Issued, JOINING, Token, TrustError, UnixSeconds, is_name,
 };
-use allhands_common::wire::admin::{Answer, Identities, IdentityView};
+use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::{Command, Entry};
 use bytes::Bytes;
@@ -47,7 +47,7 @@ pub(crate) struct Credentials {
 /// A requester waiting for a change to be committed, with the reply that it gets on success.
 #[derive(Debug)]
 pub(crate) enum TrustWaiter {
-    Operator(oneshot::Sender<Answer>, String),
+    Operator(oneshot::Sender<AdminResponse>, String),
     Joiner(oneshot::Sender<JoinReply>, JoinReply),
 }
 
@@ -55,8 +55,8 @@ impl TrustWaiter {
     /// Sends the reply or the refusal. The requester may be gone.
     fn tell(self, refused: Option<TrustError>) {
         match (self, refused) {
-            (Self::Operator(to, done), None) => _ = to.send(Answer::Done(done)),
-            (Self::Operator(to, _), Some(why)) => _ = to.send(Answer::Refused(why.to_string())),
+            (Self::Operator(to, done), None) => _ = to.send(AdminResponse::Done(done)),
+            (Self::Operator(to, _), Some(why)) => _ = to.send(AdminResponse::Refused(why.to_string())),
             (Self::Joiner(to, reply), None) => _ = to.send(reply),
             (Self::Joiner(to, _), Some(why)) => {
                 _ = to.send(JoinReply::Refused(JoinRefusal::Trust(why)));
@@ -84,12 +84,12 @@ impl Shell {
         &mut self,
         operator: &str,
         change: Change,
-        answer: oneshot::Sender<Answer>,
+        responder: oneshot::Sender<AdminResponse>,
     ) {
         let change = by_this_clock(change);
         match self.done(operator, &change) {
-            Ok(done) => self.propose_trust(change, TrustWaiter::Operator(answer, done)),
-            Err(why) => _ = answer.send(Answer::Refused(why)),
+            Ok(done) => self.propose_trust(change, TrustWaiter::Operator(responder, done)),
+            Err(why) => _ = responder.send(AdminResponse::Refused(why)),
         }
     }
 
@@ -179,14 +179,14 @@ impl Shell {
     }
 
     /// Handles a request to trade a token for a certificate.
-    pub(crate) fn join(&mut self, request: &JoinRequest, answer: oneshot::Sender<JoinReply>) {
+    pub(crate) fn join(&mut self, request: &JoinRequest, responder: oneshot::Sender<JoinReply>) {
         let (id, at) = (request.token(), now());
         let standing = self.standing_token(request, at);
         let (change, reply) = match self.certify(request, standing.as_ref(), at) {
             Ok(certified) => certified,
-            Err(refusal) => return drop(answer.send(JoinReply::Refused(refusal))),
+            Err(refusal) => return drop(responder.send(JoinReply::Refused(refusal))),
         };
-        let waiter = TrustWaiter::Joiner(answer, reply);
+        let waiter = TrustWaiter::Joiner(responder, reply);
         let Some(token) = standing else { return self.propose_trust(change, waiter) };
         // The state has the standing token only for this one use, so it ends when the coordinators' files no longer name it.
         _ = self.proposals.push(

@@ -67,7 +67,7 @@ enum Goes {
     Last,
     /// It leaves before that.
     Leaves,
-    /// It leaves without waiting for an answer.
+    /// It leaves without waiting for a response.
     AtOnce,
     Dies,
     /// It cancels the job, and reads what there is.
@@ -290,7 +290,7 @@ impl World {
     }
 
     /// Lets a client react to a refusal, or follow up on the request that it has just sent.
-    pub(super) fn attach_answered(&mut self, number: usize) -> Result<(), Violation> {
+    pub(super) fn attach_responded(&mut self, number: usize) -> Result<(), Violation> {
         let Some(attachment) = self.attachment(number) else { return Ok(()) };
         if let Some(reason) = attachment.refused.take() {
             return match reason.contains("attached to another client") {

@@ -51,7 +51,7 @@ fn shared(actions: &[Action]) -> Vec<(TaskId, Vec<TaskId>)> {
 
 impl Leader {
     /// The cache answers for the first tasks of a batch, and has the results of those in `found`.
-    fn answer(
+    fn respond(
         &mut self,
         sequence: u32,
         keys: Vec<Option<CacheKey>>,
@@ -75,7 +75,7 @@ fn task_with_a_cached_result_is_not_executed() {
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(0, 2));
     assert_eq!(explained, Explanation::LookedUp);
     let keys = vec![key(1), key(2), key(3), None];
-    let actions = leader.answer(0, keys, Some(range(1, 3)));
+    let actions = leader.respond(0, keys, Some(range(1, 3)));
     let given: Vec<TaskRange> = runs(&actions).into_iter().map(|(_, _, range)| range).collect();
     assert_eq!(given, [range(0, 1), range(3, 4)]);
     assert_eq!(delivered(&actions), [(0, range(1, 3))]);
@@ -87,15 +87,15 @@ fn tasks_appended_in_the_entry_that_opens_their_batch_are_looked_up_once() {
     leader.slow = true;
     leader.submit(0, 4, cached());
     assert_eq!(looked_for(&leader.commit()), [(task(0, 0), range(0, 4))]);
-    assert_eq!(looked_for(&leader.answer(0, vec![None; 4], None)), []);
+    assert_eq!(looked_for(&leader.respond(0, vec![None; 4], None)), []);
 }
 
 #[test]
-fn leader_accepts_the_answer_to_a_cache_lookup_in_several_parts() {
+fn leader_accepts_the_response_to_a_cache_lookup_in_several_parts() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 4, cached());
     // The first two are there; nothing is asked again for the others.
-    let actions = leader.answer(0, vec![key(1), key(2)], Some(range(0, 2)));
+    let actions = leader.respond(0, vec![key(1), key(2)], Some(range(0, 2)));
     assert_eq!((looked_for(&actions), runs(&actions)), (vec![], vec![]));
     let (keys, found) = (vec![key(3), key(3)], RangeSet::new());
     let rest = Event::LookedUp { batch: batch(0), range: range(2, 4), keys, found };
@@ -108,10 +108,10 @@ fn leader_accepts_the_answer_to_a_cache_lookup_in_several_parts() {
 fn equal_cached_calls_share_one_computation() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 3, cached());
-    let given = leader.answer(0, vec![key(7), key(7), key(8)], None);
+    let given = leader.respond(0, vec![key(7), key(7), key(8)], None);
     assert_eq!(full_runs(&given).len(), 2, "{given:?}");
     leader.submit(1, 1, cached());
-    assert_eq!(runs(&leader.answer(1, vec![key(7)], None)), []);
+    assert_eq!(runs(&leader.respond(1, vec![key(7)], None)), []);
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(1, 0));
     assert_eq!(explained, Explanation::Shares { with: task(0, 0) });
     let first = runs(&given)[0];
@@ -126,25 +126,25 @@ fn equal_cached_calls_share_one_computation() {
 fn cached_call_runs_if_the_identical_call_that_it_waited_for_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
     (0..3).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
-    leader.answer(0, vec![key(7)], None);
-    assert_eq!(runs(&leader.answer(1, vec![key(7)], None)), []);
-    assert_eq!(runs(&leader.answer(2, vec![key(7)], None)), []);
+    leader.respond(0, vec![key(7)], None);
+    assert_eq!(runs(&leader.respond(1, vec![key(7)], None)), []);
+    assert_eq!(runs(&leader.respond(2, vec![key(7)], None)), []);
     // One that waits is cancelled: the others do not notice.
     leader.cancel(1);
     let again = leader.cancel(0);
     assert_eq!(looked_for(&again), [(task(2, 0), range(0, 1))], "{again:?}");
-    assert_eq!(runs(&leader.answer(2, vec![key(7)], None)).len(), 1);
+    assert_eq!(runs(&leader.respond(2, vec![key(7)], None)).len(), 1);
 }
 
 #[test]
 fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout() {
     let mut leader = Leader::with_workers(1, 8);
     leader.submit(0, 1, cached());
-    leader.answer(0, vec![key(7)], None);
+    leader.respond(0, vec![key(7)], None);
     let waits = 1..5;
     for sequence in waits.clone() {
         leader.submit(sequence, 1, Policy { queue_timeout_ms: Some(500), ..cached() });
-        assert_eq!(runs(&leader.answer(sequence, vec![key(7)], None)), []);
+        assert_eq!(runs(&leader.respond(sequence, vec![key(7)], None)), []);
     }
     // Whoever computes it is cancelled, again and again: the next one goes.
     let mut last = attempt(0);
@@ -152,9 +152,9 @@ fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout
         leader.live(&[1], 2000);
         let again = leader.cancel(next - 1);
         assert_eq!(looked_for(&again)[0], (task(next, 0), range(0, 1)));
-        let mut actions = leader.answer(next, vec![key(7)], None);
+        let mut actions = leader.respond(next, vec![key(7)], None);
         for other in waits.clone().filter(|other| *other > next) {
-            actions.extend(leader.answer(other, vec![key(7)], None));
+            actions.extend(leader.respond(other, vec![key(7)], None));
         }
         let [(_, run)] = &full_runs(&actions)[..] else { panic!("{actions:?}") };
         assert_eq!((run.batch, delivered(&actions)), (batch(next), vec![]));
@@ -172,8 +172,8 @@ fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout
 fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled() {
     let mut leader = Leader::with_workers(1, 4);
     (0..2).for_each(|sequence| _ = leader.submit(sequence, 1, cached()));
-    leader.answer(0, vec![key(7)], None);
-    leader.answer(1, vec![key(7)], None);
+    leader.respond(0, vec![key(7)], None);
+    leader.respond(1, vec![key(7)], None);
     let tasks = TaskRange::new(0, 1);
     let cancelled = leader.client(FromClient::CancelTasks { batch: batch(0), range: tasks });
     assert_eq!(shared(&cancelled), [(task(0, 0), vec![task(1, 0)])]);
@@ -185,16 +185,16 @@ fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled()
 fn new_leader_does_not_recompute_a_cached_call_that_is_already_running() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 1, cached());
-    leader.answer(0, vec![key(7)], None);
+    leader.respond(0, vec![key(7)], None);
     leader.submit(1, 1, cached());
-    leader.answer(1, vec![key(7)], None);
+    leader.respond(1, vec![key(7)], None);
     let mut leader = leader.succeed();
     assert_eq!(looked_for(&leader.attach(&[])), [], "not before it knows what runs");
     let runs_there = held(attempt(0), batch(0), &[range(0, 1)], &[]);
     let asked = leader.register(1, Resources::cpus(4), vec![runs_there]);
     assert_eq!(looked_for(&asked)[0], (task(0, 0), range(0, 1)), "what runs is asked for first");
-    leader.answer(0, vec![key(7)], None);
-    assert_eq!(runs(&leader.answer(1, vec![key(7)], None)), []);
+    leader.respond(0, vec![key(7)], None);
+    assert_eq!(runs(&leader.respond(1, vec![key(7)], None)), []);
     let ended = leader.finish(1, attempt(0), 0, range(0, 1));
     assert_eq!(shared(&ended), [(task(0, 0), vec![task(1, 0)])]);
 }
@@ -262,7 +262,7 @@ fn result_is_cached_only_if_it_comes_from_the_worker_assigned_to_the_task() {
     for (is_holder, number) in [(true, 0), (false, 0), (true, 9)] {
         let mut leader = Leader::with_workers(2, 4);
         leader.submit(0, 1, cached());
-        let (holder, _, tasks) = runs(&leader.answer(0, vec![key(7)], None))[0];
+        let (holder, _, tasks) = runs(&leader.respond(0, vec![key(7)], None))[0];
         leader.slow = true;
         leader.finish(if is_holder { holder } else { 3 - holder }, attempt(number), 0, tasks);
         let proposed = std::mem::take(&mut leader.proposed);
@@ -326,12 +326,12 @@ fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
     ] {
         let mut leader = Leader::with_workers(1, 4);
         leader.submit(0, 1, cached());
-        leader.answer(0, vec![key(7)], None);
+        leader.respond(0, vec![key(7)], None);
         let (owner, room) = (Some(owner.to_owned()), CacheLimits::NONE);
         let cleared = leader.apply(vec![Command::ReduceCache { owner, which, room, asked: 0 }]);
         leader.step(Event::Applied(cleared));
         leader.submit(1, 1, cached());
-        assert_eq!(runs(&leader.answer(1, vec![key(7)], None)).is_empty(), waits);
+        assert_eq!(runs(&leader.respond(1, vec![key(7)], None)).is_empty(), waits);
     }
 }
 
@@ -363,9 +363,9 @@ fn urgent_call_does_not_wait_for_a_low_priority_duplicate() {
     leader.submit(0, 1, Policy::default());
     let later = Policy { priority: -1, ..cached() };
     leader.submit(1, 2, later);
-    leader.answer(1, vec![key(7), key(8)], None);
+    leader.respond(1, vec![key(7), key(8)], None);
     leader.submit(2, 1, cached());
-    leader.answer(2, vec![key(8)], None);
+    leader.respond(2, vec![key(8)], None);
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(1, 1));
     assert_eq!(explained, Explanation::Shares { with: task(2, 0) });
     let given: Vec<_> = full_runs(&leader.finish(1, attempt(0), 0, range(0, 1)));
@@ -380,10 +380,10 @@ fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() 
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
     leader.submit(1, 5, cached());
-    leader.answer(1, (1..=5).map(key).collect(), None);
+    leader.respond(1, (1..=5).map(key).collect(), None);
     let mut explained = |sequence, keys: &[u8], of| {
         leader.submit(sequence, keys.len() as u32, cached());
-        leader.answer(sequence, keys.iter().copied().map(key).collect(), None);
+        leader.respond(sequence, keys.iter().copied().map(key).collect(), None);
         leader.dispatcher.explain(leader.now, &leader.state, of)
     };
     assert_eq!(explained(2, &[5], task(1, 4)), Explanation::Shares { with: task(2, 0) });
@@ -395,10 +395,10 @@ fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() 
 fn cached_call_does_not_wait_for_an_identical_call_delayed_by_an_n_jobs_limit() {
     let mut leader = Leader::with_workers(1, 4);
     leader.submit(0, 2, Policy { n_jobs: 1, ..cached() });
-    let given = runs(&leader.answer(0, vec![key(1), key(2)], None));
+    let given = runs(&leader.respond(0, vec![key(1), key(2)], None));
     assert_eq!(given.iter().map(|(_, _, range)| *range).collect::<Vec<_>>(), [range(0, 1)]);
     leader.submit(1, 1, cached());
-    let given = full_runs(&leader.answer(1, vec![key(2)], None));
+    let given = full_runs(&leader.respond(1, vec![key(2)], None));
     assert!(given.iter().any(|(_, run)| run.batch == batch(1)), "{given:?}");
 }
 
@@ -408,7 +408,7 @@ fn cached_calls_that_would_deadlock_are_computed_separately() {
     let mut leader = Leader::with_workers(1, 8);
     for (sequence, number) in [(0, 1), (1, 2)] {
         leader.submit(sequence, 1, cached());
-        leader.answer(sequence, vec![key(number)], None);
+        leader.respond(sequence, vec![key(number)], None);
     }
     let mut call_of = |caller: u32, number| {
         let (parent, attempt) = (task(caller, 0), attempt(caller.into()));

@@ -86,7 +86,7 @@ fn batch_submitted_to_a_cancelled_job_is_cancelled() {
     leader.client(FromClient::CancelJob { job: JobId(0), reason: reason.clone() });
     // Whatever is submitted, in whichever way, nothing of it is given out.
     let called = leader.call(1, vec![call(parent, attempt(0), 0)]);
-    assert_eq!(answered(&called).len(), 1, "who has called it need not say it again");
+    assert_eq!(responded(&called).len(), 1, "who has called it need not say it again");
     let mut actions = leader.kept(1, 2, &[]);
     actions.extend(leader.submit(2, 3, Policy::default()));
     actions.extend(called);

@@ -95,7 +95,7 @@ fn equal_memoized_child_calls_run_once_despite_a_leader_change() {
     let brought = vec![running(0, 0), running(1, 1), one_runs];
     leader.register(1, Resources::cpus(4), brought);
     let actions = leader.call(1, vec![memo_call(task(0, 1), 1)]);
-    assert_eq!((answered(&actions).len(), runs(&actions)), (1, vec![]));
+    assert_eq!((responded(&actions).len(), runs(&actions)), (1, vec![]));
     assert_eq!(ends_as(&leader, other), one);
     leader.tell(1, attempt(1), task(0, 1), blocked(&[other]));
     assert_eq!(gives(&leader.done(1, attempt(2), one)), [(1, other)]);

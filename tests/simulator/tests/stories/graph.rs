@@ -251,7 +251,7 @@ fn snapshot_includes_dependency_links() {
 }
 
 #[test]
-fn client_awaiting_a_task_by_id_gets_an_answer_even_if_the_task_is_unknown() {
+fn client_awaiting_a_task_by_id_gets_a_response_even_if_the_task_is_unknown() {
     let mut leader = waiting(&[]);
     let awaited = vec![of(task(0, 0)), of(task(9, 0))];
     assert_eq!(given_to_client(&leader.client(FromClient::Await(awaited.clone()))), []);

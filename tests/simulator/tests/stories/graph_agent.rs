@@ -229,11 +229,11 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     worker.other.clear();
     order(&mut worker, 1, 3, vec![give("ann", &given(task(9, 9)))]);
     assert_eq!(worker.other, [], "nobody here waits for that");
-    let answer = given(child(parent, 0));
-    order(&mut worker, 1, 4, vec![give("eve", &answer)]);
+    let response = given(child(parent, 0));
+    order(&mut worker, 1, 4, vec![give("eve", &response)]);
     assert_eq!(worker.other, [], "nobody here may have that");
-    order(&mut worker, 1, 5, vec![give("ann", &answer)]);
-    let expected = AgentAction::Give { executor: EXECUTOR, given: answer };
+    order(&mut worker, 1, 5, vec![give("ann", &response)]);
+    let expected = AgentAction::Give { executor: EXECUTOR, given: response };
     assert_eq!(worker.other, [expected]);
     hear(&mut worker, ExecutorEvent::Resumed { attempt: attempt(0), index: 0 });
     hear(&mut worker, outcome(0));
@@ -460,13 +460,13 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
     block(&mut worker, parent);
-    let answer = Given { of: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
+    let response = Given { of: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
     worker.other.clear();
-    order(&mut worker, 1, 2, vec![give("ann", &answer)]);
+    order(&mut worker, 1, 2, vec![give("ann", &response)]);
     assert_eq!(worker.other, [], "it is about an earlier try");
     let opened = Order::Opened { batch: child(parent, 0).batch, attempt: attempt(0) };
-    order(&mut worker, 1, 3, vec![opened, give("ann", &answer)]);
-    assert!(worker.other.contains(&AgentAction::Give { executor: EXECUTOR, given: answer }));
+    order(&mut worker, 1, 3, vec![opened, give("ann", &response)]);
+    assert!(worker.other.contains(&AgentAction::Give { executor: EXECUTOR, given: response }));
 }
 
 /// A worker of two slots that has this as well; it runs the tasks of batch 0, one after the other, as attempt 0.
@@ -549,7 +549,7 @@ fn worker_repeats_a_poll_for_a_result_until_a_leader_answers() {
     worker.step(Instant(0), AgentEvent::Connected { term });
     worker.step(Instant(0), AgentEvent::Leader(ToWorker::Registered { term }));
     assert_eq!(looks(&mut worker), 1);
-    // Its answer is lost.
+    // Its response is lost.
     let beats = (1..=2).map(|beat| Instant(0) + Duration::from_millis(250 * beat));
     let again: Vec<usize> = beats
         .map(|now| {

@@ -30,14 +30,14 @@ fn child_call_sent_twice_is_confirmed_twice_but_runs_once() {
     let (mut leader, parent) = with_parent();
     leader.slow = true;
     let calls = || vec![call(parent, attempt(0), 0)];
-    assert_eq!((answered(&leader.call(1, calls())), leader.proposed.len()), (vec![], 1));
+    assert_eq!((responded(&leader.call(1, calls())), leader.proposed.len()), (vec![], 1));
     let first = leader.commit();
     let id = child(parent, 0).batch;
-    assert_eq!(answered(&first), [(1, id, attempt(0))]);
+    assert_eq!(responded(&first), [(1, id, attempt(0))]);
     assert_eq!(given_out(&first), [(id, range(0, 1), attempt(1))], "as the next of its worker");
     leader.call(1, calls());
     let again = leader.commit();
-    assert_eq!(answered(&again), [(1, id, attempt(0))], "the answer may have been lost");
+    assert_eq!(responded(&again), [(1, id, attempt(0))], "the answer may have been lost");
     assert_eq!((runs(&again), leader.state.batches.len()), (vec![], 2));
 }
 
@@ -174,7 +174,7 @@ fn child_call_from_a_finished_task_is_ignored() {
     let (mut leader, parent) = with_parent();
     leader.done(1, attempt(0), parent);
     let actions = leader.call(1, vec![call(parent, attempt(0), 0)]);
-    assert_eq!(answered(&actions).len(), 1, "its worker need not say it again");
+    assert_eq!(responded(&actions).len(), 1, "its worker need not say it again");
     assert_eq!(leader.state.batches.len(), 1);
 }
 
@@ -215,7 +215,7 @@ fn new_leader_learns_of_blocked_tasks_from_their_worker() {
     let next = AttemptId { term: Term(2), number: 0 };
     assert_eq!(given_out(&actions), [(on.batch, range(0, 1), next)], "its slot is free");
     assert_eq!(gives(&leader.done(1, next, on)), [(1, on)]);
-    assert_eq!(answered(&leader.call(1, vec![call(parent, attempt(0), 0)])).len(), 1);
+    assert_eq!(responded(&leader.call(1, vec![call(parent, attempt(0), 0)])).len(), 1);
     leader.done(1, attempt(0), parent);
     leader.attach(&[(batch(0), 0)]);
     leader.acknowledge(0, DONE_WITH_BATCH);
@@ -306,7 +306,7 @@ fn task_cannot_read_the_results_of_another_user() {
         given_out(&given)
     };
     assert_eq!(messages.map(&mut says).concat(), [(hers, range(0, 1), attempt(1))]);
-    let answers = |actions: &[Action]| -> Vec<_> {
+    let responses = |actions: &[Action]| -> Vec<_> {
         let given = orders(actions).into_iter().filter_map(|(_, order)| match order {
             Order::Give { owner, given } => Some((owner.unwrap(), given.of.task)),
             _ => None,
@@ -315,11 +315,11 @@ fn task_cannot_read_the_results_of_another_user() {
     };
     let hers = TaskId { batch: hers, index: 0 };
     let refused = [("eve".to_owned(), anns)];
-    assert_eq!(answers(&leader.tell(1, attempt(1), hers, blocked(&[anns]))), refused);
+    assert_eq!(responses(&leader.tell(1, attempt(1), hers, blocked(&[anns]))), refused);
     let look = FromWorker::Look { owner: "eve".into(), of: of(anns) };
-    assert_eq!(answers(&leader.worker(1, look.clone())), refused);
-    assert_eq!(answers(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
-    assert_eq!(answers(&leader.worker(1, look)), refused);
+    assert_eq!(responses(&leader.worker(1, look.clone())), refused);
+    assert_eq!(responses(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
+    assert_eq!(responses(&leader.worker(1, look)), refused);
     let Located::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else { panic!() };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);
 }

@@ -59,7 +59,7 @@ fn leader_compacts_the_records_of_finished_child_calls_but_keeps_their_results()
 fn rerun_parent_reuses_its_finished_child_calls() {
     let (mut leader, parent, calls) = with_ended_calls();
     let again = leader.call(1, vec![call(parent, attempt(0), 0)]);
-    assert_eq!(answered(&again), [(1, calls[0].batch, attempt(0))]);
+    assert_eq!(responded(&again), [(1, calls[0].batch, attempt(0))]);
     assert_eq!((given_out(&again), is_whole(&leader, calls[0])), (vec![], false));
 }
 

@@ -55,7 +55,7 @@ fn join_token_has_a_use_limit_that_retried_requests_do_not_count_toward() {
     let mut log = Log::default();
     log.add(Role::Worker, 2, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
-    // The answer was lost.
+    // The response was lost.
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
     log.issue("b", "2", Role::Worker, NOW.0).unwrap();
     assert_eq!(log.issue("c", "3", Role::Worker, NOW.0), Err(TrustError::Used));

@@ -1,4 +1,4 @@
-//! What runs now and what it uses, from a worker's samples to the leader's answers.
+//! What runs now and what it uses, from a worker's samples to the leader's responses.
 
 use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent};
 use allhands_common::failure::{Cause, Failed};

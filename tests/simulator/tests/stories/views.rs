@@ -4,7 +4,7 @@ use allhands_common::bulk::Bulk;
 use allhands_common::frame::Message;
 use allhands_common::id::{BatchId, JobId, RequestId, SessionId};
 use allhands_common::policy::{BatchSpec, Policy};
-use allhands_common::wire::admin::{Answer, BATCHES_SHOWN_MAX, JOBS_SHOWN_MAX};
+use allhands_common::wire::admin::{AdminResponse, BATCHES_SHOWN_MAX, JOBS_SHOWN_MAX};
 use allhands_scheduler::Command;
 
 use crate::support::*;
@@ -56,10 +56,10 @@ fn job(number: u64) -> (SessionId, [Command; 2]) {
     (session, [Command::OpenSession { session, owner: long() }, open])
 }
 
-fn fits(answer: &Answer) {
+fn fits(response: &AdminResponse) {
     let mut head = Vec::new();
-    allhands_common::codec::encode(answer, &mut head).unwrap();
-    assert!(head.len() <= Answer::KIND.head_bytes_max() as usize / 2, "{}", head.len());
+    allhands_common::codec::encode(response, &mut head).unwrap();
+    assert!(head.len() <= AdminResponse::KIND.head_bytes_max() as usize / 2, "{}", head.len());
 }
 
 #[test]
@@ -79,12 +79,12 @@ fn view_of_a_job_lists_a_limited_number_of_batches_but_counts_all_in_its_totals(
     // What is not over comes first, in the order of coming.
     let sequence = |at: usize| leader.state.batches[&view.batches[at].batch].sequence;
     assert_eq!((sequence(0), sequence(BATCHES_SHOWN_MAX - 1)), (over, over + 999));
-    fits(&Answer::Job(view));
+    fits(&AdminResponse::Job(view));
 
     let jobs = leader.dispatcher.jobs(&leader.state, None);
     assert_eq!((jobs.jobs.len(), jobs.more), (1, 0));
     assert_eq!(jobs.jobs[0].batches, u64::from(OPENED));
-    fits(&Answer::Jobs(jobs));
+    fits(&AdminResponse::Jobs(jobs));
 }
 
 #[test]
@@ -101,5 +101,5 @@ fn job_list_shows_the_latest_jobs() {
     let ids: Vec<u64> = jobs.jobs.iter().map(|job| job.job.0).collect();
     assert_eq!(ids, (500..all).collect::<Vec<_>>());
     assert!(jobs.jobs.iter().all(|job| (job.batches, job.tasks) == (1, 3)));
-    fits(&Answer::Jobs(jobs));
+    fits(&AdminResponse::Jobs(jobs));
 }

@@ -78,8 +78,8 @@ impl Copies {
         }
     }
 
-    /// Takes a partner's answer.
-    pub(super) fn answered(
+    /// Handles a partner's response to the request to keep a value.
+    pub(super) fn handle_response(
         &mut self,
         now: Instant,
         worker: WorkerId,
@@ -100,7 +100,7 @@ impl Copies {
         }
     }
 
-    /// Stops waiting for the answers of a partner.
+    /// Stops waiting for the responses of a partner.
     pub(super) fn give_up_on(&mut self, worker: WorkerId) {
         let all = self.0.values_mut().flat_map(|queue| &mut queue.waiting);
         all.filter(|one| one.sent_to == Some(worker)).for_each(|one| one.unanswered = 0);
@@ -196,7 +196,7 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         one.sent_to = Some(worker);
-        self.residents.fetcher.expect_answers(now, worker, one.values.len());
+        self.residents.fetcher.expect_responses(now, worker, one.values.len());
         for (id, (bytes, _)) in &one.values {
             let value = Value::new(*id, Some(bytes.clone()));
             let message = ToKeeper::Keep { owner: owner.into(), value };

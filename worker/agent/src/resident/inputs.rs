@@ -69,7 +69,7 @@ impl Agent {
             return self.hand_over(receiver, given, out);
         }
         let Residents { inputs, shelf, fetcher, .. } = &mut self.residents;
-        // The leader repeats its answer as long as a task waits.
+        // The leader repeats its response as long as a task waits.
         if inputs.incomplete.contains_key(&receiver) {
             return;
         }
@@ -86,7 +86,7 @@ impl Agent {
         self.complete_or_wait(receiver, incomplete, out);
     }
 
-    /// Takes the answer of a keeper, or of the leader.
+    /// Handles a value that a replica or the leader has sent.
     pub(super) fn take_input(
         &mut self,
         from: Option<WorkerId>,
@@ -94,7 +94,7 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let Some(Resident { id, .. }) =
-            self.residents.fetcher.answered(from, value.id, value.bytes().is_some())
+            self.residents.fetcher.on_response(from, value.id, value.bytes().is_some())
         else {
             return;
         };

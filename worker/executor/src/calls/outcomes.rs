@@ -106,7 +106,7 @@ pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     }
 }
 
-/// Asks whether the outcome of `promise` exists, and waits for the answer. The task keeps its slot. A task that only polls could
+/// Asks whether the outcome of `promise` exists, and waits for the response. The task keeps its slot. A task that only polls could
 /// starve the call that it polls, so it yields now and then.
 pub fn glance(promise: &Arc<Promise>) {
     Signal::with_own(|signal, waker| {
@@ -124,7 +124,7 @@ pub fn glance(promise: &Arc<Promise>) {
             return;
         }
         let is_open = || promise.settled().is_none();
-        // The leader answers, or the next leader does.
+        // This wait ends: if the leader fails, the next one responds.
         while is_open() && !not_yet.load(Ordering::Relaxed) {
             signal.wait(None);
         }

@@ -112,11 +112,11 @@ impl Functions {
         }
     }
 
-    /// Whether the batch's predicate declines to retry a task that ended with `answer`.
+    /// Whether the batch's predicate declines to retry a task that ended with `result`.
     #[inline]
-    fn is_for_good(&self, codec: u8, answer: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
+    fn is_for_good(&self, codec: u8, result: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
         match (&self.retry_when, Codec::from_byte(codec)) {
-            (Some(Ok(when)), Some(codec)) => judge::is_for_good(*when, codec, answer, out),
+            (Some(Ok(when)), Some(codec)) => judge::is_for_good(*when, codec, result, out),
             _ => false,
         }
     }
@@ -151,7 +151,7 @@ pub(super) fn run(
     // Arrays that an earlier task serialized are not part of this result.
     drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
-    let (answer, named) = named::gather(|| {
+    let (result, named) = named::gather(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment.row(row, &mut strings).ok_or_else(|| {
             damaged("the encoding of the task's arguments is invalid; this is a bug in allhands")
@@ -171,7 +171,7 @@ pub(super) fn run(
         };
         functions.value_of(codec, status, out)
     });
-    conclude(functions, segment.codec(), identity, answer, named, out, names)
+    conclude(functions, segment.codec(), identity, result, named, out, names)
 }
 
 /// Ends a task that cannot be called.
@@ -231,8 +231,8 @@ pub(super) struct Call<'a> {
 }
 
 /// Whether a task was not run, because an argument could not be read.
-pub(super) const fn is_refused(answer: &Result<CallStatus, Cause>) -> bool {
-    matches!(answer, Ok(CallStatus::BadArgument { .. }))
+pub(super) const fn is_refused(result: &Result<CallStatus, Cause>) -> bool {
+    matches!(result, Ok(CallStatus::BadArgument { .. }))
 }
 
 /// Builds a task's outcome from its status, its result in `out`, and the executions that the result refers to.
@@ -241,23 +241,23 @@ pub(super) fn conclude(
     functions: &Functions,
     codec: u8,
     identity: Identity,
-    answer: Result<CallStatus, Cause>,
+    result: Result<CallStatus, Cause>,
     named: Vec<NamedExecution>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
     let arrays = handles::take();
-    // The common case. `answer` is large, so inspecting it in place is faster than moving it.
-    let is_plain = matches!(answer, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
+    // This is the common case. `result` is large, so inspecting it in place is faster than moving it.
+    let is_plain = matches!(result, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
     if is_plain && out.len() <= RESULT_BYTES_SENT {
         return Completion { tag: DONE, named: Vec::new() };
     }
-    let answer = match arrays.is_empty() {
-        true => answer,
-        false => answer.and_then(|status| write_arrays(&arrays, status, identity, names)),
+    let result = match arrays.is_empty() {
+        true => result,
+        false => result.and_then(|status| write_arrays(&arrays, status, identity, names)),
     };
-    let for_good = functions.is_for_good(codec, &answer, out);
-    let tag = match answer {
+    let for_good = functions.is_for_good(codec, &result, out);
+    let tag = match result {
         Ok(CallStatus::Again) => {
             out.clear();
             AGAIN
@@ -390,8 +390,8 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
 
 /// Writes the failure of a task that has no value.
 #[cold]
-fn write_failure(answer: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u8>) -> u16 {
-    let cause = match answer {
+fn write_failure(result: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u8>) -> u16 {
+    let cause = match result {
         Ok(CallStatus::BadArgument { position, message }) => {
             Cause::BadArgument { position, message }
         }

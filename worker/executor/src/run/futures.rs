@@ -75,14 +75,14 @@ pub(super) fn begin(
 fn conclude(
     current: &Current,
     codec: Codec,
-    answer: Result<CallStatus, Cause>,
+    result: Result<CallStatus, Cause>,
     named: Vec<NamedExecution>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
     let load = &current.active().load;
     names.clear();
-    call::conclude(load.functions(), codec.byte(), load.identity(), answer, named, out, names)
+    call::conclude(load.functions(), codec.byte(), load.identity(), result, named, out, names)
 }
 
 impl FutureTask {
@@ -151,8 +151,8 @@ impl FutureTask {
         self.waker.hold();
         let mut was_told = false;
         loop {
-            if let Some((answer, named)) = self.poll(current, out) {
-                return Some(conclude(current, codec, answer, named, out, names));
+            if let Some((result, named)) = self.poll(current, out) {
+                return Some(conclude(current, codec, result, named, out, names));
             }
             let on = current.awaits(&self.waker.executor);
             if on.is_empty() {
@@ -171,8 +171,8 @@ impl FutureTask {
                 (self, was_told) = (future, true);
                 continue;
             }
-            let answer = Err(future.end(why));
-            return Some(conclude(current, codec, answer, Vec::new(), out, names));
+            let result = Err(future.end(why));
+            return Some(conclude(current, codec, result, Vec::new(), out, names));
         }
     }
 
@@ -185,7 +185,7 @@ impl FutureTask {
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
         let functions = current.active().load.functions();
-        let (answer, named) = named::gather(|| {
+        let (result, named) = named::gather(|| {
             let poll = || {
                 let _runtime = driver::runtime().enter();
                 current.polling(|| future.as_mut().poll(&mut context))
@@ -201,7 +201,7 @@ impl FutureTask {
             let ended = arrays.end(ended, call::is_refused);
             Some(ended.flatten().and_then(|status| functions.value_of(*codec, status, out)))
         });
-        Some((answer?, named))
+        Some((result?, named))
     }
 
     /// Suspends the task until one of `on` arrives.

@@ -20,7 +20,7 @@ use allhands_common::net::local;
 use allhands_common::net::place::Place;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
-use allhands_common::wire::admin::{Answer, Blobs, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, Blobs, AdminRequest};
 use allhands_coordinator::{Coordinator, RunError};
 use allhands_server::Durability;
 use allhands_session::holdings::Holdings;
@@ -69,7 +69,7 @@ pub(super) fn content(bytes: usize) -> Vec<u8> {
     content
 }
 
-/// An address at which nobody answers: whatever is served there does not speak QUIC.
+/// An address that never responds, because whatever listens there does not speak QUIC.
 pub(super) fn nobody_listens() -> SocketAddr {
     (LOOPBACK, 9).into()
 }
@@ -169,7 +169,7 @@ impl TestCluster {
     /// Waits until so many workers take tasks.
     pub(super) fn until_workers(&self, many: usize) {
         asking("the leader's answer", async || {
-            let Answer::Status(status) = self.ask(AdminRequest::Status).await? else { return None };
+            let AdminResponse::Status(status) = self.ask(AdminRequest::Status).await? else { return None };
             (status.workers.len() == many).then_some(())
         });
     }
@@ -177,25 +177,25 @@ impl TestCluster {
     /// What the leader knows of blobs, as an operator asks it.
     async fn blobs(&self) -> Option<Blobs> {
         match self.ask(AdminRequest::Blobs).await? {
-            Answer::Blobs(blobs) => Some(blobs),
+            AdminResponse::Blobs(blobs) => Some(blobs),
             _ => None,
         }
     }
 
-    async fn ask(&self, request: AdminRequest) -> Option<Answer> {
+    async fn ask(&self, request: AdminRequest) -> Option<AdminResponse> {
         let identity = identity(&self.authority, Role::Admin, "admin");
         let endpoint = Endpoint::bind_to_dial(identity, &self.places).unwrap();
         for place in self.places.clone() {
             let (endpoint, purpose) = (endpoint.clone(), Purpose::Admin);
             let dialler = Dialler { endpoint, place, purpose, build: "test" };
-            let dialled: Result<(Link<AdminRequest, Answer>, _), _> = dialler.dial().await;
+            let dialled: Result<(Link<AdminRequest, AdminResponse>, _), _> = dialler.dial().await;
             let Ok((link, _connection)) = dialled else { continue };
             let (mut sender, mut receiver) = link.split();
             sender.say(request.clone()).await.unwrap();
             sender.flush().await.unwrap();
             match receiver.hear().await {
-                Ok(Some(Answer::NotLeader { .. })) | Ok(None) | Err(_) => {}
-                Ok(Some(answer)) => return Some(answer),
+                Ok(Some(AdminResponse::NotLeader { .. })) | Ok(None) | Err(_) => {}
+                Ok(Some(response)) => return Some(response),
             }
         }
         None

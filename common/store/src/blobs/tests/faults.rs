@@ -422,7 +422,7 @@ fn store_marks_evicted_chunks_as_missing_even_if_erasing_them_from_disk_fails() 
     whole(&blob, &long);
 }
 
-/// To free gibibytes takes a while, in which a worker has to answer.
+/// Freeing gibibytes takes a while, and a worker must stay responsive meanwhile.
 #[test]
 fn freeing_space_does_not_block_the_store() {
     #[derive(Debug)]

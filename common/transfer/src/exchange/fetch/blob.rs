@@ -17,7 +17,7 @@ pub(super) struct Waiter {
     pub(super) deadline: Instant,
     /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
-    /// The chunks that were stored while the store made room. Its answer may not list them.
+    /// The chunks that were stored while the reservation was in progress. Its result may not list them.
     pub(super) arrived: ChunkSet,
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,

@@ -201,11 +201,11 @@ impl Fetcher {
                 Action::Ask { peer, request, blob: id, chunk, failed: retry.tried.clone() }
             }
         });
-        let load = || PeerLoad { requests: 0, came: 0, heard: now, answered: now };
+        let load = || PeerLoad { requests: 0, came: 0, heard: now, last_response_at: now };
         let load = self.loads.entry(peer).or_insert_with(load);
         if load.requests == load.came {
             // The peer owed nothing until now, so its timeouts start here.
-            (load.heard, load.answered) = (now, now);
+            (load.heard, load.last_response_at) = (now, now);
         }
         load.requests += 1;
         if let Some(blob) = self.blobs.get_mut(&id) {

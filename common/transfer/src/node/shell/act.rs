@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::blob::BlobId;
-use allhands_common::wire::data::{Answer, Ask, FAILED_MAX};
+use allhands_common::wire::data::{DataResponse, Ask, FAILED_MAX};
 use tokio::sync::mpsc;
 
 use super::super::asking::{self, ASKS_MAX, Route};
@@ -82,19 +82,19 @@ impl Shell {
             }
             Action::Redirect { ticket, to } => {
                 let request = ticket.request;
-                let answer = match self.peers.holder(to) {
-                    Some(holder) => Answer::Redirect { request, holder },
-                    None => Answer::Busy { request },
+                let response = match self.peers.holder(to) {
+                    Some(holder) => DataResponse::Redirect { request, holder },
+                    None => DataResponse::Busy { request },
                 };
-                self.answer(ticket.peer, Outgoing { answer, settles: None });
+                self.respond(ticket.peer, Outgoing { response, settles: None });
             }
             Action::Refuse { ticket, why } => {
                 let request = ticket.request;
-                let answer = match why {
-                    Refused::NotHere => Answer::NotHere { request },
-                    Refused::Busy => Answer::Busy { request },
+                let response = match why {
+                    Refused::NotHere => DataResponse::NotHere { request },
+                    Refused::Busy => DataResponse::Busy { request },
                 };
-                self.answer(ticket.peer, Outgoing { answer, settles: None });
+                self.respond(ticket.peer, Outgoing { response, settles: None });
             }
             Action::LookUp { blob, peer } => {
                 // A peer that follows blobs faster than the store can look them up is told only of newly arriving chunks.
@@ -114,8 +114,8 @@ impl Shell {
             }
             Action::Tell { peer, blob, chunks, others } => {
                 let others = others.into_iter().filter_map(|other| self.peers.holder(other));
-                let answer = Answer::Have { blob, chunks, others: others.collect() };
-                self.answer(peer, Outgoing { answer, settles: None });
+                let response = DataResponse::Have { blob, chunks, others: others.collect() };
+                self.respond(peer, Outgoing { response, settles: None });
             }
         }
     }
@@ -185,10 +185,10 @@ impl Shell {
         requester.is_some_and(|(held, link)| held.same_channel(&link))
     }
 
-    /// Puts an answer on the link of a requester, if there still is one.
-    pub(super) fn answer(&mut self, peer: Peer, outgoing: Outgoing) {
-        let Some(answers) = self.requesters.get(&peer) else { return };
-        if answers.try_send(outgoing).is_err() {
+    /// Puts a response on the link of a requester, if there still is one.
+    pub(super) fn respond(&mut self, peer: Peer, outgoing: Outgoing) {
+        let Some(responses) = self.requesters.get(&peer) else { return };
+        if responses.try_send(outgoing).is_err() {
             // The requester does not read. Dropping its queue ends the link, and the exchange forgets it.
             self.requesters.remove(&peer);
             let (inputs, event) = (self.inputs.clone(), Event::RequesterGone { peer });

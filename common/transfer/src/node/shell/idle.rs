@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{HolderLinkError, Shell};
 use crate::exchange::Peer;
 
-/// A connection is closed after one to two of these without an answer. Its keep-alives have then cost as much as a handshake.
+/// The interval between sweeps. A connection is closed after one to two intervals without a response. By then its keep-alives have cost as much as a handshake.
 const SWEEP_EVERY: Duration = Duration::from_millis(1500);
 
 /// Sweeps that spare a new connection. The first request of an overloaded dialler may be late.
@@ -47,7 +47,7 @@ impl Sweeper {
         }
     }
 
-    pub(super) fn note_answer(&mut self, peer: Peer) {
+    pub(super) fn record_response(&mut self, peer: Peer) {
         if let Some(connected) = self.peers.get_mut(&peer) {
             connected.sweeps_left = 1;
         }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use allhands_common::blob::BlobId;
 use allhands_common::chain::chain;
 use allhands_common::net::handshake::Refusal;
-use allhands_common::wire::data::{Answer, Ask, FAILED_MAX, HAVE_OTHERS_MAX, Holder};
+use allhands_common::wire::data::{DataResponse, Ask, FAILED_MAX, HAVE_OTHERS_MAX, Holder};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::super::asking::HolderAnswer;
+use super::super::asking::HolderResponse;
 use super::super::error::FetchError;
 use super::super::jobs::{self, Opened, WriteResult};
 use super::super::pending::{Expecting, Paged, Pending};
@@ -48,8 +48,8 @@ impl Shell {
                 self.undialled.remove(&peer);
                 self.add_expected_holder(peer);
             }
-            Input::Connection { node, answer } => {
-                _ = answer.send(self.peers.connection_with(&node))
+            Input::Connection { node, response } => {
+                _ = response.send(self.peers.connection_with(&node))
             }
             Input::AcceptDirect(applicants) => self.direct = Some(applicants),
             Input::Direct(applicant) => match self.direct.as_ref().map(mpsc::Sender::try_reserve) {
@@ -66,14 +66,14 @@ impl Shell {
                     self.tell(Event::RequesterGone { peer });
                 }
             }
-            Input::Answered { peer, link, answer } => {
+            Input::ResponseReceived { peer, link, response } => {
                 if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
-                    self.sweeper.note_answer(peer);
-                    match answer {
-                        HolderAnswer::Chunk { request, pieces } => {
+                    self.sweeper.record_response(peer);
+                    match response {
+                        HolderResponse::Chunk { request, pieces } => {
                             self.chunk_came(peer, request, pieces)
                         }
-                        HolderAnswer::Other(answer) => self.answered(peer, answer),
+                        HolderResponse::Other(response) => self.on_response(peer, response),
                     }
                 }
             }
@@ -81,7 +81,7 @@ impl Shell {
             Input::ChunkKept { request, blob, chunk, kept } => match kept {
                 WriteResult::Written(()) => self.tell(Event::Stored { request, blob, chunk }),
                 WriteResult::Wrong => self.tell(Event::Wrong { request }),
-                // A late answer: no room is reserved for a chunk that nobody waits for.
+                // A late response: no room is reserved for a chunk that nobody waits for.
                 WriteResult::Failed(_)
                     if self.blobs.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
                 {
@@ -102,9 +102,9 @@ impl Shell {
                 WriteResult::Failed(error) => self.store_failed(blob, error),
             },
             Input::Reserved { want, blob, reserved } => self.reserved(want, blob, reserved),
-            Input::Asked { peer, ask, answers } => self.asked(peer, ask, &answers),
-            Input::RequesterLinkEnded { peer, answers } => {
-                if self.requesters.get(&peer).is_some_and(|held| held.same_channel(&answers)) {
+            Input::Asked { peer, ask, responses } => self.asked(peer, ask, &responses),
+            Input::RequesterLinkEnded { peer, responses } => {
+                if self.requesters.get(&peer).is_some_and(|held| held.same_channel(&responses)) {
                     self.requesters.remove(&peer);
                     self.tell(Event::RequesterGone { peer });
                 }
@@ -113,8 +113,8 @@ impl Shell {
                 let is_asked = self.is_asked_on(ticket.peer, &link);
                 match found {
                     Found::Whole(bytes) if is_asked => {
-                        let answer = Answer::Chunk { request: ticket.request, bytes: bytes.into() };
-                        self.answer(ticket.peer, Outgoing { answer, settles: Some(ticket) });
+                        let response = DataResponse::Chunk { request: ticket.request, bytes: bytes.into() };
+                        self.respond(ticket.peer, Outgoing { response, settles: Some(ticket) });
                     }
                     Found::Absent if is_asked => self.tell(Event::Served { ticket, found: false }),
                     Found::Whole(_) | Found::Absent => {}
@@ -135,13 +135,13 @@ impl Shell {
                     return;
                 }
                 let request = ticket.request;
-                let answer = match page {
+                let response = match page {
                     Some((bytes, ids)) => {
-                        Answer::Manifest { request, bytes, first, ids: ids.into() }
+                        DataResponse::Manifest { request, bytes, first, ids: ids.into() }
                     }
-                    None => Answer::NotHere { request },
+                    None => DataResponse::NotHere { request },
                 };
-                self.answer(ticket.peer, Outgoing { answer, settles: None });
+                self.respond(ticket.peer, Outgoing { response, settles: None });
             }
             Input::Repaired { blob, chunk } => self.repairs.end(blob, chunk),
             Input::LookedUp { blob, peer, chunks } => {
@@ -182,7 +182,7 @@ impl Shell {
         self.tell(Event::Want { want, wanted });
     }
 
-    /// Handles the store's answer to a reservation.
+    /// Handles the store's response to a reservation.
     fn reserved(&mut self, want: Want, blob: BlobId, reserved: Result<Opened, StoreError>) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         match reserved {
@@ -273,11 +273,11 @@ impl Shell {
         });
     }
 
-    fn answered(&mut self, peer: Peer, answer: Answer) {
-        match answer {
-            // The link's reader turns these into `HolderAnswer::Chunk`.
-            Answer::Chunk { request, bytes } => self.chunk_came(peer, request, vec![bytes.bytes]),
-            Answer::Manifest { request, bytes, first, ids } => {
+    fn on_response(&mut self, peer: Peer, response: DataResponse) {
+        match response {
+            // The link's reader turns these into `HolderResponse::Chunk`.
+            DataResponse::Chunk { request, bytes } => self.chunk_came(peer, request, vec![bytes.bytes]),
+            DataResponse::Manifest { request, bytes, first, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
                 let Expecting::Manifest(pages) = &mut pending.part else {
                     return self.tell(Event::Wrong { request: Request(request) });
@@ -314,7 +314,7 @@ impl Shell {
                     }
                 }
             }
-            Answer::Redirect { request, holder } => {
+            DataResponse::Redirect { request, holder } => {
                 if self.requests.take(peer, request).is_none() {
                     return;
                 }
@@ -325,9 +325,9 @@ impl Shell {
                     None => self.tell(Event::Refused { request, why: Refused::NotHere }),
                 }
             }
-            Answer::NotHere { request } => self.refused(peer, request, Refused::NotHere),
-            Answer::Busy { request } => self.refused(peer, request, Refused::Busy),
-            Answer::Have { blob, chunks, mut others } => {
+            DataResponse::NotHere { request } => self.refused(peer, request, Refused::NotHere),
+            DataResponse::Busy { request } => self.refused(peer, request, Refused::Busy),
+            DataResponse::Have { blob, chunks, mut others } => {
                 let Some(awaited) = self.blobs.get(&blob) else {
                     return self.tell(Event::Coming { peer });
                 };
@@ -347,27 +347,27 @@ impl Shell {
         }
     }
 
-    fn asked(&mut self, peer: Peer, ask: Ask, answers: &mpsc::Sender<Outgoing>) {
+    fn asked(&mut self, peer: Peer, ask: Ask, responses: &mpsc::Sender<Outgoing>) {
         if let Ask::Here { addresses } = ask {
             let reachable = !addresses.is_empty();
             self.peers.may_be_dialled(peer, &addresses);
-            self.requesters.insert(peer, answers.clone());
+            self.requesters.insert(peer, responses.clone());
             return self.tell(Event::RequesterConnected { peer, reachable });
         }
         // Ignore a link that was replaced, or that did not start with `Here`.
-        if self.requesters.get(&peer).is_none_or(|held| !held.same_channel(answers)) {
+        if self.requesters.get(&peer).is_none_or(|held| !held.same_channel(responses)) {
             return;
         }
         match ask {
             Ask::Here { .. } => {}
             Ask::Manifest { request, blob, first } => {
                 if self.manifests_read >= MANIFESTS_READ_MAX {
-                    let answer = Answer::Busy { request };
-                    return self.answer(peer, Outgoing { answer, settles: None });
+                    let response = DataResponse::Busy { request };
+                    return self.respond(peer, Outgoing { response, settles: None });
                 }
                 self.manifests_read += 1;
                 let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
-                let (ticket, link) = (Ticket { peer, request }, answers.downgrade());
+                let (ticket, link) = (Ticket { peer, request }, responses.downgrade());
                 self.tasks.spawn(async move {
                     let page = jobs::manifest_page(store, blob, first).await;
                     // Fails only if the loop has ended.

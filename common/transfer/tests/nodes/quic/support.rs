@@ -20,7 +20,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::open_link;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::{LinkReceiver, LinkSender};
-use allhands_common::wire::data::{Answer, Ask, ChunkSet, Holder, Node};
+use allhands_common::wire::data::{DataResponse, Ask, ChunkSet, Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
@@ -279,11 +279,11 @@ impl TestNode {
 }
 
 /// One who asks, on a link of its own.
-pub(crate) async fn asking(connection: &Connection) -> (LinkSender<Ask>, LinkReceiver<Answer>) {
+pub(crate) async fn asking(connection: &Connection) -> (LinkSender<Ask>, LinkReceiver<DataResponse>) {
     let (link, _) = open_link(connection, Purpose::Chunks, "test").await.unwrap();
-    let (mut asks, answers) = link.split();
+    let (mut asks, responses) = link.split();
     say(&mut asks, Ask::Here { addresses: Vec::new() }).await;
-    (asks, answers)
+    (asks, responses)
 }
 
 pub(crate) async fn say(asks: &mut LinkSender<Ask>, ask: Ask) {

@@ -31,7 +31,7 @@ pub(crate) struct Faults {
     pub(crate) loss: f64,
     /// Who sends wrong bytes.
     pub(crate) liars: Vec<usize>,
-    /// Who takes requests and never answers.
+    /// The nodes that accept requests and never respond.
     pub(crate) stalls: Vec<usize>,
     /// Lines of a tenth of a megabyte a second: a chunk takes longer than a silence may.
     pub(crate) slow: bool,
@@ -376,7 +376,7 @@ impl World {
         self.later(sent, Happening::Occurs { at, event: Event::Served { ticket, found } });
         let right = !self.setup.faults.liars.contains(&at);
         let message = Message::Chunk(Request(ticket.request), chunk, right);
-        // As the shell says it of an answer that is on its way.
+        // Report a partly received response, as the shell does.
         let second = Duration::from_secs(1).as_micros() as u64;
         for now in (start + latency + second..arrives).step_by(second as usize) {
             let event = Event::Coming { peer: Peer(at as u32) };

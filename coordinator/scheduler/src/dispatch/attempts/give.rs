@@ -44,7 +44,7 @@ const GIVEN_BYTES: usize = 4 * 30;
 /// Maximum bytes of the outcomes that a range is given, unless its first task takes more.
 const GIVEN_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
-/// Maximum number of failed calls that a range is told of. Further ones count as answered.
+/// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep their outcome and are not made again.
 const FAILED_CALLS_MAX: usize = 4096;
 
 /// How long a task waits before the values of its calls are looked at again.

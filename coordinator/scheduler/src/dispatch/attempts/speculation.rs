@@ -139,8 +139,7 @@ impl AttemptHandler<'_> {
         true
     }
 
-    /// Forgets the originals among `range`, which have ended or are blocked. A blocked one gets no answers, and is cancelled
-    /// like any attempt that the leader does not know.
+    /// Forgets the original runs of the copied tasks in `range`, which have ended or are blocked. A blocked one gets no responses, and is cancelled like any attempt that the leader does not know.
     pub(in crate::dispatch) fn forget_originals(&mut self, id: AttemptId, range: TaskRange) {
         let attempt = self.attempts.by_id.get_mut(&id);
         let Some(attempt) = attempt.filter(|it| it.copied.intersection(range).next().is_some())

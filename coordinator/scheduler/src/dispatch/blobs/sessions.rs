@@ -59,7 +59,7 @@ impl BlobHandler<'_> {
     ) {
         let named = self.name_holders(None, blob.id);
         self.blobs.add_session_want(session, blob, named.is_some());
-        self.answer_session(session, blob.id, named.unwrap_or_default(), out);
+        self.send_holders_to_session(session, blob.id, named.unwrap_or_default(), out);
     }
 
     /// Notifies the sessions that wait for a blob after a holder has appeared.
@@ -71,12 +71,12 @@ impl BlobHandler<'_> {
         for session in waiting {
             if let Some(named) = self.name_holders(None, blob) {
                 self.blobs.add_session_want(session, reference, true);
-                self.answer_session(session, blob, named, out);
+                self.send_holders_to_session(session, blob, named, out);
             }
         }
     }
 
-    fn answer_session(
+    fn send_holders_to_session(
         &mut self,
         session: SessionId,
         blob: BlobId,

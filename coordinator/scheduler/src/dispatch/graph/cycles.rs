@@ -26,7 +26,7 @@ const CYCLE_TASKS_MAX: usize = 1 << 16;
 const VISITED_TASKS_MAX: usize = 1 << 10;
 
 impl Graph {
-    /// Answers all waits of a blocked task that is part of a cycle. It gets that error instead of the outcomes.
+    /// Ends all waits of a blocked task that is part of a cycle. The task gets a cycle error instead of the outcomes.
     pub(super) fn tell_stuck(
         &mut self,
         workers: &mut Workers,
@@ -166,9 +166,9 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Answers blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
-    pub(super) fn answer_again(&mut self, worker: WorkerId, awaited: Awaited) {
-        self.graph.answer_worker(self.workers, self.state, worker, awaited);
+    /// Responds to blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
+    pub(super) fn recheck_worker_wait(&mut self, worker: WorkerId, awaited: Awaited) {
+        self.graph.respond_to_worker(self.workers, self.state, worker, awaited);
         let Some((end, _)) = self.graph.wait_at(self.state, None, awaited) else { return };
         if !self.stays_stuck(end) {
             return;

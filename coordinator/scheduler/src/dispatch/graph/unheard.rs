@@ -66,7 +66,7 @@ impl Unheard {
 }
 
 impl TaskHandler<'_> {
-    /// Answers the waiters whose task is still unknown after their grace. It was forgotten or never existed.
+    /// Responds to the waiters whose task is still unknown after their grace period. The task was forgotten or never existed.
     pub(in crate::dispatch) fn check_unheard(&mut self, now: Instant) {
         while let Some((task, watcher)) = self.graph.unheard.next_over(now) {
             let Some(watchers) = self.graph.watchers.get_mut(&task) else { continue };

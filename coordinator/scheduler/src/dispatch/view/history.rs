@@ -23,7 +23,7 @@ use crate::{Action, Command, State};
 /// Maximum number of batches that are checked for unread results.
 const SAMPLED_MAX: usize = 256;
 
-/// Maximum number of a job's batches that are searched for waiting tasks. More than an answer holds.
+/// Maximum number of a job's batches that are searched for waiting tasks. This is more than one response can hold.
 const LIVE_BATCHES_MAX: usize = 2048;
 
 /// Number of consecutive failures that are decoded one by one. The rest count as copies of the next one.

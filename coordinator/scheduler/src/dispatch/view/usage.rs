@@ -24,7 +24,7 @@ const LIST_HOLDS: Duration = Duration::from_secs(3);
 const STRAGGLER_TIMES: u64 = 5;
 pub(in crate::dispatch) const STRAGGLER_MS_MIN: u64 = 3000;
 
-/// Functions that are told apart: of one job, and in an answer about all jobs.
+/// Maximum number of functions whose usage is tracked for one job.
 const FUNCTIONS_OF_JOB_MAX: usize = 64;
 const FUNCTIONS_SHOWN_MAX: usize = 1000;
 

@@ -106,7 +106,7 @@ impl Workers {
         }
     }
 
-    /// Whether an answer is on its way.
+    /// Whether an outcome has been sent to a worker that has not processed it yet.
     pub(in crate::dispatch) fn was_given(&self, worker: WorkerId, awaited: Awaited) -> bool {
         self.get(&worker).is_some_and(|worker| worker.given.contains_key(&awaited))
     }
@@ -119,7 +119,7 @@ impl Workers {
         }
     }
 
-    /// Notes that the order that was added last answers `of`. Nothing is sent to an absent worker.
+    /// Records that the order that was added last carries the outcome `of`. Does nothing for an absent worker, to which nothing is sent.
     pub(in crate::dispatch) fn note_given(&mut self, id: WorkerId, of: Awaited) {
         if let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) {
             worker.given.insert(of, worker.open_message());

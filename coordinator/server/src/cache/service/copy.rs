@@ -6,7 +6,7 @@ use allhands_common::caching::CacheKey;
 
 use super::Service;
 use crate::cache::table::Page;
-use crate::cache::{Answer, CopiedPage, entry, evict};
+use crate::cache::{ServiceEvent, CopiedPage, entry, evict};
 
 impl Service {
     /// Stores those results of a page that are missing here.
@@ -51,7 +51,7 @@ impl Service {
     /// Tells the loop where copying must continue, if it is not complete.
     pub(super) fn tell_lacks(&mut self) {
         if let Some(Ok(Some(from))) = self.table().map(|table| table.lacks()) {
-            _ = self.answers.send(Answer::Lacks(from));
+            _ = self.events.send(ServiceEvent::Lacks(from));
         }
     }
 }

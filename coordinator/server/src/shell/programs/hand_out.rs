@@ -1,4 +1,4 @@
-//! Answers workers that ask for a stored program.
+//! Serves stored programs to workers.
 //!
 //! The manifest comes with the holders of the chunks: a worker that has asked earlier ([`Tree`](super::tree::Tree)), and the
 //! relay. Only workers that reach neither ask for chunks here.
@@ -49,7 +49,7 @@ impl Shell {
                 if manifest.bytes() > SHORT_PROGRAM_BYTES_MAX {
                     self.name_holders(worker, id);
                 }
-                let message = answer(id, piece, program::encoded(&manifest));
+                let message = piece_response(id, piece, program::encoded(&manifest));
                 return self.links.send_to_worker(worker, message);
             }
             Piece::Chunk(chunk) => chunk,
@@ -64,7 +64,7 @@ impl Shell {
             let out = out.upgrade()?;
             let read = spawn_blocking(move || program::chunk_of(&File::open(path)?, chunk));
             let read = read.await.ok()?.map(|bytes| Bytes::from_owner(UnderWay { bytes, _permit }));
-            out.send(answer(id, piece, read)).ok()
+            out.send(piece_response(id, piece, read)).ok()
         });
     }
 
@@ -81,7 +81,7 @@ impl Shell {
     }
 }
 
-fn answer(program: ProgramId, piece: Piece, read: io::Result<Bytes>) -> ToWorker {
+fn piece_response(program: ProgramId, piece: Piece, read: io::Result<Bytes>) -> ToWorker {
     match read {
         Ok(bytes) => ToWorker::ProgramPiece { program, piece, bytes: bytes.into() },
         Err(error) => {

@@ -418,7 +418,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
 #[tokio::test]
 async fn worker_is_told_to_fetch_the_program_from_a_peer() {
     let (mut rig, id) = with_long_program().await;
-    let first_answer = |rig: &mut Rig, worker| {
+    let first_response = |rig: &mut Rig, worker| {
         let mut heard = register(&mut rig.shell, WorkerId(worker));
         rig.shell.serve_program(WorkerId(worker), id, Piece::Manifest);
         heard.try_recv().unwrap()
@@ -428,10 +428,10 @@ async fn worker_is_told_to_fetch_the_program_from_a_peer() {
         ToWorker::ProgramHolders { program: id, worker, relay: None }
     };
     for (worker, above) in [(10, None), (11, Some(10)), (12, Some(10)), (13, Some(11))] {
-        assert_eq!(first_answer(&mut rig, worker), named(above));
+        assert_eq!(first_response(&mut rig, worker), named(above));
     }
     rig.shell.links.registered.remove(&WorkerId(11));
-    assert_eq!(first_answer(&mut rig, 14), named(Some(10)));
+    assert_eq!(first_response(&mut rig, 14), named(Some(10)));
 }
 
 #[tokio::test]

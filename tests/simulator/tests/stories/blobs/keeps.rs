@@ -93,8 +93,8 @@ fn worker_that_was_given_up_learns_of_released_blobs_when_it_returns() {
 
 /// Whom a session is sent to.
 fn asked(leader: &mut Leader) -> Vec<String> {
-    let answers = sessions::answers(&sessions::ask(leader));
-    answers.concat().into_iter().map(|(holder, _)| holder.node.name).collect()
+    let responses = sessions::responses(&sessions::ask(leader));
+    responses.concat().into_iter().map(|(holder, _)| holder.node.name).collect()
 }
 
 #[test]

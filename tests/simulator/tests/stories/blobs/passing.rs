@@ -43,7 +43,7 @@ fn leader_relays_blobs_to_a_client_that_cannot_reach_workers() {
     let ask = |leader: &mut Leader| leader.client(sessions::request(BLOB, true));
     let actions = ask(&mut leader);
     assert_eq!(passed(&actions), []);
-    assert_eq!(sessions::answers(&actions), [vec![]], "nobody has it");
+    assert_eq!(sessions::responses(&actions), [vec![]], "nobody has it");
     have(&mut leader, 1, true);
     assert_eq!(passed(&ask(&mut leader)), [(Requester::Session(SESSION), vec![holder(1)], 0)]);
 }

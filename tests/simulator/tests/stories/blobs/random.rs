@@ -88,7 +88,7 @@ impl Account {
             let id: u64 = id.strip_prefix("node").unwrap().parse().unwrap();
             self.there.get(&id)
         };
-        for holders in sessions::answers(actions) {
+        for holders in sessions::responses(actions) {
             assert!(self.attached);
             assert_eq!(!holders.is_empty(), self.somebody_for(0) && !self.only_offered());
             assert!(holders.iter().all(|(holder, _)| holder.node.role == Role::Worker));

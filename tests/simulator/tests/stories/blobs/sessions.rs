@@ -22,33 +22,33 @@ pub(super) fn ask_no_more(leader: &mut Leader) -> Vec<Action> {
 }
 
 /// Whom the session is told of.
-pub(super) fn answers(actions: &[Action]) -> Vec<Vec<(Holder, bool)>> {
-    let answers = told(actions).into_iter().filter_map(|message| match message {
+pub(super) fn responses(actions: &[Action]) -> Vec<Vec<(Holder, bool)>> {
+    let responses = told(actions).into_iter().filter_map(|message| match message {
         ToClient::Holders { blob, holders } => {
             assert_eq!(blob, BLOB);
             Some(holders)
         }
         _ => None,
     });
-    answers.collect()
+    responses.collect()
 }
 
 #[test]
 fn client_is_given_only_workers_as_blob_sources() {
     let mut leader = with_workers(2);
     offer(&mut leader);
-    assert_eq!(answers(&ask(&mut leader)), [vec![]], "it can dial no client");
+    assert_eq!(responses(&ask(&mut leader)), [vec![]], "it can dial no client");
     have(&mut leader, 2, true);
-    assert_eq!(answers(&ask(&mut leader)), [vec![(holder(2), true)]]);
+    assert_eq!(responses(&ask(&mut leader)), [vec![(holder(2), true)]]);
 }
 
 #[test]
 fn client_waiting_for_a_blob_is_notified_when_a_source_appears() {
     let mut leader = with_workers(2);
-    assert_eq!(answers(&ask(&mut leader)), [vec![]]);
+    assert_eq!(responses(&ask(&mut leader)), [vec![]]);
     assert_eq!(leader.dispatcher.blobs().blobs[0].wanted_by, 1);
-    assert_eq!(answers(&have(&mut leader, 1, false)), [vec![(holder(1), false)]]);
-    assert_eq!(answers(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new(), "it was told");
+    assert_eq!(responses(&have(&mut leader, 1, false)), [vec![(holder(1), false)]]);
+    assert_eq!(responses(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new(), "it was told");
 }
 
 #[test]
@@ -56,14 +56,14 @@ fn client_is_not_told_of_blob_sources_after_it_stops_asking_or_disconnects() {
     let mut leader = with_workers(1);
     ask(&mut leader);
     ask_no_more(&mut leader);
-    assert_eq!(answers(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new());
+    assert_eq!(responses(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new());
     lose(&mut leader, 1);
     ask(&mut leader);
     leader.step(Event::ClientGone { session: SESSION });
     assert_eq!(leader.dispatcher.blobs().blobs.len(), 0);
     leader.attach(&[]);
-    assert_eq!(answers(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new(), "it has to ask anew");
-    assert_eq!(answers(&ask(&mut leader)), [vec![(holder(1), true)]]);
+    assert_eq!(responses(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new(), "it has to ask anew");
+    assert_eq!(responses(&ask(&mut leader)), [vec![(holder(1), true)]]);
     leader.client(FromClient::Detach);
     lose(&mut leader, 1);
     assert_eq!(leader.dispatcher.blobs().blobs.len(), 0);
@@ -75,9 +75,9 @@ fn new_leader_tells_a_waiting_client_where_a_blob_is_once_its_worker_registers()
     have(&mut leader, 1, true);
     let mut leader = leader.succeed();
     leader.attach(&[]);
-    assert_eq!(answers(&ask(&mut leader)), [vec![]]);
+    assert_eq!(responses(&ask(&mut leader)), [vec![]]);
     let actions = register(&mut leader, 1, &[(BLOB, true)]);
-    assert_eq!(answers(&actions), [vec![(holder(1), true)]]);
+    assert_eq!(responses(&actions), [vec![(holder(1), true)]]);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn lost_worker_is_not_listed_as_a_blob_source() {
     let mut leader = with_workers(1);
     have(&mut leader, 1, true);
     leader.step(Event::WorkerGone { worker: WorkerId(1) });
-    assert_eq!(answers(&ask(&mut leader)), [vec![]]);
+    assert_eq!(responses(&ask(&mut leader)), [vec![]]);
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn begun() -> Leader {
     let (request, name) = (RequestId(1), "sweep.py".into());
     leader.client(FromClient::OpenJob { request, program: program(), name, detached: Some(0) });
     leader.submit_in(JobId(1), 0, 3, of_run("sweep"));
-    assert_eq!(runs(&leader.answer(0, vec![key(1), key(2), key(3)], None)).len(), 1);
+    assert_eq!(runs(&leader.respond(0, vec![key(1), key(2), key(3)], None)).len(), 1);
     leader
 }
 

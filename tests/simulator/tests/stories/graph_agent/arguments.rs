@@ -14,12 +14,12 @@ fn range_waits_for_its_other_arguments_if_the_client_has_dropped_some() {
     let Order::Run(mut both) = run(0, 0, range(0, 4)) else { unreachable!() };
     both.segments = stubs.clone().map(Bulk::from).into();
     order(&mut worker, 1, 1, vec![shared(0, Policy::default()), Order::Run(both)]);
-    let mut answer = |range, segment| {
+    let mut response = |range, segment| {
         let wanted = WantArguments { attempt: attempt(0), batch: batch(0), range };
         let arguments = ToWorker::Arguments(Arguments { wanted, segment });
         worker.step(Instant(0), AgentEvent::Leader(arguments));
         worker.loads.pop_front().map(|(_, load)| load.segments)
     };
-    assert_eq!(answer(ended, Bulk::default()), None);
-    assert_eq!(answer(open, arguments(open).into()), Some(vec![stubs[0].clone(), arguments(open)]));
+    assert_eq!(response(ended, Bulk::default()), None);
+    assert_eq!(response(open, arguments(open).into()), Some(vec![stubs[0].clone(), arguments(open)]));
 }

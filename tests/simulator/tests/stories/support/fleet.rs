@@ -200,7 +200,7 @@ impl Fleet {
 
     /// Obeys the leader, until it says nothing more.
     fn carry(&mut self, actions: Vec<Action>) {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for message in told(&actions) {
             let ToClient::Notes(notes) = message else { continue };
             self.notices.extend(notes.into_iter().filter_map(|note| match note.said {
@@ -215,7 +215,7 @@ impl Fleet {
                     let Some(at) = queued.iter().rposition(|it| it.attempt == attempt) else {
                         break;
                     };
-                    answers.extend(queued.remove(at).map(|call| (worker, call, how.clone())));
+                    responses.extend(queued.remove(at).map(|call| (worker, call, how.clone())));
                 }
             };
             match order {
@@ -227,13 +227,13 @@ impl Fleet {
                 Order::Cancel { attempt } => {
                     give_back(attempt, u32::MAX, RangeEnd::Cancelled);
                     let stopped = running.extract_if(.., |(call, ..)| call.attempt == attempt);
-                    answers.extend(stopped.map(|(call, ..)| (worker, call, RangeEnd::Cancelled)));
+                    responses.extend(stopped.map(|(call, ..)| (worker, call, RangeEnd::Cancelled)));
                 }
                 _ => {}
             }
         }
         let mut actions = Vec::new();
-        for (worker, Call { attempt, index }, how) in answers {
+        for (worker, Call { attempt, index }, how) in responses {
             actions.extend(self.leader.end(worker, attempt, 0, range(index, index + 1), how));
         }
         if !actions.is_empty() {

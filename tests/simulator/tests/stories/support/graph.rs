@@ -103,8 +103,8 @@ pub(crate) fn given_to_client(actions: &[Action]) -> Vec<TaskId> {
     given.flatten().collect()
 }
 
-/// Which calls `actions` answer.
-pub(crate) fn answered(actions: &[Action]) -> Vec<(u64, BatchId, AttemptId)> {
+/// The calls that `actions` respond to.
+pub(crate) fn responded(actions: &[Action]) -> Vec<(u64, BatchId, AttemptId)> {
     let opened = orders(actions).into_iter().filter_map(|(worker, order)| match order {
         Order::Opened { batch, attempt } => Some((worker, batch, attempt)),
         _ => None,

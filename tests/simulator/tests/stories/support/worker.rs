@@ -108,8 +108,7 @@ impl TestWorker {
         self.step(leader.now, AgentEvent::Leader(message));
     }
 
-    /// Carries what `actions` say to this worker, and its answers back, until nothing moves. What was
-    /// done for others on the way.
+    /// Delivers the messages in `actions` to this worker, and its responses to the leader, until none are left. Returns the actions for other recipients.
     pub(crate) fn settle(&mut self, leader: &mut Leader, actions: Vec<Action>) -> Vec<Action> {
         let (mut queue, mut others) = (VecDeque::from(actions), Vec::new());
         loop {

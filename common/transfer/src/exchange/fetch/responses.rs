@@ -39,7 +39,7 @@ impl Fetcher {
         if let Some(peer) = from {
             self.heard(peer, now);
         }
-        // This may be a late answer, for a chunk that has since been requested from another peer.
+        // This may be a late response, for a chunk that has since been requested from another peer.
         let other = self.requests.iter().find(|(_, other)| {
             other.blob == id && matches!(other.piece, BlobPiece::Chunk(asked) if asked == chunk)
         });
