@@ -1,5 +1,4 @@
-//! Arrays as results: each task writes a long walk and leaves it with its worker; other tasks look at all of it there,
-//! and this program reads the end of one.
+//! Arrays as results: each task writes a long random walk and leaves it on its worker. Other tasks read all of it there, and this program reads only the end of one.
 //!
 //! ```text
 //! cargo run --release --example walks

@@ -99,7 +99,7 @@ impl Dev {
 }
 
 fn read(path: impl AsRef<Path>) -> String {
-    // A process may end while it is looked at.
+    // A process may exit while it is being inspected.
     std::fs::read_to_string(path).unwrap_or_default()
 }
 

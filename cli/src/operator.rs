@@ -283,7 +283,7 @@ pub(crate) async fn answering(
     endpoint: &Endpoint,
     coordinators: impl IntoIterator<Item = (CoordinatorId, Place)>,
 ) -> BTreeSet<CoordinatorId> {
-    let looking = coordinators.into_iter().map(|(id, place)| {
+    let probes = coordinators.into_iter().map(|(id, place)| {
         let endpoint = endpoint.clone();
         async move {
             let addresses = place.addresses().await.unwrap_or_default();
@@ -297,7 +297,7 @@ pub(crate) async fn answering(
                 .then_some(id)
         }
     });
-    looking.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
+    probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
 async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<AdminResponse, OneError> {

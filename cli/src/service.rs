@@ -11,13 +11,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
 
 /// The polling interval, unless the watchdog needs a shorter one.
-const LOOK: Duration = Duration::from_secs(1);
-const LOOK_MIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Reports a coordinator's state until it ends. It counts as ready even without a majority: the others may be started only
 /// after it is ready.
 pub(crate) async fn report_coordinator(observer: Observer) {
-    let look = || async {
+    let poll = || async {
         let (health, part) = (observer.health().await, observer.part());
         let status = match (health, part.leader) {
             (Err(why), _) => format!("waits: {why}"),
@@ -27,16 +27,16 @@ pub(crate) async fn report_coordinator(observer: Observer) {
         };
         observer.is_responsive().await.then_some((true, status))
     };
-    report(look).await;
+    report(poll).await;
 }
 
 /// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
 pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
-    let look = || async {
+    let poll = || async {
         let standing = standing(&ask).await?;
         Some((standing.has_joined, standing.to_string()))
     };
-    report(look).await;
+    report(poll).await;
 }
 
 /// Asks a worker's loop for its state. `None` if it has ended.
@@ -46,18 +46,18 @@ pub(crate) async fn standing(ask: &mpsc::Sender<oneshot::Sender<Standing>>) -> O
     standing.await.ok()
 }
 
-/// Polls `look` for readiness and a status text, and reports them, until it returns `None`.
-async fn report<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> L) {
+/// Calls `poll` regularly for readiness and a status text, and reports them, until it returns `None`.
+async fn report<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
     let watchdog = sd_notify::watchdog_enabled();
-    let mut looks = interval(watchdog.map_or(LOOK, |within| (within / 3).clamp(LOOK_MIN, LOOK)));
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(watchdog.map_or(POLL_INTERVAL, |within| (within / 3).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut told = (false, String::new());
     loop {
-        looks.tick().await;
-        let Some(seen) = look().await else { return };
+        ticks.tick().await;
+        let Some(seen) = poll().await else { return };
         let mut news = Vec::from_iter(watchdog.map(|_| NotifyState::Watchdog));
         if seen.0 && !told.0 {
             news.push(NotifyState::Ready);

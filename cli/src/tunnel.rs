@@ -11,8 +11,8 @@ use anyhow::Context;
 use tokio::net::unix::pipe::{Receiver, Sender};
 use tokio::time::sleep;
 
-/// How often it looks whether `allhands down` has removed the command.
-const LOOK: Duration = Duration::from_millis(500);
+/// How often to check whether `allhands down` has removed this executable.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let command = std::env::current_exe().context("cannot find the path of this executable")?;
@@ -22,7 +22,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         let output = Sender::from_owned_fd_unchecked(without_blocking(io::stdout())?)?;
         let removed = async {
             while command.exists() {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {

@@ -119,12 +119,12 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)
         };
-        let (ask, looks) = mpsc::channel(1);
+        let (ask, status_requests) = mpsc::channel(1);
         if let Some(address) = command.http {
             health::start(address, ask.clone()).await?;
         }
         tokio::spawn(service::report_worker(ask));
-        let config = config(&command, scratch.path(), blobs, plane, looks)?;
+        let config = config(&command, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
@@ -145,7 +145,7 @@ fn config(
     scratch: &Path,
     blobs: Blobs,
     plane: Plane,
-    looks: mpsc::Receiver<oneshot::Sender<Standing>>,
+    status_requests: mpsc::Receiver<oneshot::Sender<Standing>>,
 ) -> anyhow::Result<Config> {
     let boot = BootId(random::bytes().context("cannot get random bytes from the system")?);
     let agent = AgentConfig {
@@ -188,7 +188,7 @@ fn config(
         plane: Some(plane),
         alone_max: command.leave_after,
         idle_timeout: command.idle_timeout,
-        looks,
+        status_requests,
         slots: None,
     })
 }

@@ -72,7 +72,7 @@ impl Detached {
         self.left = true;
         while let Some(_coming) = self.settle(PATIENCE)? {
             // Keep waiting only while a leader answers: a leader would report a transfer that has failed.
-            self.cluster.session().look_at_job(PATIENCE).map_err(unknown)?;
+            self.cluster.session().job_summary(PATIENCE).map_err(unknown)?;
         }
         Ok(self.job)
     }
@@ -178,7 +178,7 @@ impl Job {
     /// # Errors
     /// No leader has answered within 30 s, or the session has ended.
     pub fn progress(&self) -> Result<Progress> {
-        let summary = self.cluster.session().look_at_job(PATIENCE).map_err(unknown)?;
+        let summary = self.cluster.session().job_summary(PATIENCE).map_err(unknown)?;
         Ok(Progress {
             done: summary.ended,
             failed: summary.failed,

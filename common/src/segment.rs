@@ -12,8 +12,7 @@
 //!           layout = 0: tasks x arity x u32 ends;  layout = 1, 2: arity x u32 lengths
 //!           payload: the strings, task by task;  layout = 2: those of one task, which are all tasks'
 //! ```
-//! Integers are little-endian. The codec byte says how user values in the strings are encoded. The
-//! cluster looks at it only to recognise a [stub].
+//! Integers are little-endian. The codec byte says how user values in the strings are encoded. The cluster reads it only to recognise a [stub].
 
 pub mod stub;
 mod tag;

@@ -1,8 +1,6 @@
 //! A sorted map and set that are quick to compile.
 //!
-//! The standard B-tree takes half a second to compile for each pair of key and value types, and the machines have over a hundred.
-//! These behave alike, in the same order, with a quarter of the code. The entries are in a list of sorted chunks. A look-up is
-//! two binary searches. A change moves entries within one chunk, and seldom the list.
+//! The standard B-tree takes half a second to compile for each pair of key and value types, and the state machines use over a hundred pairs. These types have the same behaviour and order, with a quarter of the code. The entries are in a list of sorted chunks. A lookup is two binary searches. An update moves entries within one chunk, and only rarely changes the list.
 //!
 //! A B-tree is a fifth faster up to a thousand entries, and two to three times as fast at a million. So it remains where each
 //! range or each of millions of tasks costs an entry, and in the state, whose maps are public.

@@ -178,8 +178,7 @@ impl Map {
         let map = this.get();
         let start = std::ptr::with_exposed_provenance_mut(map.address);
         let (bytes, readonly) = (map.bytes as isize, c_int::from(map.private.is_none()));
-        // SAFETY: the interpreter gives a view to fill. The view holds `this`, which keeps the bytes mapped, and Rust never
-        // looks at those that may be written.
+        // SAFETY: the interpreter passes a valid view to fill. The view holds `this`, which keeps the bytes mapped, and Rust never reads bytes that Python may write.
         match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, bytes, readonly, flags) }
         {
             0 => Ok(()),

@@ -102,8 +102,7 @@ impl Delayed {
     }
 }
 
-/// The function and arguments of a call that [`delayed`] has made. In the stable ABI each count of a reference and each look at a
-/// subclass is a function call.
+/// The function and arguments of a call that [`delayed`] has made. It borrows and matches exact types, because in the stable ABI each reference count update and each subclass check is a function call.
 #[inline]
 pub(crate) fn parts_of<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<Parts<'a, 'py>> {
     let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;

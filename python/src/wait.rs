@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 
 use crate::error::{of_cluster, refusal};
 
-/// How often a program that waits looks for Ctrl-C.
+/// How often a waiting program checks for Ctrl-C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(50);
 
 /// The shortest pause between two polls.
@@ -29,7 +29,7 @@ pub(crate) fn interruptible<T: Send>(
     in_steps(py, timeout, if is_executor() { Duration::MAX } else { SIGNALS_EVERY }, wait)
 }
 
-/// Like [`interruptible`], looking for signals after each `step`.
+/// Like [`interruptible`], but checks for signals after each `step`.
 pub(crate) fn in_steps<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
@@ -46,7 +46,7 @@ pub(crate) fn in_steps<T: Send>(
             return Ok(result);
         }
         if let Some(sleep) = sleep {
-            // A short wait stays short, and a long one looks seldom.
+            // The pause grows with the time waited, so a short wait ends promptly and a long one polls rarely.
             let pause = (begun.elapsed() / 8).clamp(PAUSE_MIN, SIGNALS_EVERY).min(left);
             sleep.call1(py, (pause.as_secs_f64(),))?;
         }

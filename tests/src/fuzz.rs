@@ -1,5 +1,4 @@
-//! What reads bytes from elsewhere, as functions of any bytes. They panic where the product would, or where it would go on with
-//! what is not so. `cargo fuzz` looks for such bytes (`tests/fuzz/`); the tests try some of them.
+//! Fuzz targets: each feeds arbitrary bytes to code that parses external input. It panics if the product panics or accepts invalid data. `cargo fuzz` searches for such bytes (`tests/fuzz/`), and the tests try a sample.
 
 mod corpus;
 mod files;
@@ -130,7 +129,7 @@ pub fn segments(bytes: &[u8]) {
     assert_eq!(segment.runs().map(|(_, range)| range.len()).sum::<u32>(), tasks);
     for task in (0..tasks).take(100).chain(tasks.checked_sub(1)) {
         let mut strings = [&[][..]; ARITY_MAX];
-        // Columns are looked at when they are needed, because headers alone are cheap to check.
+        // Columns are validated only on use, because headers alone are cheap to check.
         _ = (segment.value(task), segment.names(task), segment.description(task));
         if segment.row(task, &mut strings).is_some() {
             let one = segment.slice(TaskRange::new(task, task + 1));

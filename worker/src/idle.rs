@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest pause between two looks.
-const LOOK: Duration = Duration::from_millis(500);
+/// The longest pause between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a worker stays after its last blob has gone. The worker that took the blob may have begun to drain meanwhile, and
 /// then the leader gives it back.
@@ -39,23 +39,23 @@ pub(crate) struct Idle {
     led: Instant,
     busy: Instant,
     tied: Instant,
-    looked: Instant,
+    checked_at: Instant,
     wish: Wish,
 }
 
 impl Idle {
     pub(crate) fn new(timeout: Duration, alone_max: Duration, now: Instant) -> Self {
         let (alone_max, wish) = (alone_max.max(timeout), Wish::Stay);
-        Self { timeout, alone_max, led: now, busy: now, tied: now, looked: now, wish }
+        Self { timeout, alone_max, led: now, busy: now, tied: now, checked_at: now, wish }
     }
 
-    pub(crate) fn next_look(&self) -> Instant {
-        self.looked + LOOK
+    pub(crate) fn next_check_at(&self) -> Instant {
+        self.checked_at + CHECK_INTERVAL
     }
 
     /// Returns the wish if it has changed.
-    pub(crate) fn look(&mut self, tie: Tie, now: Instant) -> Option<Wish> {
-        self.looked = now;
+    pub(crate) fn check(&mut self, tie: Tie, now: Instant) -> Option<Wish> {
+        self.checked_at = now;
         match tie {
             Tie::NoLeader => (self.busy, self.tied) = (now, now),
             Tie::Tasks => (self.led, self.busy, self.tied) = (now, now, now),
@@ -80,11 +80,11 @@ mod tests {
     use super::*;
 
     /// The changes of the wish, with a timeout of 10 s and 60 s without a leader.
-    fn wishes(looks: &[(u64, Tie)]) -> Vec<(u64, Wish)> {
+    fn wishes(checks: &[(u64, Tie)]) -> Vec<(u64, Wish)> {
         let (start, seconds) = (Instant::now(), Duration::from_secs);
         let mut idle = Idle::new(seconds(10), seconds(60), start);
-        let look = |(at, tie): &(u64, Tie)| Some((*at, idle.look(*tie, start + seconds(*at))?));
-        looks.iter().filter_map(look).collect()
+        let check = |(at, tie): &(u64, Tie)| Some((*at, idle.check(*tie, start + seconds(*at))?));
+        checks.iter().filter_map(check).collect()
     }
 
     #[test]

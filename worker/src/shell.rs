@@ -71,7 +71,7 @@ pub struct Config {
     /// After so long without a task it leaves by itself.
     pub idle_timeout: Option<Duration>,
     /// Requests for the worker's status.
-    pub looks: mpsc::Receiver<oneshot::Sender<Standing>>,
+    pub status_requests: mpsc::Receiver<oneshot::Sender<Standing>>,
     /// Changes the number of slots of an embedded cluster.
     pub slots: Option<watch::Receiver<u32>>,
 }
@@ -133,7 +133,7 @@ pub async fn run(
         plane,
         alone_max,
         idle_timeout,
-        looks,
+        status_requests,
         slots,
     } = config;
     pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| RunError::System(error.into()))?;
@@ -188,7 +188,7 @@ pub async fn run(
         alone_until: None,
         idle: idle_timeout
             .map(|timeout| Idle::new(timeout, alone_max, tokio::time::Instant::now())),
-        looks,
+        status_requests,
         slots,
         began: tokio::time::Instant::now(),
         keep_until: None,
@@ -243,7 +243,7 @@ struct Shell {
     alone_until: Option<tokio::time::Instant>,
     /// `None` without an idle timeout, and once the worker drains.
     idle: Option<Idle>,
-    looks: mpsc::Receiver<oneshot::Sender<Standing>>,
+    status_requests: mpsc::Receiver<oneshot::Sender<Standing>>,
     slots: Option<watch::Receiver<u32>>,
     began: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
@@ -272,8 +272,8 @@ impl Shell {
             }
             let deadline = self.agent.next_deadline();
             let deadline = deadline.map(|at| self.began + Duration::from_micros(at.0));
-            let look = self.idle.as_ref().map(Idle::next_look);
-            let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until, look];
+            let idle_check = self.idle.as_ref().map(Idle::next_check_at);
+            let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until, idle_check];
             self.meter.advance(self.agent.wants_samples(), || self.pool.subjects());
             let deadline = deadlines.into_iter().flatten().chain(self.meter.due()).min();
             let event = tokio::select! {
@@ -294,7 +294,7 @@ impl Shell {
                     allow_files_for(slots);
                     Some(AgentEvent::Slots(slots))
                 }
-                Some(responder) = self.looks.recv() => {
+                Some(responder) = self.status_requests.recv() => {
                     // The requester may be gone.
                     _ = responder.send(self.standing());
                     None
@@ -310,7 +310,7 @@ impl Shell {
             }
             let mut events: Vec<AgentEvent> = event.into_iter().collect();
             self.gather(&mut events);
-            events.extend(self.look_at_idleness());
+            events.extend(self.check_idleness());
             if self.handle(events).is_break() || !self.refusals.is_empty() {
                 break;
             }
@@ -325,7 +325,7 @@ impl Shell {
         AgentEvent::Drain
     }
 
-    fn look_at_idleness(&mut self) -> Option<AgentEvent> {
+    fn check_idleness(&mut self) -> Option<AgentEvent> {
         let idle = self.idle.as_mut()?;
         let tie = match self.session.has_leader() {
             false => Tie::NoLeader,
@@ -333,7 +333,7 @@ impl Shell {
             true if self.blobs.is_awaited() => Tie::Data,
             true => Tie::Nothing,
         };
-        Some(match idle.look(tie, tokio::time::Instant::now())? {
+        Some(match idle.check(tie, tokio::time::Instant::now())? {
             Wish::Stay => AgentEvent::Leaving(false),
             Wish::HandOver => {
                 tracing::info!(

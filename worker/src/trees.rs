@@ -221,9 +221,9 @@ impl Trees {
         let path = variable(DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
         let (stamp, user) =
             (variable(DIRECTORY_STAMP)?.to_owned(), self.users.of(&spawn.owner).ok()?);
-        let look =
+        let check =
             move || Directory { is_shared: stamp::is_path_shared(&stamp, &path, user), path };
-        Some(blocking(look).await)
+        Some(blocking(check).await)
     }
 
     /// The place in `lease`, which `find` gives unless another executor has been first.

@@ -103,8 +103,8 @@ pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<(
 fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         operator(dir, &read_plan(dir)?, ADMIN)?.ask(&AdminRequest::Dismiss).await?;
-        // A pool learns it at its next look.
-        tokio::time::sleep(3 * scale::LOOK).await;
+        // Give the pools time to notice, which they do at their next poll.
+        tokio::time::sleep(3 * scale::POLL_INTERVAL).await;
         Ok(())
     })
 }

@@ -34,8 +34,8 @@ use census::{Census, DIGITS};
 /// Stands for the script's path in the command.
 const PLACEHOLDER: &str = "{script}";
 
-/// The pause between two looks at the cluster. Tasks count if they wait at two in a row.
-pub(crate) const LOOK: Duration = Duration::from_millis(500);
+/// The interval between two polls of the cluster. Tasks count as demand only if they are waiting at two consecutive polls.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Pauses after starts that fail, one after the other.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
@@ -76,7 +76,7 @@ struct Pool<'a> {
     running: BTreeMap<String, (Child, Option<TokenId>)>,
     /// The slots and the memory of a worker. They are endless until one was seen, so the first starts alone.
     size: (u32, u64),
-    /// At the last look.
+    /// The demand at the last poll.
     demand: Demand,
     paused_until: Instant,
     /// After the next failure.
@@ -93,8 +93,8 @@ impl Pool<'_> {
         ));
         let mut alone_since = None;
         loop {
-            sleep(LOOK).await;
-            match self.look().await {
+            sleep(POLL_INTERVAL).await;
+            match self.poll().await {
                 Ok(ControlFlow::Continue(())) => alone_since = None,
                 Ok(ControlFlow::Break(())) => {
                     say(format_args!(
@@ -128,7 +128,7 @@ impl Pool<'_> {
         Ok(Census::take(&self.command.pool, self.command.idle_timeout, tokens, &status, now()))
     }
 
-    async fn look(&mut self) -> anyhow::Result<ControlFlow<()>> {
+    async fn poll(&mut self) -> anyhow::Result<ControlFlow<()>> {
         let census = self.census().await?;
         for (id, name) in &census.joined {
             self.settle(*id, name).await?;

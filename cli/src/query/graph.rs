@@ -34,7 +34,7 @@ impl Display for Graph<'_> {
                 Relation::Child => "dashed",
                 Relation::Argument if is_handle => "dotted",
                 Relation::Argument => "solid",
-                // The leader's record has none, and a job looks the same from the history.
+                // Only the history has these edges. Skip them, so that a job's graph is the same as from the leader's record.
                 Relation::Returned => continue,
             };
             let theirs = nodes.range(name_in(&nodes, to)..TaskId { index: to.index + tasks, ..to });

@@ -99,7 +99,7 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
     with_operator(query, async |operator| {
         let until = Instant::now() + RETRY_FOR;
         let judged = loop {
-            let (status, members) = look(operator).await?;
+            let (status, members) = fetch_status_and_members(operator).await?;
             match judge(&status, &members, names) {
                 Err(AskError::NotSafe { .. }) if Instant::now() < until => sleep(PAUSE).await,
                 judged => break judged,
@@ -117,7 +117,7 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
     })
 }
 
-async fn look(operator: &Operator) -> Result<(Status, Members), AskError> {
+async fn fetch_status_and_members(operator: &Operator) -> Result<(Status, Members), AskError> {
     match (operator.ask(&AdminRequest::Status).await?, operator.ask(&AdminRequest::Members).await?) {
         (AdminResponse::Status(status), AdminResponse::Members(members)) => Ok((status, members)),
         _ => Err(AskError::Unexpected),

@@ -39,9 +39,9 @@ pub(super) fn check_ids(
         tracing::warn!("with this {flag}, the tasks of some identities will fail: {cause}");
         break;
     }
-    let may_not_look =
+    let lacks_ptrace =
         |own: rustix::thread::CapabilitySets| !own.effective.contains(CapabilitySet::SYS_PTRACE);
-    if is_other && capabilities(None).is_ok_and(may_not_look) {
+    if is_other && capabilities(None).is_ok_and(lacks_ptrace) {
         tracing::warn!(
             "the worker lacks CAP_SYS_PTRACE, so with {flag} the daemons of a cancelled task survive, and memory that forks \
              share counts for each; add it to CapabilityBoundingSet= of its unit, or use `docker run --cap-add SYS_PTRACE`"

@@ -131,7 +131,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
         plane: Some(plane),
         alone_max: std::time::Duration::ZERO,
         idle_timeout: None,
-        looks: mpsc::channel(1).1,
+        status_requests: mpsc::channel(1).1,
         slots: None,
     }
 }

@@ -190,7 +190,7 @@ fn worker_that_could_run_no_task_names_the_flag_at_its_start() {
 }
 
 #[test]
-fn worker_warns_if_it_may_not_look_at_its_tasks_which_its_unit_allows() {
+fn worker_warns_without_cap_sys_ptrace_which_its_unit_grants() {
     let needed = CapabilitySet::SYS_PTRACE | CapabilitySet::SETPCAP;
     if !capabilities(None).unwrap().effective.contains(needed) {
         return skip("needs root, for CAP_SYS_PTRACE and CAP_SETPCAP");

@@ -1,6 +1,4 @@
-//! Real processes for tests: the binary itself, and clusters of it. Everything that was started is ended,
-//! by its id, when its handle is dropped. Nothing sleeps for a fixed time: what is awaited is looked at
-//! until it is there, or a generous bound has passed.
+//! Real processes for tests: the binary itself, and clusters of it. Each process is killed, by its id, when its handle is dropped. Nothing sleeps for a fixed time: conditions are polled until they hold, or until a generous timeout.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};

@@ -57,7 +57,7 @@ pub(crate) struct Attachment {
     /// Batches being read.
     reading: SortedMap<BatchId, Inbox>,
     /// Whether the caller waits for the job's summary.
-    looks: bool,
+    wants_summary: bool,
     /// Why the job was refused or lost.
     refused: Option<String>,
     /// Coordinators that have the program.
@@ -130,7 +130,7 @@ impl Client {
         self.job = JobState::Open(job);
         self.finish_job_request();
         self.send_job_cancel(out);
-        self.look(out);
+        self.send_summary_request(out);
         if self.config.purpose.opens_detached() {
             let name = self.config.name.clone();
             out.push(Action::JobOpen(AttachedJob { job, name, batches: Vec::new() }));
@@ -174,7 +174,7 @@ impl Client {
 
     /// Ends the batches that are being read or waiting to be read.
     fn end_attachment(&mut self, end: &End, out: &mut Vec<Action>) {
-        self.attachment.looks = false;
+        self.attachment.wants_summary = false;
         let reading = core::mem::take(&mut self.attachment.reading).into_iter();
         let open = reading.filter(|(_, inbox)| !inbox.over).map(|(batch, _)| batch);
         for batch in open.chain(core::mem::take(&mut self.attachment.waiting)) {
@@ -184,7 +184,7 @@ impl Client {
 
     /// When the session stops waiting for a leader's response about a detached job.
     pub(crate) fn attachment_gives_up_at(&self) -> Option<Instant> {
-        let waits = self.attachment.looks
+        let waits = self.attachment.wants_summary
             || !self.attachment.reading.is_empty()
             || self.job == JobState::Asked;
         let attaches = self.config.purpose != Purpose::Own && self.attachment.refused.is_none();
@@ -269,7 +269,7 @@ impl Client {
         if !open.is_empty() {
             self.send(peer, FromClient::Read(open), out);
         }
-        self.look(out);
+        self.send_summary_request(out);
     }
 
     /// Queues these batches for reading.
@@ -338,22 +338,22 @@ impl Client {
     }
 
     /// Asks for the job's summary.
-    pub(crate) fn want_look(&mut self, out: &mut Vec<Action>) {
-        self.attachment.looks = true;
-        self.look(out);
+    pub(crate) fn request_summary(&mut self, out: &mut Vec<Action>) {
+        self.attachment.wants_summary = true;
+        self.send_summary_request(out);
     }
 
-    fn look(&mut self, out: &mut Vec<Action>) {
+    fn send_summary_request(&mut self, out: &mut Vec<Action>) {
         if let (true, Some(peer), JobState::Open(job)) =
-            (self.attachment.looks, self.leader, self.job)
+            (self.attachment.wants_summary, self.leader, self.job)
         {
-            self.send(peer, FromClient::LookAtJob(job), out);
+            self.send(peer, FromClient::PollJob(job), out);
         }
     }
 
     /// Notes that the job's summary has arrived.
-    pub(crate) const fn looked(&mut self) {
-        self.attachment.looks = false;
+    pub(crate) const fn on_summary_received(&mut self) {
+        self.attachment.wants_summary = false;
     }
 
     /// Sends the job's cancel, if the caller has cancelled it.

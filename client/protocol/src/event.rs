@@ -131,7 +131,7 @@ pub enum Event {
     /// Stop reading the attached job.
     StopReading,
     /// Ask for the job's summary.
-    LookAtJob,
+    RequestJobSummary,
     /// Cancel the job.
     CancelJob {
         /// Shown to the user.

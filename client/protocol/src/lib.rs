@@ -321,7 +321,7 @@ impl Client {
             Event::Unwant { blob } => self.unwant(blob, out),
             Event::Read { batches } => self.read(batches, out),
             Event::StopReading => self.stop_reading(),
-            Event::LookAtJob => self.want_look(out),
+            Event::RequestJobSummary => self.request_summary(out),
             Event::CancelJob { reason } => {
                 self.ended_job.get_or_insert(reason);
                 self.send_job_cancel(out);

@@ -51,7 +51,7 @@ impl Client {
             }
             ToClient::HasProgram(program) => self.program_held(peer, program, out),
             ToClient::JobSeen(summary) => {
-                self.looked();
+                self.on_summary_received();
                 out.push(Action::JobSeen(summary));
             }
             ToClient::Appended(batches) => {

@@ -57,7 +57,7 @@ impl Session {
     /// No response arrives in time, the cache reports a failure, or the session has ended.
     pub fn ask_cache(&self, request: CacheRequest, patience: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
-            // The leader looks for a hit once more when its call is in the log. It would run what it does not find then.
+            // The leader checks the cache again when a call is committed. Wait for that, or it would run calls whose results this request has removed.
             self.wait_for_hits(HITS_PATIENCE);
         }
         let asked = Instant::now();

@@ -24,10 +24,10 @@ use persistence::Persistence;
 pub use persistence::Unplaced;
 
 /// The first pause between checks whether the whole job has ended.
-const LOOK_FIRST: Duration = Duration::from_millis(2);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 
-/// The longest such pause. Each check makes the leader look at every batch.
-const LOOK_LAST: Duration = Duration::from_millis(250);
+/// The longest pause between those checks. Each check makes the leader scan every batch.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Callers' requests about the session's job, and the responses.
 #[derive(Debug, Default)]
@@ -277,10 +277,10 @@ impl Session {
     ///
     /// # Errors
     /// No response arrives in time.
-    pub fn look_at_job(&self, patience: Duration) -> Result<JobSummary, Unknown> {
+    pub fn job_summary(&self, patience: Duration) -> Result<JobSummary, Unknown> {
         self.tell_of_job(|table| {
             table.seen = None;
-            table.events.push(Event::LookAtJob);
+            table.events.push(Event::RequestJobSummary);
         });
         self.detached.wait(Some(patience), |table| table.seen.clone())
     }
@@ -295,10 +295,10 @@ impl Session {
             return Ok(());
         }
         // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
-        let mut pause = LOOK_FIRST;
-        while self.look_at_job(PATIENCE)?.open > 0 {
+        let mut pause = POLL_INTERVAL_MIN;
+        while self.job_summary(PATIENCE)?.open > 0 {
             match self.detached.wait(Some(pause), |_| None::<()>) {
-                Err(Unknown::Late) => pause = (2 * pause).min(LOOK_LAST),
+                Err(Unknown::Late) => pause = (2 * pause).min(POLL_INTERVAL_MAX),
                 Err(why) => return Err(why),
                 Ok(()) => {}
             }

@@ -154,7 +154,7 @@ pub(super) fn start(
         plane: None,
         alone_max: Duration::ZERO,
         idle_timeout: None,
-        looks: mpsc::channel(1).1,
+        status_requests: mpsc::channel(1).1,
         slots: Some(slots),
     };
     let (client, clients_end) = Channel::pair();

@@ -308,14 +308,14 @@ async fn obtain(
 
 /// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as `Ok(Err(_))`.
 async fn complete(mut received: Received) -> Result<Result<Arc<Received>, Received>, FetchError> {
-    let looked = spawn_blocking(move || {
+    let checked = spawn_blocking(move || {
         Ok(match received.complete()?.is_some() {
             true => Ok(Arc::new(received)),
             false => Err(received),
         })
     });
-    match looked.await {
-        Ok(looked) => looked,
+    match checked.await {
+        Ok(checked) => checked,
         Err(panic) => std::panic::resume_unwind(panic.into_panic()),
     }
 }

@@ -33,7 +33,7 @@ pub(super) enum Arrival {
     Given(Given, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, End),
-    /// What tasks have looked for, which their outcomes must not overtake.
+    /// The lookups of tasks, which must be checked before their outcomes are delivered.
     Lookups(Vec<Lookup>),
 }
 

@@ -154,16 +154,16 @@ impl OnWorkers for RemoteArray {
     }
 }
 
-/// Calls `look` with the array `id` of `cluster`. Returns `None` if this process has no handle on it.
+/// Calls `inspect` with the array `id` of `cluster`. Returns `None` if this process has no handle on it.
 fn with_remote<R>(
     cluster: ClusterId,
     id: &BlobId,
-    look: impl FnOnce(&RemoteArray) -> R,
+    inspect: impl FnOnce(&RemoteArray) -> R,
 ) -> Option<R> {
     let mapping = mapping::remote(cluster, id)?;
     let Origin::Remote(remote) = mapping.origin() else { return None };
     let remote: &dyn Any = &**remote;
-    remote.downcast_ref().map(look)
+    remote.downcast_ref().map(inspect)
 }
 
 /// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has no handle on it.

@@ -119,7 +119,7 @@ pub async fn run(session: Arc<Session>, beginning: Beginning) {
     while shell.end.is_none() {
         tokio::select! {
             () = shell.session.bell.notified() => {
-                shell.look();
+                shell.poll_callers();
                 shell.step();
             }
             Some(event) = links.recv() => {
@@ -228,7 +228,7 @@ impl Shell {
     }
 
     /// Turns the callers' changes into events.
-    fn look(&mut self) {
+    fn poll_callers(&mut self) {
         let mut state = self.session.state();
         let notes = std::mem::take(&mut state.notes);
         let offers = std::mem::take(&mut state.offers);

@@ -70,7 +70,7 @@ struct Table {
     open: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
-    /// The loop was already woken, or will look when its pause ends.
+    /// Whether the loop was already woken, or will poll when its pause ends.
     noted: bool,
     pause_ends: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.

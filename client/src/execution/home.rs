@@ -20,7 +20,7 @@ use crate::cluster::Cluster;
 use crate::entered;
 use crate::error::{Error, ErrorKind};
 
-/// The home of a handle whose cluster was unknown when it was decoded. It looks for a session again on each use.
+/// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches for a session again on each use.
 #[derive(Debug)]
 struct Nowhere;
 

@@ -213,15 +213,15 @@ fn send_some(
     source: &mut dyn Source,
     window: Window,
 ) -> Result<Option<Pause>, Reason> {
-    if run.look() {
+    if run.poll_finished() {
         run.seal();
         return Ok(None);
     }
     while let Some(mut next) = calls.next(source) {
-        let is_stopped = if run.looks_up(&next) {
+        let is_stopped = if run.needs_lookup(&next) {
             let ahead = run.given - run.seen as usize;
             let room = window.tasks.map_or(usize::MAX, |tasks| tasks.saturating_sub(ahead));
-            run.give_looked_up(next, room, Wanted::End, &mut || calls.next(source))? > 0
+            run.append_after_lookup(next, room, Wanted::End, &mut || calls.next(source))? > 0
         } else {
             let last = run.given == 0 && calls.left(source) == Some(0);
             run.give(&mut next, last)? == Added::Stopped

@@ -324,9 +324,9 @@ impl OnCluster {
                 self.run.seal();
                 return false;
             };
-            let unsent = if self.run.outcomes.run.looks_up(&next) {
+            let unsent = if self.run.outcomes.run.needs_lookup(&next) {
                 self.run
-                    .give_looked_up(next, &mut || calls.is_ready().then(|| calls.next(source))?)
+                    .append_after_lookup(next, &mut || calls.is_ready().then(|| calls.next(source))?)
             } else {
                 let last = self.run.appended() == 0 && calls.left(source) == Some(0);
                 self.run.give(&mut next, last).map(|added| usize::from(added == Added::Stopped))

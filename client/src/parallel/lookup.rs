@@ -22,9 +22,9 @@ pub(super) const LOOKUP_CALLS_MAX: usize = 4096;
 const LOOKUP_BYTES_MAX: usize = 1 << 20;
 
 impl Run {
-    /// Whether `call` must go through [`give_looked_up`](Self::give_looked_up).
+    /// Whether `call` must go through [`append_after_lookup`](Self::append_after_lookup).
     #[inline]
-    pub(super) fn looks_up(&mut self, call: &Call) -> bool {
+    pub(super) fn needs_lookup(&mut self, call: &Call) -> bool {
         let keys = self.keys.as_mut().zip(self.backend.cluster());
         call.judged().is_some() || keys.is_some_and(|(keys, cluster)| keys.earlier.exist(cluster))
     }
@@ -42,7 +42,7 @@ impl Run {
     /// Sends `first`, and calls from `more` until they are `room` or the inbox has what is `wanted`. Returns how many were
     /// not sent, because the run is over.
     #[cold]
-    pub(super) fn give_looked_up(
+    pub(super) fn append_after_lookup(
         &mut self,
         first: Call,
         room: usize,

@@ -520,7 +520,7 @@ impl Run {
     }
 
     /// Updates the count of ended tasks, and releases their data. Returns whether the call is over.
-    pub(super) fn look(&mut self) -> bool {
+    pub(super) fn poll_finished(&mut self) -> bool {
         self.seen = self.inbox.mail().finished;
         self.release_ended();
         self.is_over()

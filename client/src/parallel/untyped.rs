@@ -187,14 +187,14 @@ impl UntypedRun {
         self.outcomes.run.give_counted(call).inspect(|added| self.note(*added))
     }
 
-    /// As [`Run::give_looked_up`], until the window is full or an outcome has arrived.
-    pub(super) fn give_looked_up(
+    /// As [`Run::append_after_lookup`], until the window is full or an outcome has arrived.
+    pub(super) fn append_after_lookup(
         &mut self,
         first: Call,
         more: &mut dyn FnMut() -> Option<Call>,
     ) -> Result<usize, Reason> {
         let room = self.room();
-        let unsent = self.outcomes.run.give_looked_up(first, room, Wanted::Outcome, more)?;
+        let unsent = self.outcomes.run.append_after_lookup(first, room, Wanted::Outcome, more)?;
         self.note(if unsent > 0 { Added::Stopped } else { Added::Yes });
         Ok(unsent)
     }

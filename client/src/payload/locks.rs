@@ -32,7 +32,7 @@ const POINTERS: [&str; 7] = [
     "alloc::sync::Weak<",
 ];
 
-/// The addresses of names of types that need no further look.
+/// A cache of the type names that need no further check, identified by address and length.
 static HARMLESS: [AtomicUsize; 512] = [const { AtomicUsize::new(0) }; 512];
 
 thread_local! {
@@ -53,9 +53,9 @@ pub(crate) fn sending<R>(write: impl FnOnce() -> R) -> R {
     write()
 }
 
-/// Looks at the type of a value that is being written. This runs for every field, so it costs one comparison.
+/// Checks the type of a value that is being written. This runs for every field, so a known type costs only one comparison.
 #[inline]
-pub(super) fn look_at(type_name: &'static str) {
+pub(super) fn check_type(type_name: &'static str) {
     // Numbers have no path.
     if type_name.len() > "usize".len() {
         // One name may be the beginning of another.

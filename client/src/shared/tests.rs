@@ -154,7 +154,7 @@ fn array_handles_can_be_created_and_dropped_concurrently() {
         for _ in 0..4 {
             scope.spawn(|| {
                 for _ in 0..2_000 {
-                    // Maps of the same content: each is dropped while another thread looks through them.
+                    // Each map of the same content is dropped while another thread searches the maps.
                     let other = Shared::<[u64]>::open(_file.path()).unwrap();
                     let found: Shared<[u64]> = decode(Codec::Bincode, &bytes).unwrap();
                     assert_eq!((found[0], other[9]), (8, 9));

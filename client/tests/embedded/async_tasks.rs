@@ -244,16 +244,16 @@ fn time_awaiting_other_tasks_does_not_count_toward_timeout() {
 
 /// Awaits what somebody else has asked for before: a callback, on a thread of its own.
 #[allhands::task]
-async fn awaits_after_another(looked: PathBuf) -> Result<u64, Failure> {
+async fn awaits_after_another(polled: PathBuf) -> Result<u64, Failure> {
     let first = add::submit(1, 2)?;
     let late = add::delayed(3, 4).delay(Duration::from_millis(500)).submit()?;
-    let (theirs, file) = (late.clone(), looked.clone());
+    let (theirs, file) = (late.clone(), polled.clone());
     first.on_done(move |_| {
         theirs.done();
         tally(&file);
     });
     let sum = first.await?;
-    while counted(&looked) == 0 {
+    while counted(&polled) == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     Ok(sum + late.await?)

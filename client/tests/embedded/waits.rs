@@ -1,4 +1,4 @@
-//! Tasks that wait with a timeout, for the first of several, or only look: on one slot, which others have meanwhile.
+//! Tests of tasks that wait with a timeout, wait for the first of several calls, or only poll. There is one slot, which other tasks use meanwhile.
 
 use std::path::Path;
 use std::time::Duration;
@@ -178,7 +178,7 @@ fn task_resumes_when_the_awaited_result_arrives_even_if_all_cores_are_busy() {
     std::fs::write(&open, "").unwrap();
 }
 
-/// Looks at what has ended long ago, and waits for nothing.
+/// Polls executions that have already ended, without waiting.
 #[allhands::task]
 #[expect(clippy::disallowed_methods, reason = "it is to have its slot for a while")]
 fn looks(ended: Vec<Execution<u64>>, waiting: &Path, begun: &Path) -> u64 {
@@ -211,7 +211,7 @@ fn task_that_polls_finished_tasks_does_not_give_up_its_core() {
     assert_eq!(next.result().unwrap(), 1);
 }
 
-/// Looks, and does nothing else, until its own calls have ended.
+/// Only polls, without ever waiting, until its own calls have ended.
 #[allhands::task]
 fn turns(depth: u64) -> Result<u64, Failure> {
     if depth == 0 {

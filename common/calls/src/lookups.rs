@@ -1,5 +1,4 @@
-//! What tasks on other machines have looked for. Their executor reports each *lookup*, and their program compares it with what it
-//! has itself: only a difference is worth a warning.
+//! The files and variables that tasks on other machines have tried to access. Their executor reports each *lookup*. Their program compares it with its own machine, and warns only of differences.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -33,7 +32,7 @@ pub enum Kind {
     Written,
     /// The task has searched a directory. The detail is the pattern.
     Searched,
-    /// The executor cannot see all that tasks look for. The path is the program's directory, and the detail says why.
+    /// The executor cannot observe all lookups of its tasks. The path is the program's directory, and the detail says why.
     Unseen,
     /// The task has opened a library by its name, and has not got this file.
     Library,

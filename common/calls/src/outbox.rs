@@ -72,7 +72,7 @@ struct Feed {
     sealed: bool,
     seal_taken: bool,
     consumed: u32,
-    /// Bytes consumed since the session last looked.
+    /// The bytes consumed since the session last took the changes.
     consumed_bytes: usize,
     cancel: Option<String>,
     /// No further task will run.

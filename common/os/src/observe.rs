@@ -46,11 +46,11 @@ pub type Observer = fn(Call<'_>);
 /// Where a function has which argument, from 0.
 #[derive(Clone, Copy)]
 enum Shape {
-    Look {
+    Check {
         path: usize,
     },
     /// The path follows the descriptor of the directory that it is relative to.
-    LookAt {
+    CheckAt {
         path: usize,
     },
     /// The flags come after the path.
@@ -122,10 +122,10 @@ pub fn start(observer: Observer, of_files: bool) -> bool {
         c"dlopen" => Shape::Load,
         c"getenv" => Shape::Variable,
         c"access" c"eaccess" c"euidaccess" c"chdir" c"remove" c"unlink" c"realpath" c"__realpath_chk"
-        c"readlink" c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Look { path: 0 },
-        c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Look { path: 1 },
-        c"faccessat" c"fstatat" c"fstatat64" c"readlinkat" c"statx" c"unlinkat" => Shape::LookAt { path: 1 },
-        c"__fxstatat" c"__fxstatat64" => Shape::LookAt { path: 2 },
+        c"readlink" c"stat" c"stat64" c"lstat" c"lstat64" => Shape::Check { path: 0 },
+        c"__xstat" c"__xstat64" c"__lxstat" c"__lxstat64" => Shape::Check { path: 1 },
+        c"faccessat" c"fstatat" c"fstatat64" c"readlinkat" c"statx" c"unlinkat" => Shape::CheckAt { path: 1 },
+        c"__fxstatat" c"__fxstatat64" => Shape::CheckAt { path: 2 },
         c"open" c"open64" c"__open_2" c"__open64_2" => Shape::Open,
         c"openat" c"openat64" c"__openat_2" c"__openat64_2" => Shape::OpenAt,
         c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Stream,
@@ -209,8 +209,8 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         }
     };
     match shape {
-        Shape::Look { path } => observer(Call::Checks(string(path)?)),
-        Shape::LookAt { path } => path_at(path, &|path| observer(Call::Checks(path)))?,
+        Shape::Check { path } => observer(Call::Checks(string(path)?)),
+        Shape::CheckAt { path } => path_at(path, &|path| observer(Call::Checks(path)))?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
         Shape::Stream => match string(1)? {

@@ -20,10 +20,10 @@ use libc::{c_int, c_long};
 use rustix::process::Pid;
 
 /// Asks for a stack. A process without a handler ignores it.
-pub const LOOK: c_int = libc::SIGWINCH;
+pub const DUMP_SIGNAL: c_int = libc::SIGWINCH;
 
 /// The same, and the thread never goes on: its process is about to be killed. A real-time signal that libraries leave alone.
-pub const LAST_LOOK: c_int = 59;
+pub const FINAL_DUMP_SIGNAL: c_int = 59;
 
 pub const BEGUN: u8 = 1;
 pub const ENDED: u8 = 0;
@@ -47,7 +47,7 @@ pub fn path(socket: &Path) -> PathBuf {
 /// Installs the signal handlers, which write into `file`. Only the first call counts. Returns the descriptor that is written to.
 pub fn install_handlers(file: File, describe: Option<Describe>) -> RawFd {
     let (file, _) = OUTPUT.get_or_init(|| {
-        for signal in [LOOK, LAST_LOOK] {
+        for signal in [DUMP_SIGNAL, FINAL_DUMP_SIGNAL] {
             // SAFETY: the handler has the right signature, and in this process makes only system calls. `signal` restarts the
             // calls that it interrupts.
             unsafe { libc::signal(signal, handle as extern "C" fn(c_int) as libc::sighandler_t) };
@@ -80,7 +80,7 @@ extern "C" fn handle(signal: c_int) {
         Some((file, None)) => _ = rustix::io::write(file, &[ENDED]),
         None => {}
     }
-    if signal == LAST_LOOK {
+    if signal == FINAL_DUMP_SIGNAL {
         loop {
             rustix::event::pause();
         }

@@ -154,7 +154,7 @@ pub enum FromClient {
     /// of the client's own batches. Resent after each attach. At most [`crate::limit::READING_MAX`] in total.
     Read(Vec<(BatchId, u32)>),
     /// Asks for the progress of an attached job. Answered by [`ToClient::JobSeen`].
-    LookAtJob(JobId),
+    PollJob(JobId),
     /// Cancels a job. Its unfinished tasks end as `Cancelled`.
     CancelJob {
         job: JobId,
@@ -292,7 +292,7 @@ impl Carries for FromClient {
             | Self::Unawait(_)
             | Self::AttachJob { .. }
             | Self::Read(_)
-            | Self::LookAtJob(_)
+            | Self::PollJob(_)
             | Self::CancelJob { .. }
             | Self::CancelGroup { .. }
             | Self::Keep { .. }
@@ -420,7 +420,7 @@ pub enum ToClient {
         /// Whether another `JobAttached` follows with more batches.
         more: bool,
     },
-    /// The response to [`FromClient::LookAtJob`].
+    /// The response to [`FromClient::PollJob`].
     JobSeen(JobSummary),
     /// This coordinator has stored the program durably.
     HasProgram(ProgramId),

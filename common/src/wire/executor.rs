@@ -97,7 +97,7 @@ pub enum ToExecutor {
     Opened { batches: u32 },
     /// A started task was cancelled. The executor notifies the task.
     Cancel { task: Begun },
-    /// The response to [`FromExecutor::Look`] if the outcome does not exist yet.
+    /// The response to [`FromExecutor::Poll`] if the outcome does not exist yet.
     NotYet { of: Awaited },
 }
 
@@ -211,7 +211,7 @@ pub enum FromExecutor {
     /// From now on the executor reads its socket while tasks run, so they can be notified of cancellation.
     Hears,
     /// A task polls for an outcome without blocking. Answered by [`ToExecutor::Give`] or [`ToExecutor::NotYet`], if at all.
-    Look { of: Awaited },
+    Poll { of: Awaited },
     /// A task of a [recorded](Common::recorded) batch starts. `text` is its function and arguments.
     Begins { task: Begun, text: String },
     /// A task that is about to block may have threads, and asks that no other task starts here until it ends. `is_needed` says
@@ -352,7 +352,7 @@ impl Carries for FromExecutor {
             | Self::Hears
             | Self::Begins { .. }
             | Self::Reserve { .. }
-            | Self::Look { .. }
+            | Self::Poll { .. }
             | Self::Watch { .. }
             | Self::CancelJob { .. }
             | Self::Cancel { .. } => {}

@@ -33,9 +33,8 @@ pub const COPY: &str = "copy";
 /// The field that marks a warning about a task's surroundings. A program shows one warning for each value.
 pub const ABOUT: &str = "allhands.about";
 
-/// The field that marks a list of what a task has looked for. Only its program can tell whether that is worth a warning.
-/// The value is a random number that names the executor, a space, and how many such lists that has sent before.
-pub const LOOKED_FOR: &str = "allhands.looked_for";
+/// The field that marks a list of a task's lookups. Only the program can tell whether they are worth a warning. The value is the executor's random id, a space, and the number of such lists that the executor has sent before.
+pub const LOOKUPS_FIELD: &str = "allhands.looked_for";
 
 /// A [`TaskMessage`] and its sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +61,7 @@ impl Note {
 
     /// Whether it is a [finding](crate::findings).
     pub fn is_finding(&self) -> bool {
-        self.field(ABOUT).chain(self.field(LOOKED_FOR)).next().is_some()
+        self.field(ABOUT).chain(self.field(LOOKUPS_FIELD)).next().is_some()
     }
 
     /// About how much room it takes.

@@ -111,7 +111,7 @@ pub enum FromWorker {
         of: Vec<Awaited>,
     },
     /// A task polls for an outcome without blocking. Answered by [`Order::Give`] or [`Order::NotYet`]. Never resent.
-    Look {
+    Poll {
         /// The owner of the task's executor.
         owner: String,
         of: Awaited,
@@ -347,7 +347,7 @@ impl Carries for FromWorker {
             | Self::WantArguments(_)
             | Self::Measured(_)
             | Self::Tree(..)
-            | Self::Look { .. }
+            | Self::Poll { .. }
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}
             Self::Submit(children) => {
@@ -539,7 +539,7 @@ pub enum Order {
     LetGo { blobs: Vec<BlobId> },
     /// The stored results and resident values of these tasks are no longer needed.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// The response to [`FromWorker::Look`] if the outcome does not exist yet.
+    /// The response to [`FromWorker::Poll`] if the outcome does not exist yet.
     NotYet { of: Awaited },
     /// Follows the `Run` of a range that is meant for so many slots. Without it, idle slots steal their shares.
     Spread { attempt: AttemptId, slots: u32 },

@@ -90,8 +90,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
     match listener::serve(listener, tls, router(site).merge(open), Limits::USUAL).await {}
 }
 
-/// Serves the pages of a user's programs without a cluster, on loopback, until the process ends. `announce` gets the link that
-/// logs in: other users of the machine may not look.
+/// Serves the dashboard for a user's local programs, on loopback, until the process ends. `announce` receives the login link. A login is required so that other users of the machine cannot view the pages.
 ///
 /// # Errors
 /// There is no port, or no random bytes.

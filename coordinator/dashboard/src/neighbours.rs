@@ -8,7 +8,7 @@ use allhands_history::{Run, Stored};
 
 use crate::site::{Site, Viewer};
 
-/// Limit on the finished jobs that are looked at, the newest first.
+/// Limit on the finished jobs that are considered, newest first.
 const FINISHED_MAX: usize = 1000;
 
 /// Limit on the running jobs that are read. Each is a request to the leader.

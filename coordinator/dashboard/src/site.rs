@@ -37,7 +37,7 @@ pub(crate) enum Source {
 pub(crate) struct Site {
     source: Source,
     pub(crate) address: SocketAddr,
-    /// Whether anybody may look without a login.
+    /// Whether anybody may view the pages without a login.
     pub(crate) is_open: bool,
     pub(crate) logins: Secrets,
     readers: Arc<Semaphore>,

@@ -1,4 +1,4 @@
-//! The history of a cluster: what its jobs did, for people who look later.
+//! The history of a cluster: a record of what its jobs did, for later inspection.
 //!
 //! ```text
 //! core loop ── summaries, details ──► History ──► journal: files that only grow ◄──► the other coordinators

@@ -7,7 +7,7 @@ use allhands_common::wire::history::Summary;
 use crate::run::Run;
 use crate::tracks::Tracks;
 
-/// When another job had slots, in the time of the job that is looked at.
+/// The intervals in which another job occupied slots, on the time axis of the job being viewed.
 #[derive(Debug)]
 pub struct Neighbour {
     /// `None` if the viewer may not know it.

@@ -224,8 +224,8 @@ impl Dispatcher {
             Event::Client { session, owner, message } => {
                 self.handle_client(now, state, session, owner, message, out);
             }
-            Event::LookedUp { batch, range, keys, found } => {
-                self.task_handler(state).looked_up(
+            Event::CacheResponse { batch, range, keys, found } => {
+                self.task_handler(state).on_lookup_response(
                     now,
                     LookupResponse { batch, range, keys: &keys, found: &found },
                     out,

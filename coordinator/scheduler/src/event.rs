@@ -28,7 +28,7 @@ pub enum Event {
         message: FromClient,
     },
     /// The cache has answered an `Action::LookUp`, or the first part of it.
-    LookedUp {
+    CacheResponse {
         batch: BatchId,
         /// The tasks answered: a prefix of those asked about. The shell looks up the rest without another action.
         range: TaskRange,

@@ -245,7 +245,7 @@ impl std::fmt::Debug for Responder {
 #[derive(Debug)]
 pub(crate) enum ServiceEvent {
     /// The response to a [`Request::LookUp`].
-    LookedUp(LookedUp),
+    LookedUp(LookupResult),
     /// Results need `blobs`, and no longer need `no_more`.
     Needed { blobs: Vec<BlobRef>, no_more: Vec<BlobId> },
     /// Results after this key remain to be copied from other coordinators.
@@ -256,7 +256,7 @@ pub(crate) enum ServiceEvent {
 
 /// The response to a [`Request::LookUp`].
 #[derive(Debug)]
-pub(crate) struct LookedUp {
+pub(crate) struct LookupResult {
     pub(crate) batch: BatchId,
     /// The tasks that were looked up: a prefix of the requested range.
     pub(crate) range: TaskRange,
@@ -325,7 +325,7 @@ impl Cache {
     }
 
     /// Queues a range for lookup. The rest of a partly answered lookup goes `first`.
-    pub(crate) fn look_later(&mut self, batch: BatchId, range: TaskRange, first: bool) {
+    pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, first: bool) {
         match first {
             true => self.later.push_front((batch, range)),
             false => self.later.push_back((batch, range)),
@@ -333,7 +333,7 @@ impl Cache {
     }
 
     /// The next queued range, unless too many lookups are unanswered.
-    pub(crate) fn next_to_look_for(&mut self) -> Option<(BatchId, TaskRange)> {
+    pub(crate) fn next_lookup(&mut self) -> Option<(BatchId, TaskRange)> {
         if self.asked >= ASKED_MAX {
             return None;
         }
@@ -341,7 +341,7 @@ impl Cache {
     }
 
     /// Drops queued lookups when this node steps down. The next leader repeats them.
-    pub(crate) fn stop_looking(&mut self) {
+    pub(crate) fn clear_lookups(&mut self) {
         self.later.clear();
     }
 

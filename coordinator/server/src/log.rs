@@ -117,7 +117,7 @@ pub enum CoreRequest {
     },
 }
 
-/// Bytes of one `Apply`: bounds what the core decodes before it looks at its other events.
+/// Maximum bytes in one `Apply`. It bounds how much the core decodes before it handles its other events.
 pub const APPLY_BYTES_MAX: usize = 8 << 20;
 /// Entries of one `Apply`.
 pub const APPLY_ENTRIES_MAX: usize = 256;

@@ -270,7 +270,7 @@ impl Shell {
                 self.step();
                 self.propose_waiting().await?;
                 // Proposing may have made room for more cache lookups.
-                if !self.look_for_more() {
+                if !self.start_queued_lookups() {
                     break;
                 }
             }
@@ -499,7 +499,7 @@ impl Shell {
         self.trust_waiters.clear();
         self.events.clear();
         self.cache.waiting.clear();
-        self.cache.stop_looking();
+        self.cache.clear_lookups();
         self.links.dismiss_attached();
     }
 

@@ -41,7 +41,7 @@ impl Compactor {
         let mut rewriting = true;
         loop {
             tick.tick().await;
-            let done = self.look(&mut asked, &mut purged).await;
+            let done = self.compact_if_due(&mut asked, &mut purged).await;
             if let Err(error) = done {
                 tracing::info!(cause = %error, "Raft has stopped compacting its log");
                 return;
@@ -52,7 +52,7 @@ impl Compactor {
         }
     }
 
-    async fn look(&self, asked: &mut Option<u64>, purged: &mut Option<u64>) -> io::Result<()> {
+    async fn compact_if_due(&self, asked: &mut Option<u64>, purged: &mut Option<u64>) -> io::Result<()> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         metrics.running_state.map_err(|fatal| io::Error::other(describe(&fatal)))?;
         let snapshot = metrics.snapshot.map(|id| id.index);

@@ -90,7 +90,7 @@ pub enum MembershipError {
         /// Who leads, if known.
         leader: Option<NodeId>,
     },
-    /// The leader was deposed meanwhile; look at the membership and ask again.
+    /// The leader was deposed meanwhile. Check the membership, and retry if necessary.
     #[error(
         "cannot tell whether the membership change will take effect: the leader changed before it was committed"
     )]

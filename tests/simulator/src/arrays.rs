@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Applies a leader's message to the worker's store.
-    pub(crate) fn look_at_arrays(&mut self, number: usize, message: &ToWorker) {
+    pub(crate) fn observe_array_orders(&mut self, number: usize, message: &ToWorker) {
         if !self.has_arrays {
             return;
         }
@@ -148,7 +148,7 @@ impl World {
             }
             ToWorker::Orders { orders, .. } => {
                 for order in orders {
-                    self.look_at_order(number, order, &mut come);
+                    self.observe_order(number, order, &mut come);
                 }
             }
             _ => {}
@@ -173,7 +173,7 @@ impl World {
         self.tell_of_arrays(number, come, gone);
     }
 
-    fn look_at_order(&mut self, number: usize, order: &Order, come: &mut Vec<(BlobRef, bool)>) {
+    fn observe_order(&mut self, number: usize, order: &Order, come: &mut Vec<(BlobRef, bool)>) {
         let has_it = |blob: &BlobRef| {
             self.workers.iter().any(|worker| worker.arrays.here.contains_key(&blob.id))
         };

@@ -353,7 +353,7 @@ impl World {
             self.seek(number)?;
         }
         let at = self.now + self.rng.skewed(MS..250 * MS);
-        self.plan(self.attach_looks_at(number, at), Happening::ClientActs(number));
+        self.plan(self.next_attach_step_at(number, at), Happening::ClientActs(number));
         Ok(())
     }
 

@@ -527,7 +527,7 @@ impl Oracle {
                 Cause::Unplaceable { .. } => {
                     let able =
                         self.machines.iter().filter(|has| policy.resources.fits(has)).count();
-                    // While the able workers are away, it looks as if there were none.
+                    // While the workers that can run the task are disconnected, none seems to exist.
                     able == 0 || !calm && able < self.machines.len()
                 }
                 Cause::Abandoned => !policy.idempotent && (!calm || model.bereaved),

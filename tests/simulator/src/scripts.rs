@@ -18,7 +18,7 @@ use super::world::{Happening, World};
 use super::{Violation, truth};
 
 /// Per mille of waits before which a task polls for the outcomes.
-const LOOKS: u32 = 200;
+const POLL_PER_MILLE: u32 = 200;
 
 /// The progress of a running task of a graph.
 #[derive(Debug)]
@@ -115,8 +115,8 @@ impl World {
                         awaited.iter().copied().filter(|of| !act.seen.contains_key(of)).collect();
                     if !missing.is_empty() && (*all || missing.len() == awaited.len()) {
                         act.waiting = missing;
-                        if self.rng.chance(LOOKS) {
-                            self.look(number, id, execution);
+                        if self.rng.chance(POLL_PER_MILLE) {
+                            self.poll_outcomes(number, id, execution);
                         }
                         return self.suspend(number, id, lane);
                     }
@@ -134,12 +134,12 @@ impl World {
     }
 
     /// Lets a task poll for the outcomes that it is about to wait for.
-    fn look(&mut self, number: usize, id: ExecutorId, execution: ExecutionId) {
+    fn poll_outcomes(&mut self, number: usize, id: ExecutorId, execution: ExecutionId) {
         self.stats.count("tasks that looked");
         let executor = self.workers[number].executors.get(&id);
         let act = executor.and_then(|executor| executor.acts.get(&execution));
         for of in act.map(|act| act.waiting.clone()).unwrap_or_default() {
-            self.news(number, id, ExecutorEvent::Looks { of });
+            self.news(number, id, ExecutorEvent::Polls { of });
         }
     }
 

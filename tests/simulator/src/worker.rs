@@ -148,7 +148,7 @@ impl World {
                 }
             }
         }
-        self.look_at_arrays(number, &message);
+        self.observe_array_orders(number, &message);
         self.work(number, AgentEvent::Leader(message))
     }
 

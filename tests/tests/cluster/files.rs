@@ -150,11 +150,11 @@ pub(crate) fn program_is_told_what_to_name_and_the_shell_can_name_it() {
 fn absolute() {
     fs::write("input", "text").unwrap();
     let here = std::env::current_dir().unwrap();
-    let look = |here: std::path::PathBuf| {
+    let inspect = |here: std::path::PathBuf| {
         let is_there = std::env::current_dir().unwrap() == here;
         (is_there, here.join("input").exists(), Path::new("/etc/passwd").exists())
     };
-    println!("{:?}", Parallel::new().files(["input"]).map([here], look).unwrap()[0]);
+    println!("{:?}", Parallel::new().files(["input"]).map([here], inspect).unwrap()[0]);
 }
 
 pub(crate) fn files_have_the_paths_of_the_program_unless_the_worker_relocates() {

@@ -82,14 +82,14 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
     });
     let trace = format!("job 0 --trace {}", dev.dir().join("trace").display());
     let explain = format!("explain {failed_id}");
-    let looks = ["job 0", "job 0 --json", "job 0 --logs", "job 0 --timeline", &trace, &explain];
+    let commands = ["job 0", "job 0 --json", "job 0 --logs", "job 0 --timeline", &trace, &explain];
     let cancels =
         ["0", "0 --group any", &batch, &format!("{batch}:0")].map(|what| format!("cancel {what}"));
     let only_ann_sees = || {
-        for line in looks {
+        for line in commands {
             respond(&ann, line);
         }
-        for line in looks.into_iter().chain(cancels.iter().map(String::as_str)) {
+        for line in commands.into_iter().chain(cancels.iter().map(String::as_str)) {
             let (code, out, error) = ask(&bob, line);
             assert_eq!((code, out.as_str()), (Some(3), ""), "{line}: {error}");
             assert!(error.contains("does not belong to bob"), "{line}: {error}");

@@ -44,10 +44,10 @@ fn leads_taken(dev: &Dev) -> usize {
 }
 
 /// What is found while one coordinator leads all the time.
-fn under_one_leader<T>(dev: &Dev, mut look: impl FnMut() -> T) -> T {
+fn under_one_leader<T>(dev: &Dev, mut check: impl FnMut() -> T) -> T {
     eventually("one leader sees all of it", || {
         let before = leads_taken(dev);
-        let found = look();
+        let found = check();
         (leads_taken(dev) == before).then_some(found)
     })
 }

@@ -105,7 +105,7 @@ fn stack_overflow_is_reported_as_such() {
 fn a_task_that_loops_is_stopped_by_its_timeout() {
     with_pool("deaths::a_task_that_loops_is_stopped_by_its_timeout", async |rig| {
         let executor = rig.executor(1).await;
-        // Without a timeout: whoever waits for a processor may look as if it took long.
+        // No timeout is set, because a task that waits for a processor could exceed it.
         rig.load(executor, 4, &deadly(""));
         assert_eq!(rig.finish(4).await.len(), 5);
         let policy = Policy { timeout_ms: Some(50), ..Policy::default() };

@@ -51,7 +51,7 @@ fn with_worker(
         plane: None,
         alone_max: std::time::Duration::ZERO,
         idle_timeout: None,
-        looks: tokio::sync::mpsc::channel(1).1,
+        status_requests: tokio::sync::mpsc::channel(1).1,
         slots: None,
     };
     let (near, far) = Channel::pair();

@@ -1,4 +1,4 @@
-//! What reads bytes from elsewhere, with bytes that are almost right. `tests/fuzz/` looks for more of them, for as long as one likes.
+//! Feeds slightly corrupted bytes to the code that parses external input. `tests/fuzz/` does the same without a time limit.
 
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_tests::fuzz;

@@ -30,14 +30,14 @@ impl Agent {
         if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 || self.saves_up() {
             return;
         }
-        let mut look_again = false;
+        let mut check_again = false;
         let mut best: Option<(u64, ExecutorId, AttemptId, Share)> = None;
         for (id, executor) in self.executors.iter().filter(|(_, executor)| executor.is_ready()) {
             if executor.kind.threads > 1 || !executor.need.fits(&self.free) {
                 continue;
             }
             if executor.no_steal_until > now {
-                look_again = true;
+                check_again = true;
                 continue;
             }
             for (place, Loaded { piece, open, .. }) in executor.loads().iter().enumerate() {
@@ -60,7 +60,7 @@ impl Agent {
                 }
                 // A short queued piece starts soon, unless the one before it takes unexpectedly long.
                 if executor.since + STEAL_DELAY > now && (!next || rest_ns < STEAL_NS_MIN) {
-                    look_again = true;
+                    check_again = true;
                     continue;
                 }
                 let share = if next { Share::All } else { Share::Half };
@@ -76,9 +76,9 @@ impl Agent {
             if let Some(executor_state) = self.executors.get_mut(&executor) {
                 executor_state.since = now;
             }
-            look_again = true;
+            check_again = true;
         }
-        if look_again {
+        if check_again {
             self.next_balance = Some(now + STEAL_DELAY);
         }
     }

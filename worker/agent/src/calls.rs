@@ -372,7 +372,7 @@ impl Agent {
             call.has_dropped_response = true;
             return;
         }
-        let mut looks = self.looks.remove(&given.of).unwrap_or_default();
+        let mut polls = self.polls.remove(&given.of).unwrap_or_default();
         let may_have = |executor_state: &Executor| {
             owner.is_none_or(|owner| owner == executor_state.kind.owner)
         };
@@ -381,12 +381,12 @@ impl Agent {
         {
             let is_awaited = executor_state.suspended.give(given.of);
             let is_watched = executor_state.watching.give(given.of);
-            if looks.remove(executor).is_some() || is_awaited || is_watched {
+            if polls.remove(executor).is_some() || is_awaited || is_watched {
                 out.push(AgentAction::Give { executor: *executor, given: given.clone() });
             }
         }
-        if !looks.is_empty() {
-            self.looks.insert(given.of, looks);
+        if !polls.is_empty() {
+            self.polls.insert(given.of, polls);
         }
     }
 

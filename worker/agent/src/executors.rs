@@ -335,7 +335,7 @@ impl Agent {
             ExecutorEvent::Watches { attempt, index, of } => {
                 self.watch(id, (attempt, index), of, now, out);
             }
-            ExecutorEvent::Looks { of } => self.look(id, of, out),
+            ExecutorEvent::Polls { of } => self.forward_poll(id, of, out),
             ExecutorEvent::Cancels { batch, tasks } => {
                 self.cancel_tasks(id, batch, tasks, out);
             }

@@ -176,7 +176,7 @@ pub enum ExecutorEvent {
     /// A task wants these outcomes delivered when they exist, without blocking.
     Watches { attempt: AttemptId, index: u32, of: Vec<Awaited> },
     /// A task polls for an outcome without waiting for it to exist.
-    Looks { of: Awaited },
+    Polls { of: Awaited },
     /// A task cancels other tasks, on any worker.
     Cancels { batch: BatchId, tasks: TaskRange },
     /// A task cancels its job, or one group of it.
@@ -329,7 +329,7 @@ pub struct Agent {
     /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
-    looks: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
+    polls: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
     /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
     cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
@@ -363,7 +363,7 @@ impl Agent {
             next_executor: ExecutorId(0),
             direct: Direct::default(),
             calls: Calls::default(),
-            looks: SortedMap::new(),
+            polls: SortedMap::new(),
             cancels: VecDeque::new(),
             deferred: SortedMap::new(),
             next_balance: None,
@@ -485,7 +485,7 @@ impl Agent {
             self.send_measurements(now, out);
             self.tell_batches(out);
             self.repeat_watches(false, out);
-            self.repeat_looks(false, out);
+            self.resend_polls(false, out);
         }
         if self.registration.expire(now) {
             self.end_everything(out);

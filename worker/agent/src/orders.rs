@@ -41,7 +41,7 @@ impl Agent {
                 self.repeat_calls(true);
                 self.repeat_cancels(out);
                 self.repeat_watches(true, out);
-                self.repeat_looks(true, out);
+                self.resend_polls(true, out);
                 if !crate::planted("owed_not_repeated") {
                     self.reports.resend_unacknowledged();
                 }
@@ -113,9 +113,9 @@ impl Agent {
             Order::Committed { attempt, range } => self.settle(attempt, range),
             Order::Give { owner, given } => self.supply_requesters(owner, given, out),
             Order::NotYet { of } => {
-                let looks = self.looks.remove(&of).unwrap_or_default();
+                let polls = self.polls.remove(&of).unwrap_or_default();
 
-                out.extend(looks.keys().map(|&executor| AgentAction::NotYet { executor, of }));
+                out.extend(polls.keys().map(|&executor| AgentAction::NotYet { executor, of }));
             }
             Order::Opened { batch, attempt } => self.opened((batch, attempt), out),
             Order::Forget { batch } => {

@@ -19,31 +19,31 @@ const RESEND_HEARTBEATS: u64 = 2;
 
 impl Agent {
     /// Forwards a task's poll for an outcome to the leader.
-    pub(crate) fn look(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
+    pub(crate) fn forward_poll(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get(&id) else { return };
-        self.looks.entry(of).or_default().insert(id, self.heartbeats.count());
+        self.polls.entry(of).or_default().insert(id, self.heartbeats.count());
         if self.registration.is_accepted() {
             let owner = executor.kind.owner.clone();
-            out.push(AgentAction::Send(FromWorker::Look { owner, of }));
+            out.push(AgentAction::Send(FromWorker::Poll { owner, of }));
         }
     }
 
     /// Repeats overdue polls, or all polls if the leader is new.
-    pub(crate) fn repeat_looks(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
+    pub(crate) fn resend_polls(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
         let now = self.heartbeats.count();
         let executors = &self.executors;
-        for (of, by) in self.looks.iter_mut() {
+        for (of, by) in self.polls.iter_mut() {
             by.retain(|id, _| executors.contains_key(id));
             for (id, sent) in by.iter_mut() {
                 let is_late = is_new || *sent + RESEND_HEARTBEATS <= now;
                 if let Some(executor) = executors.get(id).filter(|_| is_late) {
                     *sent = now;
                     let (owner, of) = (executor.kind.owner.clone(), *of);
-                    out.push(AgentAction::Send(FromWorker::Look { owner, of }));
+                    out.push(AgentAction::Send(FromWorker::Poll { owner, of }));
                 }
             }
         }
-        self.looks.retain(|_, by| !by.is_empty());
+        self.polls.retain(|_, by| !by.is_empty());
     }
 
     /// Registers a task's watch on these outcomes.

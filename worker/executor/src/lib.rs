@@ -13,8 +13,7 @@
 //! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
 //! * `stacks` lets the worker see where a task is. `subprocesses` notices that the kernel may have killed one.
 //! * `initializer` runs the program's function that prepares the process.
-//! * `surroundings` gives the process the directory, locale and log level of the calling program. [`workspace`] looks after
-//!   the files of tasks on a worker that lacks that directory. `stdout` flushes what they have printed.
+//! * `environment` gives the process the directory, locale and log level of the calling program. [`workspace`] manages the files of tasks on a worker that lacks that directory. `stdout` flushes what they have printed.
 //!
 //! Only spooled results survive a crash. The worker reads from the cell which tasks a dead executor had taken.
 
@@ -72,7 +71,7 @@ pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
 /// Lets an interpreter write the stacks of its tasks, in place of the native ones. Call it before entering. Returns the file, and
 /// the signals that ask for a stack. The interpreter's handlers must call the ones that they replace.
 pub fn leave_stacks_to_interpreter() -> Option<(RawFd, [i32; 2])> {
-    Some((stacks::serve_requests(&parent_worker()?.1, None)?, [stack::LOOK, stack::LAST_LOOK]))
+    Some((stacks::serve_requests(&parent_worker()?.1, None)?, [stack::DUMP_SIGNAL, stack::FINAL_DUMP_SIGNAL]))
 }
 
 /// Returns whether this process was an executor.

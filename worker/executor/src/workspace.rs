@@ -2,8 +2,7 @@
 //! unless it sees the program's directory.
 //!
 //! * `outputs` takes what a task has written into the named outputs, for its outcome.
-//! * `strays` finds what tasks have left elsewhere, and `lookups` what they have looked for in vain. That becomes a warning in the
-//!   program. `budget` limits how many lookups are sent, and `lists` joins them.
+//! * `strays` finds files that tasks have left elsewhere, and `lookups` finds files that they have searched for without success. Both become warnings in the program. `budget` limits how many lookups are sent, and `lists` joins them.
 //!
 //! Paths are those of the program. A file is at that path below the workspace's root, and where the worker does not relocate,
 //! also at the path itself.
@@ -251,7 +250,7 @@ impl Workspace {
             };
             lookups.extend(self.lookups.take(&self.site, is_new));
             let collected = outputs.map(|it| lock(it).collect(&self.site, &end, &mut warnings));
-            lock(&self.strays).look(&self.site, &end, &mut warnings);
+            lock(&self.strays).scan(&self.site, &end, &mut warnings);
             collected
         });
         observe::follow_loader();

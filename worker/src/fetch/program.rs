@@ -23,7 +23,7 @@ impl Fetcher {
     /// Returns `None` if the same bytes are being fetched as data: the node fetches a blob to one place at a time.
     pub(crate) fn program(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
         let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
-        // A fetch of data also announces itself before it looks for the other, so one of the two gives way.
+        // Register before checking for a data fetch of the same blob. That fetch does the same, so at least one of the two yields.
         let _arrival = self.programs.receive(Arc::clone(assembly));
         let transfer = self.transfer.clone();
         (!self.wants.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })

@@ -9,7 +9,7 @@ use std::time::Duration;
 use allhands_agent::ExecutorEvent;
 use allhands_common::wire::executor::Begun;
 use allhands_common::wire::usage::STACK_BYTES_MAX;
-use allhands_os::stack::{self, BEGUN, ENDED, LAST_LOOK, LOOK};
+use allhands_os::stack::{self, BEGUN, ENDED, FINAL_DUMP_SIGNAL, DUMP_SIGNAL};
 use tokio::time::{Instant, sleep};
 
 use super::handle::ExecutorHandle;
@@ -56,7 +56,7 @@ pub(super) async fn take(
         file.set_len(0).ok()?;
         // A timeout waits for this file.
         let is_wanted = last || !handle.is_killed();
-        let signal = if last { LAST_LOOK } else { LOOK };
+        let signal = if last { FINAL_DUMP_SIGNAL } else { DUMP_SIGNAL };
         if !is_wanted || !stack::ask(handle.process.get()?, thread()?, signal) {
             return None;
         }

@@ -14,8 +14,8 @@ use super::{Plan, operator};
 use crate::launch::supervisor::Role;
 use crate::operator::Operator;
 
-/// The longest pause between two looks.
-const LOOK_MAX: Duration = Duration::from_secs(30);
+/// The longest interval between two polls.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A host waits for unreachable coordinators for the idle timeout, clamped to these bounds.
 const ALONE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
@@ -55,11 +55,10 @@ pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<End> {
 }
 
 fn pause(timeout: Duration) -> Duration {
-    (timeout / 4).min(LOOK_MAX)
+    (timeout / 4).min(POLL_INTERVAL_MAX)
 }
 
-/// `unused` is how much of the timeout the cluster is known to have had no job. The last looks may fail, because the other
-/// coordinators have left first.
+/// `unused` is how long the cluster is known to have had no job. The last polls may fail, because the other coordinators have stopped first.
 fn end(unused: Duration, timeout: Duration) -> End {
     if unused + 3 * pause(timeout) >= timeout { End::Forgotten } else { End::NoLeader }
 }

@@ -11,7 +11,7 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 
 const MIB: usize = CHUNK_BYTES as usize;
 
-/// Holdings, and the offers that its session was told of and has not looked at.
+/// Holdings, and the offers that are queued in their session.
 fn holdings() -> (Holdings, Arc<Session>) {
     let session = Arc::<Session>::default();
     (Holdings::open(CLUSTER, Arc::clone(&session)).unwrap(), session)

@@ -9,7 +9,7 @@ use allhands_common::id::{BatchId, SessionId};
 use allhands_common::options::surroundings::{DETACHED, SESSION};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::Segment;
-use allhands_common::wire::note::{ABOUT, LOOKED_FOR, Note, TaskMessage};
+use allhands_common::wire::note::{ABOUT, LOOKUPS_FIELD, Note, TaskMessage};
 use allhands_os::hex;
 use allhands_protocol::{Event, Purpose};
 
@@ -52,8 +52,7 @@ impl Writing {
         self.orders.iter().for_each(|orders| _ = orders.send(Order::Close(batch)));
     }
 
-    /// Whether a list of lookups with this value of [`LOOKED_FOR`] has come before. It must not be judged again: a file that its
-    /// task has missed may by now have arrived as an output.
+    /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must not be checked again: a file that its task did not find may have arrived as an output since.
     fn is_repeated(&mut self, list: &str) -> bool {
         let mut numbers = list.split(' ').flat_map(str::parse::<u64>);
         let Some((executor, number)) = numbers.next().zip(numbers.next()) else { return false };
@@ -116,7 +115,7 @@ impl Shell {
             let TaskMessage::Line(line) = &note.said else { return true };
             if let Some(about) = note.field(ABOUT).next() {
                 self.writing.warnings.warn(about.into(), line.text.clone());
-            } else if let Some(list) = note.field(LOOKED_FOR).next() {
+            } else if let Some(list) = note.field(LOOKUPS_FIELD).next() {
                 let lookups = self.writing.warnings.sort(&line.text);
                 if !lookups.is_empty() && !self.writing.is_repeated(list) {
                     self.writing.lookups += 1;

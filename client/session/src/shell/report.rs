@@ -12,15 +12,15 @@ use allhands_protocol::Peer;
 
 use super::Shell;
 
-/// The least time between two looks at the plans. They are for people, and must cost short calls nothing.
+/// The minimum interval between two checks of the plans. Plans are only displayed, and must not slow down short calls.
 const EVERY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Reporting {
     /// The last plan that was sent, and to which leader.
     told: Option<((Peer, Term), Option<u64>)>,
-    next_look: Option<Instant>,
-    /// Whether a look was left out, and is made up for at `next_look`.
+    next_check_at: Option<Instant>,
+    /// Whether a check was skipped, and must be made at `next_check_at`.
     is_behind: bool,
 }
 
@@ -30,7 +30,7 @@ impl Reporting {
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        self.next_look.filter(|_| self.is_behind)
+        self.next_check_at.filter(|_| self.is_behind)
     }
 }
 
@@ -47,11 +47,11 @@ impl Shell {
         self.reporting.is_behind = false;
         let Some(leader) = self.reader_of_reports() else { return };
         let now = self.now();
-        if self.reporting.next_look.is_some_and(|next| now < next) {
+        if self.reporting.next_check_at.is_some_and(|next| now < next) {
             self.reporting.is_behind = true;
             return;
         }
-        self.reporting.next_look = Some(now + EVERY);
+        self.reporting.next_check_at = Some(now + EVERY);
         let planned = self.session.planned();
         if self.reporting.told.replace((leader, planned)) != Some((leader, planned)) {
             self.send(leader.0, FromClient::Expect(planned));

@@ -115,7 +115,7 @@ fn idle_client_uses_little_cpu() {
     assert!(used < Duration::from_millis(100), "{used:?} of a core in 300 ms");
 }
 
-/// An iterator of a `Parallel` may submit a call and pass on its execution, while the loop is between two looks.
+/// An iterator of a `Parallel` may submit a call and pass on its execution between two polls of the loop.
 #[test]
 fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());
@@ -130,7 +130,7 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let push = |needs| _ = outbox.push(1, 0, (1, 0), ([&b"7"[..]].into_iter(), needs), false);
     push(&[]);
     session.note(&outbox);
-    shell.look();
+    shell.poll_callers();
     shell.events.clear();
 
     let promise = submit(&session, "one", &[]).unwrap();

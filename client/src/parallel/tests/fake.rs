@@ -237,7 +237,7 @@ impl Fake {
             | FromClient::Detach => {}
             FromClient::AttachJob { .. }
             | FromClient::Read(_)
-            | FromClient::LookAtJob(_)
+            | FromClient::PollJob(_)
             | FromClient::CancelJob { .. }
             | FromClient::CancelGroup { .. } => {
                 unreachable!("the job is the session's own")

@@ -88,11 +88,11 @@ impl<'de> Reader<'de> {
     /// What follows the value with this tag, if it has two forms. Only one of them is read.
     #[inline]
     fn end_of_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
-        if tag == TWO_FORMS { self.look_past_forms().map(Some) } else { Ok(None) }
+        if tag == TWO_FORMS { self.scan_past_forms().map(Some) } else { Ok(None) }
     }
 
     #[cold]
-    fn look_past_forms(&mut self) -> Result<Cursor<'de>> {
+    fn scan_past_forms(&mut self) -> Result<Cursor<'de>> {
         self.doubt = self.doubt.max(Doubt::Form);
         let start = self.parser.rest;
         self.parser.walk(TWO_FORMS, &mut |_| ())?;

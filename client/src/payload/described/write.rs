@@ -68,7 +68,7 @@ struct Writer<'a> {
 impl<'w> Writer<'w> {
     #[inline(always)]
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        locks::look_at(type_name::<T>());
+        locks::check_type(type_name::<T>());
         let (start, levels) = (self.out.len(), self.levels);
         let outer = self.was_asked.replace(false);
         let written = value.serialize(&mut *self);

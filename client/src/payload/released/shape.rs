@@ -38,10 +38,10 @@ pub(crate) struct Shape {
 /// The shape of `T`.
 #[cold]
 pub(crate) fn of<T: DeserializeOwned>() -> Shape {
-    look(&|probe| T::deserialize(probe).err())
+    probe_shape(&|probe| T::deserialize(probe).err())
 }
 
-fn look(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
+fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
     let mut seen = Seen::default();
     let (mut walks, mut walk, mut is_accepted) = (1, 0, true);
     let _quiet = Quiet::begin();

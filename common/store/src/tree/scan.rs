@@ -127,7 +127,7 @@ struct Walk {
     /// Files, by the package or root that they belong to.
     groups: BTreeMap<PathBuf, Vec<Entry>>,
     files: usize,
-    /// Files that may need libraries, and were not looked at yet. Each has the `RPATH` that it inherits.
+    /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it inherits.
     unlinked: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
     directories: BTreeSet<OsString>,
     links: BTreeMap<OsString, OsString>,

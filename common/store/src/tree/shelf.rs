@@ -115,7 +115,7 @@ impl Shelf {
         Ok(shelf)
     }
 
-    /// The item with this key, if it is here and intact. Blocks while it looks at each of its files.
+    /// Returns the item with this key, if it exists and is intact. Blocks while it checks each of the item's files.
     pub fn get(&self, key: &Key) -> Option<Arc<Item>> {
         let item = self.lock().get(key)?;
         if digest(&item.root()).is_ok_and(|digest| digest == item.seal.digest) {

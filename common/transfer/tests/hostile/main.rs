@@ -1,7 +1,7 @@
 //! Peers that send what they like on a link for chunks: no panic, no allocation that they can choose, the
 //! connection is closed with a reason, and nobody else notices.
 //!
-//! A process of its own, so that its memory can be looked at.
+//! This is a separate test executable, so that its memory use can be measured.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot make its frames fails")]
 

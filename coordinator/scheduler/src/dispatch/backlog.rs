@@ -74,7 +74,7 @@ pub(super) struct ActiveBatch {
     pub(super) has_copies: bool,
     /// Tasks that wait until a log entry about them is applied.
     pub(super) deciding: RangeSet,
-    /// Tasks that wait for a cache look-up, or for another task with the same key.
+    /// Tasks that wait for a cache lookup, or for another task with the same key.
     pub(super) awaiting_cache: RangeSet,
     /// Number of attempts that occupy slots.
     ranges: u32,
@@ -274,7 +274,7 @@ impl Backlog {
         self.get(&task.batch).is_some_and(|active| active.waits(task.index))
     }
 
-    /// Whether a task waits for a cache look-up, or for another task with the same key.
+    /// Whether a task waits for a cache lookup, or for another task with the same key.
     pub(super) fn awaits_cache(&self, task: TaskId) -> bool {
         self.get(&task.batch).is_some_and(|active| active.awaiting_cache.contains(task.index))
     }

@@ -170,8 +170,7 @@ impl Blobs {
         is_new
     }
 
-    /// Notes that a worker has the blobs of the uploads that it has run. Their outcomes can overtake its report of its store, and a
-    /// look-up in between would take the results for lost.
+    /// Records that a worker has the blobs of the uploads that it has run. Their outcomes can overtake the report of its store, and a cache lookup in between would consider the results lost.
     pub(super) fn note_uploads(&mut self, worker: WorkerId, outcomes: &Bytes) {
         let Ok(outcomes) = Segment::parse(outcomes.clone()) else { return };
         let mut strings = [&[][..]; ARITY_MAX];

@@ -375,7 +375,7 @@ impl Dispatcher {
             }
             FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
             FromClient::Read(batches) => return self.clients.read(state, session, batches, out),
-            FromClient::LookAtJob(job) => return self.look_at_job(state, session, job, out),
+            FromClient::PollJob(job) => return self.send_job_summary(state, session, job, out),
             FromClient::CancelJob { job, reason } => {
                 if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
                     return;

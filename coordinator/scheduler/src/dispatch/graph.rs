@@ -300,7 +300,7 @@ impl Graph {
     }
 
     /// Handles a task's poll for an outcome.
-    pub(super) fn look_up(
+    pub(super) fn poll_outcome(
         &mut self,
         workers: &mut Workers,
         state: &State,
@@ -405,7 +405,7 @@ impl TaskHandler<'_> {
             }
             match hopeless {
                 Some(cause) => self.fail_dependant(task, cause),
-                None => self.look_for_cycle(task),
+                None => self.fail_if_in_cycle(task),
             }
         }
     }
@@ -464,7 +464,7 @@ impl TaskHandler<'_> {
             return;
         }
         match self.graph.check_dependency(self.state, task, named, need) {
-            DependencyState::Pending => self.look_for_cycle(task),
+            DependencyState::Pending => self.fail_if_in_cycle(task),
             DependencyState::Met => {
                 let active = self.backlog.get_mut(&task.batch);
                 if active

@@ -27,7 +27,7 @@ use crate::{Action, State};
 use reservations::Reservations;
 
 /// Maximum number of tasks looked up per step. The shell reads the arguments of all of them.
-const LOOKED_UP_PER_STEP_MAX: u32 = 1 << 14;
+const LOOKUPS_PER_STEP_MAX: u32 = 1 << 14;
 
 /// Computations in progress, their waiters, and outstanding cache look-ups.
 #[derive(Debug, Default)]
@@ -42,11 +42,11 @@ pub(super) struct SingleFlight {
     /// Waiters of computations that began before the cache was cleared, by computing task. No task may join these.
     closed: SortedMap<TaskId, Vec<TaskId>>,
     /// Tasks that still have to be looked up.
-    queued_look_ups: VecDeque<(BatchId, TaskRange)>,
+    queued_lookups: VecDeque<(BatchId, TaskRange)>,
     /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
-    open_look_ups: SortedMap<TaskId, (u64, u32)>,
+    open_lookups: SortedMap<TaskId, (u64, u32)>,
     /// Number of the latest look-up.
-    last_look_up: u64,
+    last_lookup: u64,
     /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
     /// Look-ups up to that number may have missed the result.
     recently_ended: SortedMap<CacheKey, u64>,
@@ -107,27 +107,27 @@ impl SingleFlight {
         };
         for attempt in attempts.all().values().filter(|attempt| cached(&attempt.batch)) {
             for open in attempt.open.iter() {
-                self.queued_look_ups.push_front((attempt.batch, open));
+                self.queued_lookups.push_front((attempt.batch, open));
             }
         }
     }
 
     /// Sends the queued look-ups to the shell.
     pub(super) fn ask_cache(&mut self, timers: &mut Timers, now: Instant, out: &mut Vec<Action>) {
-        let mut room = LOOKED_UP_PER_STEP_MAX;
-        while let Some((batch, range)) = self.queued_look_ups.pop_front() {
+        let mut room = LOOKUPS_PER_STEP_MAX;
+        while let Some((batch, range)) = self.queued_lookups.pop_front() {
             if room == 0 {
-                self.queued_look_ups.push_front((batch, range));
+                self.queued_lookups.push_front((batch, range));
                 return timers.set(now, Timer::Send);
             }
             let end = range.end.min(range.start.saturating_add(room));
             if end < range.end {
-                self.queued_look_ups.push_front((batch, TaskRange::new(end, range.end)));
+                self.queued_lookups.push_front((batch, TaskRange::new(end, range.end)));
             }
             room -= end - range.start;
-            self.last_look_up += 1;
+            self.last_lookup += 1;
             let first = TaskId { batch, index: range.start };
-            self.open_look_ups.insert(first, (self.last_look_up, end));
+            self.open_lookups.insert(first, (self.last_lookup, end));
             out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
         }
     }
@@ -181,7 +181,7 @@ impl SingleFlight {
     /// Queues another look-up of `tasks`.
     fn look_up_again(&mut self, tasks: &[TaskId]) {
         let one = |index| TaskRange::new(index, index + 1);
-        self.queued_look_ups.extend(tasks.iter().map(|task| (task.batch, one(task.index))));
+        self.queued_lookups.extend(tasks.iter().map(|task| (task.batch, one(task.index))));
     }
 
     /// Removes the computations of these tasks. Returns those that have waiters, with the waiters.
@@ -199,8 +199,8 @@ impl SingleFlight {
         let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
         let mut taken = Vec::new();
         for (by, key) in ended {
-            if !self.open_look_ups.is_empty() {
-                self.recently_ended.insert(key, self.last_look_up);
+            if !self.open_lookups.is_empty() {
+                self.recently_ended.insert(key, self.last_lookup);
             }
             let computation = self.take(&key);
             taken.extend(computation.map(|computation| (by, computation.waiting)));
@@ -241,24 +241,24 @@ impl TaskHandler<'_> {
             active.pending.remove(*part);
             active.awaiting_cache.insert(*part);
         }
-        self.single_flight.queued_look_ups.extend(waiting.into_iter().map(|part| (id, part)));
+        self.single_flight.queued_lookups.extend(waiting.into_iter().map(|part| (id, part)));
         true
     }
 
     /// Handles the response to a lookup. Tasks in `hits` end with the cached result. The others are computed, unless their key has a computation in progress.
-    pub(super) fn looked_up(&mut self, now: Instant, response: LookupResponse<'_>, out: &mut Vec<Action>) {
+    pub(super) fn on_lookup_response(&mut self, now: Instant, response: LookupResponse<'_>, out: &mut Vec<Action>) {
         let LookupResponse { batch: id, range, .. } = response;
         let first = TaskId { batch: id, index: range.start };
-        let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
+        let (look_up, end) = self.single_flight.open_lookups.remove(&first).unwrap_or_default();
         if range.end < end {
             let rest = TaskId { batch: id, index: range.end };
-            self.single_flight.open_look_ups.insert(rest, (look_up, end));
+            self.single_flight.open_lookups.insert(rest, (look_up, end));
         }
         for (step, key) in self.compute_missing(response, look_up) {
             self.take_step(now, step, key, out);
         }
-        let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
-        match open_look_ups.values().map(|(look_up, _)| look_up).min() {
+        let SingleFlight { open_lookups, recently_ended, .. } = &mut self.single_flight;
+        match open_lookups.values().map(|(look_up, _)| look_up).min() {
             None => recently_ended.clear(),
             Some(oldest) => recently_ended.retain(|_, last| *last >= *oldest),
         }
@@ -289,7 +289,7 @@ impl TaskHandler<'_> {
             let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
             if is_asked && recently_ended.is_some_and(|last| look_up <= *last) {
                 self.single_flight
-                    .queued_look_ups
+                    .queued_lookups
                     .push_back((id, TaskRange::new(index, index + 1)));
                 continue;
             }

@@ -150,7 +150,7 @@ impl Dispatcher {
                 Timer::Job(job) => self.timers.check_job(now, state, job, out),
                 Timer::Class(class) => self.task_handler(state).check_class(now, class, out),
                 Timer::Balance => self.balance(now, state),
-                Timer::Deadlock => self.look_for_deadlock(now, state, out),
+                Timer::Deadlock => self.check_for_deadlock(now, state, out),
                 Timer::Unheard => self.task_handler(state).check_unheard(now),
                 Timer::Reservations => {
                     self.single_flight.check_reservations(&mut self.timers, now, state)

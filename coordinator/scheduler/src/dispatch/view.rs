@@ -100,7 +100,7 @@ impl Dispatcher {
         }
     }
 
-    /// All jobs at a glance, or those of `owner`. Looks at each batch once.
+    /// Summaries of all jobs, or of those of `owner`. Visits each batch once.
     pub fn jobs(&self, state: &State, owner: Option<&str>) -> Jobs {
         let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
         let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
@@ -117,7 +117,7 @@ impl Dispatcher {
         Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), more: more as u64 }
     }
 
-    /// One job with its batches. Looks at each batch once.
+    /// One job with its batches. Visits each batch once.
     pub fn job(&self, state: &State, id: JobId) -> Option<JobView> {
         let mut summary = summary(id, state.jobs.get(&id)?);
         let mut batches: Vec<(bool, u32, BatchId)> = Vec::new();

@@ -61,7 +61,7 @@ pub(super) struct Refusal {
 /// The workers that have registered. Only this module changes one, so the slot counts and the classes follow each change.
 #[derive(Debug, Default)]
 pub(super) struct Workers {
-    /// Boxed, so that a look-up by id touches only ids.
+    /// The workers are boxed, so that a lookup by id touches only ids.
     by_id: BTreeMap<WorkerId, Box<Worker>>,
     classes: Classes,
     /// Slots of all usable workers.

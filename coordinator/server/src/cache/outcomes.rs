@@ -7,7 +7,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::SegmentBuilder;
 use allhands_store::blobs::Blob;
 
-use super::LookedUp;
+use super::LookupResult;
 use super::entry::Outcome;
 
 /// The outcomes of hits, packed into as few segments as possible.
@@ -53,13 +53,13 @@ impl Outcomes {
         batch: BatchId,
         range: TaskRange,
         keys: Vec<Option<CacheKey>>,
-    ) -> LookedUp {
+    ) -> LookupResult {
         self.cut();
         let Self { found, done: outcomes, needs, lent, .. } = self;
         // `keys` has one item for each task that was looked up.
         let until = range.start + keys.len() as u32;
         let rest = TaskRange::new(until, range.end);
         let range = TaskRange::new(range.start, until);
-        LookedUp { batch, range, rest, keys, found, outcomes, needs, lent }
+        LookupResult { batch, range, rest, keys, found, outcomes, needs, lent }
     }
 }

@@ -45,7 +45,7 @@ const PAGE_HEAD_BYTES: u64 = 16;
 const EVICTED_AT_ONCE: usize = 4096;
 
 /// Results scanned before other work gets a turn: a few milliseconds.
-const LOOKED_AT_ONCE: usize = if cfg!(test) { 16 } else { 1 << 14 };
+const SCAN_BATCH_SIZE: usize = if cfg!(test) { 16 } else { 1 << 14 };
 
 /// How long to wait for another thread to close the last handle.
 const CLOSING: Duration = Duration::from_secs(2);
@@ -485,7 +485,7 @@ impl Table {
                     hours.add(&head, bytes);
                 }
                 seen += 1;
-                seen < LOOKED_AT_ONCE
+                seen < SCAN_BATCH_SIZE
             })?;
             let Some(last) = last else { break };
             from = Bound::Excluded(last);
@@ -500,7 +500,7 @@ impl Table {
                     going.push(key);
                 }
                 seen += 1;
-                going.len() < EVICTED_AT_ONCE && seen < LOOKED_AT_ONCE
+                going.len() < EVICTED_AT_ONCE && seen < SCAN_BATCH_SIZE
             })?;
             let more = self.remove(&going)?;
             gone.results += more.results;

@@ -26,7 +26,7 @@ fn config(directory: &Path, bytes_max: u64) -> Config {
 }
 
 /// Waits for the cache's next lookup result.
-fn next(cache: &mut Cache) -> LookedUp {
+fn next(cache: &mut Cache) -> LookupResult {
     loop {
         if let ServiceEvent::LookedUp(response) = cache.events.blocking_recv().unwrap() {
             return response;

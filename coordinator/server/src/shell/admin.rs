@@ -419,7 +419,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         Explanation::Deciding => {
             vec!["the task waits for the coordinators to record its new state".into()]
         }
-        Explanation::LookedUp => vec!["the task's result is being looked up in the cache".into()],
+        Explanation::AwaitsCache => vec!["the task's result is being looked up in the cache".into()],
         Explanation::Shares { with } => {
             vec![format!(
                 "the task shares the result of the identical call {with}: see `allhands explain \

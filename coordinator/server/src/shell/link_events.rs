@@ -166,7 +166,7 @@ impl Shell {
             | FromClient::Unawait(_)
             | FromClient::AttachJob { .. }
             | FromClient::Read(_)
-            | FromClient::LookAtJob(_)
+            | FromClient::PollJob(_)
             | FromClient::CancelJob { .. }
             | FromClient::CancelGroup { .. }
             | FromClient::Keep { .. }

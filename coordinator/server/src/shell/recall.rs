@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
-use crate::cache::{ServiceEvent, LookedUp, Owner, Request, Responder, Rows, machine_ms};
+use crate::cache::{ServiceEvent, LookupResult, Owner, Request, Responder, Rows, machine_ms};
 use crate::extent::Extent;
 use crate::shell::Shell;
 
@@ -95,28 +95,28 @@ impl Shell {
 
     /// Queues a cache lookup. It starts as soon as there is room for its hits.
     pub(crate) fn look_up(&mut self, batch: BatchId, range: TaskRange) {
-        self.cache.look_later(batch, range, false);
-        self.look_for_more();
+        self.cache.queue_lookup(batch, range, false);
+        self.start_queued_lookups();
     }
 
     /// Starts queued lookups while there is room. Returns whether it started any.
-    pub(crate) fn look_for_more(&mut self) -> bool {
+    pub(crate) fn start_queued_lookups(&mut self) -> bool {
         let mut any = false;
         while self.proposals.bytes() < RECALLED_BYTES_MAX
-            && let Some((batch, range)) = self.cache.next_to_look_for()
+            && let Some((batch, range)) = self.cache.next_lookup()
         {
-            self.look_for(batch, range);
+            self.start_lookup(batch, range);
             any = true;
         }
         any
     }
 
     /// Starts one lookup. The arguments are read here, because they may be gone when the service gets to them.
-    fn look_for(&mut self, batch: BatchId, range: TaskRange) {
+    fn start_lookup(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cached(batch) else {
             // The batch is gone, but the dispatcher expects a response.
             let (keys, found) = (vec![None; range.len() as usize], RangeSet::new());
-            return self.events.push(Event::LookedUp { batch, range, keys, found });
+            return self.events.push(Event::CacheResponse { batch, range, keys, found });
         };
         let batch_state = self.state.batches.get(&batch);
         let segments =
@@ -138,7 +138,7 @@ impl Shell {
 
     pub(crate) fn handle_cache_response(&mut self, response: ServiceEvent) {
         match response {
-            ServiceEvent::LookedUp(found) => self.looked_up(found),
+            ServiceEvent::LookedUp(found) => self.handle_lookup_result(found),
             ServiceEvent::Needed { blobs, no_more } => {
                 self.events.push(Event::CacheNeeds { blobs, no_more });
             }
@@ -148,11 +148,11 @@ impl Shell {
     }
 
     /// Proposes the hits of a lookup as outcomes.
-    fn looked_up(&mut self, response: LookedUp) {
-        let LookedUp { batch, range, rest, keys, mut found, outcomes, needs, lent } = response;
+    fn handle_lookup_result(&mut self, response: LookupResult) {
+        let LookupResult { batch, range, rest, keys, mut found, outcomes, needs, lent } = response;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !rest.is_empty() {
-            self.cache.look_later(batch, rest, true);
+            self.cache.queue_lookup(batch, rest, true);
         }
         // A result whose blobs no worker has is computed again, and replaces the cached one.
         for (index, _) in needs.iter().filter(|(_, blobs)| !dispatcher.has_all(blobs)) {
@@ -178,7 +178,7 @@ impl Shell {
                 }
             }
         }
-        self.events.push(Event::LookedUp { batch, range, keys, found });
+        self.events.push(Event::CacheResponse { batch, range, keys, found });
     }
 
     /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.

@@ -143,7 +143,7 @@ impl World {
     }
 
     /// When a client acts next: at `at`, or earlier if its `Comes::Due` time is near.
-    pub(super) fn attach_looks_at(&self, number: usize, at: u64) -> u64 {
+    pub(super) fn next_attach_step_at(&self, number: usize, at: u64) -> u64 {
         let Client { attachment: Some(attachment), half: None, .. } = &self.clients[number] else {
             return at;
         };
@@ -166,7 +166,7 @@ impl World {
             self.come(number);
             return Ok(());
         }
-        let (takes, looks) = (self.rng.chance(500), self.rng.chance(50));
+        let (takes, polls) = (self.rng.chance(500), self.rng.chance(50));
         let Some(attachment) = self.attachment(number) else { return Ok(()) };
         let mut events = vec![Event::Tick];
         if let Some(job) = attachment.job {
@@ -176,7 +176,7 @@ impl World {
                     events.push(Event::Consumed { batch: *id, segments: reading.consumed });
                 }
             }
-            events.extend(looks.then_some(Event::LookAtJob));
+            events.extend(polls.then_some(Event::RequestJobSummary));
             events.extend(attachment.reads_more());
             self.do_what_it_came_for(number, job, &mut events);
         }
@@ -326,7 +326,7 @@ impl World {
         let read = batches.keys().map(|batch| (*batch, 0)).collect();
         let reason: String = "not mine".into();
         self.say(number, id, FromClient::Read(read));
-        self.say(number, id, FromClient::LookAtJob(job));
+        self.say(number, id, FromClient::PollJob(job));
         self.say(number, id, FromClient::CancelJob { job, reason: reason.clone() });
         for batch in batches.into_keys() {
             self.say(number, id, FromClient::Cancel { batch, reason: reason.clone() });

@@ -79,12 +79,12 @@ impl World {
             let until = self.now.max(self.climate.faults_end) + STAYS;
             // Outcomes that name one another stay until their job ends. So may those of cycles.
             let goes = client.opens.is_none() && !self.oracle.truths.wild;
-            let looks = goes && client.batches.iter().any(Batch::is_kept);
-            let until = if looks { until } else { self.now };
+            let polls = goes && client.batches.iter().any(Batch::is_kept);
+            let until = if polls { until } else { self.now };
             if *self.clients[number].leaves_at.get_or_insert(until) > self.now {
                 return Ok(());
             }
-            if looks {
+            if polls {
                 self.check_nothing_left(number)?;
             }
             self.drive(number, vec![Event::Detach])?;

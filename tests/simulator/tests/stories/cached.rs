@@ -63,7 +63,7 @@ impl Leader {
             self.proposed.push(Command::Recall { batch, range: found, segment });
         }
         let found = found.map(RangeSet::of).unwrap_or_default();
-        self.step(Event::LookedUp { batch, range: tasks, keys, found })
+        self.step(Event::CacheResponse { batch, range: tasks, keys, found })
     }
 }
 
@@ -73,7 +73,7 @@ fn task_with_a_cached_result_is_not_executed() {
     let asked = leader.submit(0, 4, cached());
     assert_eq!((looked_for(&asked), runs(&asked)), (vec![(task(0, 0), range(0, 4))], vec![]));
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(0, 2));
-    assert_eq!(explained, Explanation::LookedUp);
+    assert_eq!(explained, Explanation::AwaitsCache);
     let keys = vec![key(1), key(2), key(3), None];
     let actions = leader.respond(0, keys, Some(range(1, 3)));
     let given: Vec<TaskRange> = runs(&actions).into_iter().map(|(_, _, range)| range).collect();
@@ -98,7 +98,7 @@ fn leader_accepts_the_response_to_a_cache_lookup_in_several_parts() {
     let actions = leader.respond(0, vec![key(1), key(2)], Some(range(0, 2)));
     assert_eq!((looked_for(&actions), runs(&actions)), (vec![], vec![]));
     let (keys, found) = (vec![key(3), key(3)], RangeSet::new());
-    let rest = Event::LookedUp { batch: batch(0), range: range(2, 4), keys, found };
+    let rest = Event::CacheResponse { batch: batch(0), range: range(2, 4), keys, found };
     let given: Vec<TaskRange> =
         runs(&leader.step(rest)).into_iter().map(|(_, _, range)| range).collect();
     assert_eq!(given, [range(2, 3)]);
@@ -417,7 +417,7 @@ fn cached_calls_that_would_deadlock_are_computed_separately() {
         leader.call(1, vec![call]);
         leader.tell(1, attempt, parent, blocked(&[called]));
         let (batch, keys, found) = (called.batch, vec![key(number)], RangeSet::new());
-        let looked_up = Event::LookedUp { batch, range: range(0, 1), keys, found };
+        let looked_up = Event::CacheResponse { batch, range: range(0, 1), keys, found };
         let given = full_runs(&leader.step(looked_up)).into_iter();
         given.map(|(_, run)| run.batch == called.batch).collect::<Vec<_>>()
     };

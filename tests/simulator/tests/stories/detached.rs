@@ -103,9 +103,9 @@ fn only_the_owner_can_attach_to_a_detached_job_and_only_one_client_at_a_time() {
     }
     let read = says(&mut leader, 8, "bob", FromClient::Read(vec![(batch(0), 0)]));
     assert_eq!((delivered(&read), told(&read)), (vec![], vec![]));
-    assert_eq!(told(&says(&mut leader, 8, "bob", FromClient::LookAtJob(JOB))), []);
+    assert_eq!(told(&says(&mut leader, 8, "bob", FromClient::PollJob(JOB))), []);
     assert!(matches!(attaches(&mut leader, 7, "ann", JOB)[..], [ToClient::JobAttached { .. }]));
-    let seen = told(&says(&mut leader, 7, "ann", FromClient::LookAtJob(JOB)));
+    let seen = told(&says(&mut leader, 7, "ann", FromClient::PollJob(JOB)));
     let [ToClient::JobSeen(summary)] = seen.as_slice() else { panic!("{seen:?}") };
     assert_eq!((summary.tasks, summary.ended, summary.batches), (5, 0, 2));
 }

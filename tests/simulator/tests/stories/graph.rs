@@ -291,14 +291,14 @@ fn fewer_tasks_than_batch_size_are_dispatched_if_the_rest_wait_for_dependencies(
 fn leader_answers_a_poll_at_once_whether_or_not_the_task_has_finished() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
-    let look = |leader: &mut Leader| {
+    let poll = |leader: &mut Leader| {
         let (owner, of) = ("ann".into(), of(task(0, 0)));
-        leader.worker(1, FromWorker::Look { owner, of })
+        leader.worker(1, FromWorker::Poll { owner, of })
     };
-    let actions = look(&mut leader);
+    let actions = poll(&mut leader);
     assert_eq!(orders(&actions), [(1, Order::NotYet { of: of(task(0, 0)) })]);
     assert_eq!(gives(&leader.done(1, attempt(0), task(0, 0))), [], "nobody waits for it");
-    assert_eq!(gives(&look(&mut leader)), [(1, task(0, 0))]);
+    assert_eq!(gives(&poll(&mut leader)), [(1, task(0, 0))]);
 }
 
 #[test]

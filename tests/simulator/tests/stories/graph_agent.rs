@@ -400,7 +400,7 @@ fn large_reports_and_calls_are_split_into_several_messages() {
     assert_eq!((sent_calls(&worker).len(), reported(&mut worker).len()), (4, 3));
 }
 
-/// What the leader is asked to tell when it is there, since this was looked at last.
+/// The outcomes that the worker has asked the leader to deliver since the last check.
 fn watched(worker: &mut TestWorker) -> Vec<Awaited> {
     let sent = std::mem::take(&mut worker.sent).into_iter();
     assert!(sent.as_slice().iter().all(|message| head_bytes(message) < 1 << 17));
@@ -535,32 +535,32 @@ fn worker_starts_an_assigned_task_even_if_blocked_tasks_reserve_all_its_memory()
 fn worker_repeats_a_poll_for_a_result_until_a_leader_answers() {
     let mut worker = working(Policy::default());
     let other = task(7, 0);
-    let looks = |worker: &mut TestWorker| {
+    let polls = |worker: &mut TestWorker| {
         let sent = std::mem::take(&mut worker.sent).into_iter();
-        let is_look = |message: &FromWorker| {
-            *message == FromWorker::Look { owner: "ann".into(), of: of(other) }
+        let is_poll = |message: &FromWorker| {
+            *message == FromWorker::Poll { owner: "ann".into(), of: of(other) }
         };
-        sent.filter(is_look).count()
+        sent.filter(is_poll).count()
     };
     worker.step(Instant(0), AgentEvent::Disconnected);
-    hear(&mut worker, ExecutorEvent::Looks { of: of(other) });
-    assert_eq!(looks(&mut worker), 0, "nobody leads");
+    hear(&mut worker, ExecutorEvent::Polls { of: of(other) });
+    assert_eq!(polls(&mut worker), 0, "nobody leads");
     let term = Term(2);
     worker.step(Instant(0), AgentEvent::Connected { term });
     worker.step(Instant(0), AgentEvent::Leader(ToWorker::Registered { term }));
-    assert_eq!(looks(&mut worker), 1);
+    assert_eq!(polls(&mut worker), 1);
     // Its response is lost.
     let beats = (1..=2).map(|beat| Instant(0) + Duration::from_millis(250 * beat));
     let again: Vec<usize> = beats
         .map(|now| {
             worker.step(now, AgentEvent::Tick);
-            looks(&mut worker)
+            polls(&mut worker)
         })
         .collect();
     assert_eq!(again, [0, 1]);
     order(&mut worker, 2, 1, vec![Order::NotYet { of: of(other) }]);
     worker.step(Instant(0) + Duration::from_secs(2), AgentEvent::Tick);
-    assert_eq!(looks(&mut worker), 0);
+    assert_eq!(polls(&mut worker), 0);
 }
 
 #[test]

@@ -316,10 +316,10 @@ fn task_cannot_read_the_results_of_another_user() {
     let hers = TaskId { batch: hers, index: 0 };
     let refused = [("eve".to_owned(), anns)];
     assert_eq!(responses(&leader.tell(1, attempt(1), hers, blocked(&[anns]))), refused);
-    let look = FromWorker::Look { owner: "eve".into(), of: of(anns) };
-    assert_eq!(responses(&leader.worker(1, look.clone())), refused);
+    let poll = FromWorker::Poll { owner: "eve".into(), of: of(anns) };
+    assert_eq!(responses(&leader.worker(1, poll.clone())), refused);
     assert_eq!(responses(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
-    assert_eq!(responses(&leader.worker(1, look)), refused);
+    assert_eq!(responses(&leader.worker(1, poll)), refused);
     let Located::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else { panic!() };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);
 }

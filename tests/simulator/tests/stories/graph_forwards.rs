@@ -37,7 +37,7 @@ fn chain_of_ten_thousand_returned_task_handles_resolves_in_linear_time() {
     let mut leader = with_all(TASKS);
     leader.client(FromClient::Await(vec![of(task(0, 0))]));
     assert_eq!(runs(&leader.kept(1, 1, &[value(0, task(0, 0))])), []);
-    // Without the checks after each step: they look at all tasks.
+    // Skip the checks after each step, because they visit all tasks.
     let mut tell = |index: u32, how: RangeEnd| {
         let RangeEnd::Ran { segment, dependencies, .. } = how else { panic!() };
         let (batch, attempt, worker) = (batch(0), attempt(0), WorkerId(1));

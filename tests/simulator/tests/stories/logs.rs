@@ -7,7 +7,7 @@ use allhands_common::id::{AttemptId, ExecutorId, JobId, TaskId, Term};
 use allhands_common::policy::Policy;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::note::{LOOKED_FOR, Level, Line, Note, TaskMessage};
+use allhands_common::wire::note::{LOOKUPS_FIELD, Level, Line, Note, TaskMessage};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::Action;
 
@@ -18,7 +18,7 @@ fn line(text: &str) -> TaskMessage {
 }
 
 fn finding(text: &str) -> TaskMessage {
-    TaskMessage::Line(Line::new(Level::Debug, text, &[(LOOKED_FOR, &"")]))
+    TaskMessage::Line(Line::new(Level::Debug, text, &[(LOOKUPS_FIELD, &"")]))
 }
 
 const fn note(task: TaskId, attempt: AttemptId, message: TaskMessage) -> Note {

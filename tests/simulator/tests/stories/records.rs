@@ -306,7 +306,7 @@ fn timeline_lists_the_right_dependencies_when_results_of_a_batch_arrive_in_parts
     let named: Vec<_> = (0..10).map(|index| value(index, task(0, 0))).collect();
     let policy = Policy { batch_size: Some(10), ..Policy::default() };
     let [(_, _, id)] = given_out(&leader.keep(1, 10, true, &named, policy))[..] else { panic!() };
-    // The stories' leader looks whether what is recorded is counted after each of these.
+    // After each of these steps, the test leader checks that its counts match the record.
     for part in [range(4, 6), range(0, 1), range(6, 10), range(1, 4)] {
         leader.end(1, id, 1, part, ran(values(part), part));
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use allhands_test_support::{BOUND, within_bound};
 
-/// Polls `look` until it returns a value or an error. A run that waits in vain fails, and says how to repeat it.
+/// Polls the closure until it returns a value or an error. On a timeout the run fails, and says how to reproduce it.
 pub(crate) fn eventually<T>(
     mut look: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {

@@ -120,7 +120,7 @@ pub fn glance(promise: &Arc<Promise>) {
             wakes.give();
         };
         // If the task cannot ask, the outcome stays unknown.
-        if tasks::look(promise.of(), Box::new(says)).is_err() {
+        if tasks::poll_outcome(promise.of(), Box::new(says)).is_err() {
             return;
         }
         let is_open = || promise.settled().is_none();
@@ -128,7 +128,7 @@ pub fn glance(promise: &Arc<Promise>) {
         while is_open() && !not_yet.load(Ordering::Relaxed) {
             signal.wait(None);
         }
-        if is_open() && tasks::looked_in_vain() {
+        if is_open() && tasks::record_failed_poll() {
             _ = park(signal, vec![promise.of()], Some(Instant::now() + TURN));
         }
     });

@@ -31,9 +31,9 @@ const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 /// A longer result is stored with the worker as a blob, if the worker accepts it.
 const RESULT_BYTES_SENT: usize = 1 << 20;
 
-/// How long a result waits for room at its worker; `ROOM_LOOK` is the polling interval.
+/// How long a result waits for space in its worker's store.
 const ROOM_PATIENCE: Duration = Duration::from_secs(1);
-const ROOM_LOOK: Duration = Duration::from_millis(10);
+const STORE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most memory that the result buffer keeps between tasks, in bytes.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
@@ -381,7 +381,7 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     loop {
         match blob_socket::deposit_result(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < ROOM_PATIENCE => {
-                std::thread::sleep(ROOM_LOOK);
+                std::thread::sleep(STORE_SPACE_POLL_INTERVAL);
             }
             deposited => return deposited,
         }

@@ -1,9 +1,6 @@
 //! Frees the slot of a task that is stuck behind a blocked one.
 //!
-//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the process that needs the same
-//! lock would keep the slot that those calls need. So while tasks wait, a thread looks at the running ones. One is *stuck* if it
-//! sleeps on a lock in a static, or if all threads sleep so that only a blocked task can wake any. It then counts as blocked until
-//! it moves again. A task that waits for time, a file or the network is never stuck.
+//! A task may wait for its calls while it fills a lazy static, or holds a lock. Another task of the process that needs the same lock would keep the slot that those calls need. So while tasks wait, a watchdog thread scans the running ones. A task is *stuck* if it sleeps on a lock in a static, or if all threads sleep so that only a blocked task can wake any. It then counts as blocked until it moves again. A task that waits for time, a file or the network is never stuck.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,15 +15,14 @@ use allhands_os::own_threads;
 use super::seats::Seat;
 use super::threads::Executor;
 
-/// The time between looks while no task is stuck.
+/// The time between scans while no task is stuck.
 const EVERY: Duration = Duration::from_millis(10);
 
-/// The time until a suspect is seen again: most locks are held more briefly. It is also the time between looks while tasks are
-/// stuck, and then grows with each slot that was freed in vain: the next task takes that, and gets stuck too.
+/// The time until a suspect is checked again; most locks are held more briefly. It is also the time between scans while tasks are stuck. It then grows whenever freeing a slot only gets the next task stuck too.
 const SOON: Duration = Duration::from_millis(1);
 
-/// The pause after a look is at least so many times as long as the look, which may concern thousands of threads.
-const PAUSE_PER_LOOK: u32 = 20;
+/// The pause after a scan is at least this many times the scan's duration, since a scan may cover thousands of threads.
+const PAUSE_TO_SCAN_RATIO: u32 = 20;
 
 const NAME: &str = "allhands-stalls";
 
@@ -34,7 +30,7 @@ const NAME: &str = "allhands-stalls";
 const SERVANTS: [&str; 6] =
     [NAME, "allhands-flush", "allhands-maps", "allhands-notes", "allhands-read", "allhands-watch"];
 
-/// Counts the waits of this process, for the thread that looks.
+/// Counts the waits of this process, for the watchdog thread.
 #[derive(Default)]
 pub(super) struct Stalls {
     begun: AtomicUsize,
@@ -65,7 +61,7 @@ impl Stalls {
     }
 }
 
-/// What a look has found.
+/// What a scan has found.
 #[derive(Default)]
 struct Seen {
     /// Tasks that seem stuck for the first time.
@@ -73,7 +69,7 @@ struct Seen {
     has_freed: bool,
     /// Tasks that count as stuck.
     stuck: Vec<(Arc<Seat>, u32)>,
-    /// Whether a task could not be looked at.
+    /// Whether a task was skipped because it could not be locked.
     has_missed: bool,
 }
 
@@ -88,7 +84,7 @@ fn watch(executor: &Arc<Executor>) {
         }
         thread::sleep(pause);
         let begun = Instant::now();
-        seen = look(executor, &seen.suspects);
+        seen = scan(executor, &seen.suspects);
         let before = std::mem::replace(&mut ended, stalls.ended.load(Ordering::SeqCst));
         in_vain = if ended == before { in_vain + u32::from(seen.has_freed) } else { 0 };
         pause = match &seen {
@@ -96,17 +92,17 @@ fn watch(executor: &Arc<Executor>) {
             Seen { stuck, .. } if !stuck.is_empty() => SOON * (1 + 4 * in_vain),
             _ => EVERY,
         };
-        pause = pause.max(begun.elapsed() * PAUSE_PER_LOOK);
+        pause = pause.max(begun.elapsed() * PAUSE_TO_SCAN_RATIO);
         let begun = Instant::now();
         if begun >= revives_at {
             revive(executor, &seen.stuck);
-            revives_at = begun + begun.elapsed() * PAUSE_PER_LOOK;
+            revives_at = begun + begun.elapsed() * PAUSE_TO_SCAN_RATIO;
         }
     }
 }
 
 /// Blocks the `suspects` that are still asleep.
-fn look(executor: &Arc<Executor>, suspects: &BTreeMap<Begun, Asleep>) -> Seen {
+fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<Begun, Asleep>) -> Seen {
     let (mut seen, mut are_all_asleep) = (Seen::default(), None);
     for (seat, place) in executor.seats.running(usize::MAX) {
         let Some(mut held) = seat.try_hold(executor, place) else {

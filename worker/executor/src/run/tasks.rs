@@ -35,7 +35,7 @@ pub(crate) use waits::yielding;
 pub use waits::{block, block_while};
 
 /// How long a task may poll for a missing outcome before it yields its lane.
-const LOOKS_MAX: Duration = Duration::from_millis(20);
+const POLL_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// The executor of this process.
 static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
@@ -380,20 +380,19 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn look(of: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
+pub fn poll_outcome(of: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
     with_task(|Held { executor, .. }| {
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-        executor.waiters.look(of, not_yet);
-        executor.outcomes.say(FromExecutor::Look { of });
+        executor.waiters.add_poll(of, not_yet);
+        executor.outcomes.say(FromExecutor::Poll { of });
         Ok(())
     })?
 }
 
-/// Records an unsuccessful [`look`]. Returns `true` if the task has polled for so long that it should yield: the call that it
-/// polls may need its slot.
-pub fn looked_in_vain() -> bool {
+/// Records an unsuccessful [`poll_outcome`]. Returns `true` if the task has polled for so long that it should yield: the call that it polls may need its slot.
+pub fn record_failed_poll() -> bool {
     let since = with_task(|held| *held.state.in_vain.get_or_insert_with(Instant::now));
-    since.is_ok_and(|since| since.elapsed() >= LOOKS_MAX)
+    since.is_ok_and(|since| since.elapsed() >= POLL_TIME_MAX)
 }
 
 /// Cancels those of `tasks` that have not ended.

@@ -49,7 +49,7 @@ struct State {
     /// How many futures await each outcome.
     awaited: BTreeMap<Awaited, u32>,
     /// Callbacks of non-blocking checks, called if the outcome does not exist yet.
-    looks: BTreeMap<Awaited, Vec<Wake>>,
+    polls: BTreeMap<Awaited, Vec<Wake>>,
     /// The sizes of uncommitted calls. Calls are usually committed in order.
     calls: VecDeque<usize>,
     called_bytes: usize,
@@ -136,7 +136,7 @@ impl Waiters {
     pub(super) fn give(&self, given: &Given) {
         let mut state = self.state();
         let told = state.outcomes.remove(&given.of);
-        state.looks.remove(&given.of);
+        state.polls.remove(&given.of);
         drop(state);
         // If nobody waits, the task that has asked may have ended, and its call's files must not become the next one's.
         let received = told.as_ref().and_then(|_| workspace::own()?.receive(given));
@@ -144,14 +144,14 @@ impl Waiters {
     }
 
     /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.
-    pub(super) fn look(&self, of: Awaited, not_yet: Wake) {
-        self.state().looks.entry(of).or_default().push(not_yet);
+    pub(super) fn add_poll(&self, of: Awaited, not_yet: Wake) {
+        self.state().polls.entry(of).or_default().push(not_yet);
     }
 
     /// Answers the non-blocking checks for an outcome that does not exist yet.
     pub(super) fn not_yet(&self, of: Awaited) {
-        let looks = self.state().looks.remove(&of);
-        looks.into_iter().flatten().for_each(|not_yet| not_yet());
+        let polls = self.state().polls.remove(&of);
+        polls.into_iter().flatten().for_each(|not_yet| not_yet());
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use allhands_calls::lookups::Lookup;
 use allhands_common::wire::executor::{Begun, FromExecutor};
 use allhands_common::wire::note::{
-    LINE_BYTES_MAX, LOOKED_FOR, Level, Line, NOTES_MAX, TaskMessage,
+    LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
 };
 
 /// The rest of a line is for its field.
@@ -46,7 +46,7 @@ impl LookupLists {
         let notes = self.unsent.drain(..count).map(|(task, list)| {
             let name = format!("{} {}", self.sender, self.sent);
             self.sent += 1;
-            (task, TaskMessage::Line(Line::new(Level::Debug, &list, &[(LOOKED_FOR, &name)])))
+            (task, TaskMessage::Line(Line::new(Level::Debug, &list, &[(LOOKUPS_FIELD, &name)])))
         });
         Some(FromExecutor::Notes(notes.collect()))
     }

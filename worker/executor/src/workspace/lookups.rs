@@ -154,7 +154,7 @@ impl Lookups {
     pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
         let add =
             |tag, place: Place<'_>| self.journal.add(tag, &[place.here.as_os_str().as_bytes()]);
-        let look = |path, tag| {
+        let check = |path, tag| {
             self.at(site, path, |place, exists| match exists() {
                 false => add(tag, place),
                 true if place.is_foreign() => add(USED, place),
@@ -164,29 +164,29 @@ impl Lookups {
         let is_data = |path| self.is_native || !is_code(Path::new(OsStr::from_bytes(path)));
         match call {
             // An interpreter reports the checks of the program's own code as reads.
-            Call::Checks(path) if !self.is_native && is_data(path) => look(path, CHECKED),
-            Call::Checks(path) | Call::Reads(path) if is_data(path) => look(path, MISSED),
+            Call::Checks(path) if !self.is_native && is_data(path) => check(path, CHECKED),
+            Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, MISSED),
             Call::Writes(path) if is_data(path) => self.at(site, path, |place, _| {
                 // `strays` and `outputs` find those in the workspace.
                 (place.owner == Owner::Worker).then(|| add(WROTE, place));
             }),
             Call::Lists(directory) if !SKIPS_LISTING.take() && is_data(directory) => {
-                look(directory, MISSED);
+                check(directory, MISSED);
                 self.search(site, directory, b"*");
             }
-            Call::Searches(path) if !has_wildcard(path) => look(path, MISSED),
+            Call::Searches(path) if !has_wildcard(path) => check(path, MISSED),
             Call::Searches(pattern) => {
                 let (directory, pattern) = split_pattern(pattern);
                 self.search(site, directory, pattern);
             }
             // An interpreter's libraries start commands to learn about the machine, so it tells itself.
             Call::Starts if self.is_native => self.note_command(site),
-            Call::Passes(argument) => words(argument, b"=").for_each(|word| look(word, CHECKED)),
+            Call::Passes(argument) => words(argument, b"=").for_each(|word| check(word, CHECKED)),
             Call::Runs(code) => {
                 let tag = if code.windows(2).any(|it| it == b">>") { MISSED } else { CHECKED };
-                words(code, b" \t\n'\"=<>|;&").for_each(|word| look(word, tag));
+                words(code, b" \t\n'\"=<>|;&").for_each(|word| check(word, tag));
             }
-            Call::Loads(path) if path.contains(&b'/') => look(path, MISSED),
+            Call::Loads(path) if path.contains(&b'/') => check(path, MISSED),
             Call::Loads(name) => self.journal.add(LOADED, &[name]),
             Call::Lacks(name) if !variables::is_of_machine(name) && !name.contains(&0) => {
                 self.journal.add(LACKED, &[name]);
@@ -349,7 +349,7 @@ fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
     Some(Lookup { kind, path: place.path.into(), found, detail })
 }
 
-/// Where the program's loader would have looked for a library, before the file that the task has got.
+/// The paths that the program's loader would have tried for a library before the file that the task has loaded.
 fn passed_over(name: &Path) -> Vec<PathBuf> {
     let (directories, loaded) =
         (std::env::var_os(LIBRARY_PATH).unwrap_or_default(), loaded::libraries());

@@ -1,5 +1,4 @@
-//! Looks between tasks for what would be lost or wrong without a word: files that were left outside the outputs, and libraries
-//! that are not the program's.
+//! Scans between tasks for silent problems: files that were left outside the outputs and would be lost, and libraries that are not the program's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -17,11 +16,11 @@ use allhands_store::tree::within;
 
 use super::{CACHES, Site, TaskEnd, Warning};
 
-/// Looking takes at most this part of the time, except after the last of some tasks.
+/// The pause between scans is at least this many times a scan's duration, except after the last task of a load.
 const SHARE_OF_TIME: u32 = 50;
 
 /// If a scan takes longer than this, none is forced after the last task of a load. That takes thousands of private directories.
-const LOOK_MAX: Duration = Duration::from_millis(5);
+const SCAN_TIME_MAX: Duration = Duration::from_millis(5);
 
 /// The modification time that marks a private directory as unchanged. The kernel replaces it when the directory changes.
 const UNTOUCHED: Duration = Duration::from_secs(315_705_600);
@@ -36,7 +35,7 @@ pub(super) struct Strays {
     libraries: usize,
     /// The subjects of the warnings so far.
     told: BTreeSet<String>,
-    /// When the last look has ended, and how long it took.
+    /// When the last scan ended, and how long it took.
     last: Option<(Instant, Duration)>,
 }
 
@@ -89,10 +88,10 @@ impl Strays {
         }
     }
 
-    /// Looks, unless that would take too much of the time. Of `warnings`, leaves only those that are new.
-    pub(super) fn look(&mut self, site: &Site, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
+    /// Scans, unless the last scan was too recent. Removes from `warnings` those that were given before.
+    pub(super) fn scan(&mut self, site: &Site, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
         let is_due = |(ended, took): (Instant, Duration)| {
-            end.is_last && took < LOOK_MAX || ended.elapsed() > SHARE_OF_TIME * took
+            end.is_last && took < SCAN_TIME_MAX || ended.elapsed() > SHARE_OF_TIME * took
         };
         if self.last.is_none_or(is_due) {
             let begun = Instant::now();

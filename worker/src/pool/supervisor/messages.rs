@@ -123,7 +123,7 @@ impl Supervisor {
                 }
             }
             FromExecutor::Hears => self.emit(ExecutorEvent::Hears).await,
-            FromExecutor::Look { of } => self.emit(ExecutorEvent::Looks { of }).await,
+            FromExecutor::Poll { of } => self.emit(ExecutorEvent::Polls { of }).await,
             FromExecutor::CancelJob { by, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
                 if let Some(StartedTask { attempt, .. }) = self.handle.find(by) {

@@ -52,7 +52,7 @@ impl Source {
     }
 }
 
-/// Names an environment, without looking into it. Returns the value of its variable.
+/// Registers an environment without scanning it. Returns its stamp, which reaches executors in an environment variable.
 ///
 /// # Errors
 /// The system gives no random bytes.

@@ -273,13 +273,13 @@ impl TestCluster {
     }
 }
 
-/// What `look` finds, sooner or later.
-fn asking<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
+/// Polls `check` until it returns a value.
+fn asking<T>(what: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
     Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap()
-        .block_on(eventually_async(what, look))
+        .block_on(eventually_async(what, check))
 }
 
 fn config(
@@ -311,7 +311,7 @@ fn config(
         plane: Some(plane),
         alone_max: Duration::ZERO,
         idle_timeout: None,
-        looks: tokio::sync::mpsc::channel(1).1,
+        status_requests: tokio::sync::mpsc::channel(1).1,
         slots: None,
     }
 }

@@ -223,7 +223,7 @@ fn store_reopens_intact_once_a_failing_disk_works_again() {
         let disk = Arc::new(SpyDisk::new(saboteur.clone()));
         if let Ok(store) = Store::open_on(disk, dir.path(), CLUSTER, contents.quota()) {
             for step in steps(&contents) {
-                // What fails is said; here only what stays is looked at.
+                // Errors are expected here. Only what remains afterwards is checked.
                 _ = step(&store);
             }
             sound(&store, &contents);

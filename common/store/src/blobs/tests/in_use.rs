@@ -18,8 +18,7 @@ const CHUNK_U64: u64 = CHUNK as u64;
 
 /// What the file system has given to a store's blobs at one moment. A file may have some blocks more than its bytes.
 ///
-/// Other threads write and remove while one file after the other is looked at: what is seen twice in a row was there
-/// together.
+/// Other threads write and remove files during the scan, so it is repeated until two scans in a row agree.
 fn on_disk(dir: &Path) -> u64 {
     let mut before = None;
     loop {
@@ -34,12 +33,12 @@ fn on_disk(dir: &Path) -> u64 {
 /// The blocks of each file, and when it was last changed.
 fn files(dir: &Path) -> BTreeMap<OsString, (u64, (i64, i64))> {
     let entries = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
-    let look = |entry: DirEntry| match entry.metadata() {
+    let inspect = |entry: DirEntry| match entry.metadata() {
         Ok(file) => Some((entry.file_name(), (file.blocks(), (file.ctime(), file.ctime_nsec())))),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         Err(error) => panic!("{error}"),
     };
-    entries.filter_map(look).collect()
+    entries.filter_map(inspect).collect()
 }
 
 fn bytes(chunks: &Range<u32>) -> Range<u64> {

@@ -212,8 +212,8 @@ impl Model {
         blob
     }
 
-    /// What a look at these chunks has to say, and what it makes known.
-    fn look(&mut self, which: usize, chunks: Range<u32>, result: Result<&[u8], &ReadError>) {
+    /// Checks the result of reading these chunks against the model, and records what the read has revealed.
+    fn check_read(&mut self, which: usize, chunks: Range<u32>, result: Result<&[u8], &ReadError>) {
         let expected = self.expected.get_mut(&which).unwrap();
         let mut wanted = chunks.clone();
         match result {
@@ -255,7 +255,7 @@ impl Model {
                 match written {
                     Written::Now => {
                         let here = !expected.here.insert(index);
-                        // What was found at a start is looked at before it is believed.
+                        // Chunks that were found at startup are verified before they are trusted.
                         assert!(!here || expected.spoilt.remove(&index));
                         expected.spoilt.remove(&index);
                     }
@@ -309,7 +309,7 @@ impl Model {
                     }
                     Err(PutError::Full(_)) => {
                         self.resync(&after);
-                        self.look_at_all(which);
+                        self.check_all(which);
                     }
                     Err(error) => panic!("{error:?}"),
                 }
@@ -323,7 +323,7 @@ impl Model {
                         let spoilt = &self.expected[&which].spoilt;
                         assert!(!spoilt.contains(&index), "a spoilt chunk was served");
                     }
-                    self.look(which, index..index + 1, read.as_deref());
+                    self.check_read(which, index..index + 1, read.as_deref());
                 }
             }
             Operation::Map(which, start, end) => {
@@ -338,7 +338,7 @@ impl Model {
                         assert!(spoilt || **map == *right);
                     }
                     let chunks = blob.manifest().chunks_of(start..end);
-                    self.look(which, chunks, mapped.as_deref());
+                    self.check_read(which, chunks, mapped.as_deref());
                     self.forget_spoilt(which, &blob);
                 }
             }
@@ -405,7 +405,7 @@ impl Model {
                 match durable {
                     Ok(()) => assert!(complete),
                     Err(SyncError::Incomplete { source, .. }) => {
-                        self.look(which, 0..Self::chunks(which), Err(&source));
+                        self.check_read(which, 0..Self::chunks(which), Err(&source));
                         let blob = self.store().hold(&self.id(which)).unwrap();
                         self.forget_spoilt(which, &blob);
                     }
@@ -416,8 +416,7 @@ impl Model {
         }
     }
 
-    /// Spoilt chunks go out of use together: those that are looked at at one time, of which one is named, and those
-    /// beside one that was written into a new file.
+    /// Several damaged chunks can become missing at once: those verified together, though the error names only one, and the others of a file that was renewed.
     fn forget_spoilt(&mut self, which: usize, blob: &Blob) {
         let here: BTreeSet<u32> = blob.present().into_iter().flatten().collect();
         let expected = self.expected.get_mut(&which).unwrap();
@@ -440,20 +439,20 @@ impl Model {
         expected.space = expected.here.clone();
         expected.spoilt.retain(|index| before.contains(index));
         assert!(blob.is_complete());
-        // Look at all of it, so that the model knows again.
+        // Read the whole blob, so that the model knows its state again.
         for index in 0..Self::chunks(which) {
             match blob.read_chunk(index) {
                 Ok(bytes) => {
                     assert!(bytes == chunk(&self.contents[which], index));
                     self.expected.get_mut(&which).unwrap().spoilt.remove(&index);
                 }
-                Err(error) => self.look(which, index..index + 1, Err(&error)),
+                Err(error) => self.check_read(which, index..index + 1, Err(&error)),
             }
         }
     }
 
     /// Takes over what is here of a blob that a stream has written into until there was no room.
-    fn look_at_all(&mut self, which: usize) {
+    fn check_all(&mut self, which: usize) {
         let Some(blob) = self.get(which) else { return };
         let expected = self.expected.get_mut(&which).unwrap();
         for index in 0..Self::chunks(which) {

@@ -1,4 +1,4 @@
-//! What the tests of the store share: contents, stores, and how to look at a store from outside.
+//! Shared test support: blob contents, stores, and ways to inspect a store from outside.
 
 use std::fs;
 use std::os::unix::fs::FileExt as _;

@@ -209,7 +209,7 @@ fn start_of(place: u64, id: BlobId, chunks: u32) -> u32 {
     scatter(place ^ salt, chunks)
 }
 
-/// A number below `below` (0 for 0) that looks random; splitmix64.
+/// A pseudo-random number less than `below`, or 0 if `below` is 0. Uses splitmix64.
 pub(super) fn scatter(seed: u64, below: u32) -> u32 {
     let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

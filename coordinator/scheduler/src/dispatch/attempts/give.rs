@@ -47,7 +47,7 @@ const GIVEN_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 /// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep their outcome and are not made again.
 const FAILED_CALLS_MAX: usize = 4096;
 
-/// How long a task waits before the values of its calls are looked at again.
+/// How long a task is postponed while it is unknown whether the values of its earlier calls still exist.
 const DOUBT_MS: u64 = 100;
 
 impl AttemptHandler<'_> {

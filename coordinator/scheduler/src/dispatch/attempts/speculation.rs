@@ -123,7 +123,7 @@ impl AttemptHandler<'_> {
         if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(PATIENCE_GROWTH)) {
             return false;
         }
-        // The worker will look idle once the original is cancelled. Its streak keeps further copies away.
+        // The worker will appear idle once the original is cancelled. Recording a failure keeps further copies away from it.
         let origin = Origin { batch: task.batch, attempt, worker };
         self.note_failures(batch, origin, (task, "it ran far longer than its peers".into()), 1);
         let streak = self.health.of(batch).and_then(|function| function.streak(worker));

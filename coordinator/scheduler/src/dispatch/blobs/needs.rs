@@ -1,8 +1,6 @@
 //! The chunks that tasks map, as announced by their clients (`common::wire::needs`). `place` uses them to choose workers.
 //!
-//! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost with the leader. A batch
-//! that maps nothing has no entry and costs one look-up. Needs of a batch that is never opened are bounded, and are dropped
-//! with the session.
+//! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost with the leader. A batch that maps nothing has no entry and costs one lookup. Needs of a batch that is never opened are bounded, and are dropped with the session.
 
 mod check;
 
@@ -39,7 +37,7 @@ struct BatchNeeds {
     /// By their first task; they do not overlap.
     runs: SortedMap<u32, Run>,
     /// The task at which the next scan starts, if the last one was cut short.
-    look_from: u32,
+    scan_from: u32,
 }
 
 /// Consecutive tasks that map the same.
@@ -120,7 +118,7 @@ impl Needs {
             return;
         }
         self.runs_of.insert(session, runs_of + runs.len());
-        let new = || BatchNeeds { session, runs: SortedMap::new(), look_from: 0 };
+        let new = || BatchNeeds { session, runs: SortedMap::new(), scan_from: 0 };
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 
@@ -182,14 +180,14 @@ impl Needs {
         batch: BatchId,
         pending: &'a RangeSet,
     ) -> impl Iterator<Item = TaskRange> + 'a {
-        let from = self.batches.get(&batch).map_or(0, |wanted| wanted.look_from);
+        let from = self.batches.get(&batch).map_or(0, |wanted| wanted.scan_from);
         let behind = pending.intersection(TaskRange::new(from, u32::MAX));
         behind.chain(pending.intersection(TaskRange::new(0, from)))
     }
 
-    pub(in crate::dispatch) fn set_look_from(&mut self, batch: BatchId, index: u32) {
+    pub(in crate::dispatch) fn set_scan_from(&mut self, batch: BatchId, index: u32) {
         if let Some(wanted) = self.batches.get_mut(&batch) {
-            wanted.look_from = index;
+            wanted.scan_from = index;
         }
     }
 }

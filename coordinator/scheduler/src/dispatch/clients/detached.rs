@@ -107,7 +107,7 @@ impl Clients {
 
 impl Dispatcher {
     /// Sends a client the summary of its own job. Ignores other jobs.
-    pub(super) fn look_at_job(
+    pub(super) fn send_job_summary(
         &mut self,
         state: &State,
         session: SessionId,

@@ -159,7 +159,7 @@ impl WaitSearch<'_> {
 
 impl TaskHandler<'_> {
     /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
-    pub(super) fn look_for_cycle(&mut self, task: TaskId) {
+    pub(super) fn fail_if_in_cycle(&mut self, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.stays_stuck(task) {
             let message = format!("execution {task} depends on itself, through its arguments");
             self.fail_dependant(task, Cause::Cycle { message });

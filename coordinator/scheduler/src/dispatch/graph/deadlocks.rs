@@ -66,14 +66,14 @@ struct Stuck {
 
 impl Dispatcher {
     /// Searches for deadlocks, and breaks one.
-    pub(in crate::dispatch) fn look_for_deadlock(
+    pub(in crate::dispatch) fn check_for_deadlock(
         &mut self,
         now: Instant,
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let looks = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
-        let stuck = if looks { self.wait_search(state).stuck() } else { None };
+        let should_check = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
+        let stuck = if should_check { self.wait_search(state).stuck() } else { None };
         let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
         let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
         self.graph.deadlock_check =

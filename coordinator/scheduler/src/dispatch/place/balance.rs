@@ -22,7 +22,7 @@ use crate::dispatch::{Dispatcher, Timer};
 const BALANCE_AFTER: Duration = Duration::from_millis(5);
 
 /// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
-const LOOKED_AT_MAX: usize = 256;
+const ATTEMPTS_PER_PASS_MAX: usize = 256;
 
 /// The result of a balancing pass.
 struct Moves {
@@ -124,7 +124,7 @@ impl Placer<'_> {
             if asked.len() >= asked_max {
                 break;
             }
-            if number == LOOKED_AT_MAX {
+            if number == ATTEMPTS_PER_PASS_MAX {
                 next = Some(*id);
                 break;
             }

@@ -7,7 +7,7 @@ use super::{Candidate, Filter};
 use crate::dispatch::workers::{Worker, Workers};
 
 /// Number of workers examined before a class counts as full. They are sorted by load, so later ones seldom have room.
-const LOOKED_AT_MAX: usize = 8;
+const WORKERS_EXAMINED_MAX: usize = 8;
 
 impl Workers {
     /// The workers with room for the range, least loaded first.
@@ -36,10 +36,10 @@ impl Workers {
         }
         let class = self.class(id)?;
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
-        let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
+        let examined_max = if class.need == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
         let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, short);
         let roomy =
-            class.below(Worker::full_load(short)).filter(passes).take(looked_at).find(has_room);
+            class.below(Worker::full_load(short)).filter(passes).take(examined_max).find(has_room);
         // The loads by which workers are sorted include lent slots.
         let is_idle =
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));

@@ -39,19 +39,19 @@ use crate::state::LongValue;
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
 
 /// Maximum number of pending pieces examined for one range. Each takes some microseconds.
-const PIECES_LOOKED_AT_MAX: usize = 64;
+const PIECES_EXAMINED_MAX: usize = 64;
 
 /// Pieces that one range may be made of.
 const PIECES_OF_RANGE_MAX: usize = 64;
 
 /// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
-const HOLDERS_LOOKED_AT_MAX: usize = 8;
+const HOLDERS_EXAMINED_MAX: usize = 8;
 
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
-const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
+const ATTEMPTS_EXAMINED_MAX: usize = 64;
 
 /// Maximum number of long values that count for one task.
-const VALUES_LOOKED_AT_MAX: usize = 32;
+const VALUES_EXAMINED_MAX: usize = 32;
 
 /// What the tasks of one piece need.
 struct Data<'a> {
@@ -82,9 +82,9 @@ impl Dispatcher {
         }
         let fixed = policy.batch_size;
         self.backlog.activate(&mut self.workers, state, id);
-        let (choice, looked_to) = self.placer(now, state).look(candidate, roomy, fixed);
-        if let Some(index) = looked_to {
-            self.blobs.needs.set_look_from(id, index);
+        let (choice, scanned_to) = self.placer(now, state).scan_pending(candidate, roomy, fixed);
+        if let Some(index) = scanned_to {
+            self.blobs.needs.set_scan_from(id, index);
         }
         if let Some(active) = self.backlog.get_mut(&id) {
             let waits = matches!(choice, Err(Wait(Some(_))));
@@ -104,12 +104,12 @@ impl Placer<'_> {
             piece.end = consumer.map_or(piece.end, |it| it.start.max(piece.start + 1));
             rest.start = piece.end;
             let inputs = self.state.long_inputs(self.state.batches.get(&id)?, piece.start);
-            Some((piece, Data { chunks, values: inputs.take(VALUES_LOOKED_AT_MAX).collect() }))
+            Some((piece, Data { chunks, values: inputs.take(VALUES_EXAMINED_MAX).collect() }))
         })
     }
 
     /// Scans the pending tasks, consumers first. Returns the choice, and the task at which the scan was cut short, if it was.
-    fn look(
+    fn scan_pending(
         &self,
         candidate: Candidate,
         roomy: WorkerId,
@@ -126,7 +126,7 @@ impl Placer<'_> {
         let since = active.waits_since;
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
-        let (mut moved, mut late_at, mut looked_to) = (None, None, None);
+        let (mut moved, mut late_at, mut scanned_to) = (None, None, None);
         // A range of fixed length cannot be cut around its consumers.
         let consumers = active.consumers.iter().take_while(|_| fixed.is_none());
         let consumers = consumers.flat_map(|range| active.pending.intersection(range));
@@ -135,8 +135,8 @@ impl Placer<'_> {
             self.pieces(id, range).map(move |(piece, data)| (piece, data, range.end))
         });
         for (number, (piece, ref data, end)) in pieces.enumerate() {
-            if number == PIECES_LOOKED_AT_MAX {
-                looked_to = Some(piece.start);
+            if number == PIECES_EXAMINED_MAX {
+                scanned_to = Some(piece.start);
                 break;
             }
             // A range of fixed length is placed by its first task, wherever the data of the others is.
@@ -171,20 +171,20 @@ impl Placer<'_> {
             }
         }
         match moved {
-            Some(tasks) => (Ok((roomy, tasks)), looked_to),
-            None => (Err(Wait(late_at)), looked_to),
+            Some(tasks) => (Ok((roomy, tasks)), scanned_to),
+            None => (Err(Wait(late_at)), scanned_to),
         }
     }
 
     /// The worker with most of a task's data. `roomy` wins ties.
     fn holder(&self, class: &Class, roomy: WorkerId, data: &Data<'_>) -> WorkerId {
         let (mut best, mut lacking) = (roomy, self.lacks(roomy, data));
-        let least_loaded = class.below(u32::MAX).take(HOLDERS_LOOKED_AT_MAX);
+        let least_loaded = class.below(u32::MAX).take(HOLDERS_EXAMINED_MAX);
         let holders =
             data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
         let holders =
             holders.chain(data.chunks.iter().flat_map(|it| self.blobs.holders(it.blob, it.chunks)));
-        for worker in least_loaded.chain(holders.take(HOLDERS_LOOKED_AT_MAX)) {
+        for worker in least_loaded.chain(holders.take(HOLDERS_EXAMINED_MAX)) {
             // A resident value has two holders, and the first may be busy.
             if lacking == 0 && (best == roomy || data.values.is_empty()) {
                 break;
@@ -241,7 +241,7 @@ impl Placer<'_> {
     fn busy_for(&self, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
-        for attempt in worker.attempts.iter().take(ATTEMPTS_LOOKED_AT_MAX) {
+        for attempt in worker.attempts.iter().take(ATTEMPTS_EXAMINED_MAX) {
             let Some(attempt) = self.attempts.get(attempt).filter(|one| !one.open.is_empty())
             else {
                 continue;

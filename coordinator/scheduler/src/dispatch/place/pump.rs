@@ -27,7 +27,7 @@ impl Dispatcher {
                 continue;
             }
             let candidate = Candidate { class, batch, job, short };
-            // A failing worker is idle, and would make each waiting batch of the job look placeable.
+            // A failing worker is idle, and without this filter it would make each waiting batch of the job appear placeable.
             let placer = self.placer(now, state);
             let roomy =
                 self.workers.roomy_worker(candidate, may_queue, placer.without_streak(candidate));

@@ -21,7 +21,7 @@ use crate::dispatch::workers::Worker;
 pub(in crate::dispatch) const PROOF_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Runs of pending tasks that are examined for one range.
-const RUNS_LOOKED_AT_MAX: usize = 16;
+const RUNS_EXAMINED_MAX: usize = 16;
 
 /// The longest range of tasks that run again. Each of them is examined.
 const RANGE_TASKS_MAX: usize = 256;
@@ -126,7 +126,7 @@ impl Placer<'_> {
             return [(within, None)].into();
         };
         let last = active.pending.iter().next_back().map(|last| last.intersection(within));
-        let runs = active.pending.intersection(within).take(RUNS_LOOKED_AT_MAX).chain(last);
+        let runs = active.pending.intersection(within).take(RUNS_EXAMINED_MAX).chain(last);
         let (mut parts, mut fresh) = (SmallVec::new(), None);
         for run in runs.filter(|run| !run.is_empty()) {
             let mut tried = active.tries.of(run);

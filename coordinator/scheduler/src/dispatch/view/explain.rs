@@ -70,7 +70,7 @@ pub enum Explanation {
     /// A log entry about it is being committed.
     Deciding,
     /// The cache is asked for its result.
-    LookedUp,
+    AwaitsCache,
     /// Another task with the same cache key computes its result.
     Shares { with: TaskId },
     /// A new leader waits for workers to say what they hold.
@@ -216,7 +216,7 @@ impl Dispatcher {
             }
             if active.awaiting_cache.contains(task.index) {
                 let with = self.single_flight.awaited_by(task);
-                return with.map_or(Explanation::LookedUp, |with| Explanation::Shares { with });
+                return with.map_or(Explanation::AwaitsCache, |with| Explanation::Shares { with });
             }
             if active.deciding.contains(task.index) || active.held.contains(task.index) {
                 return Explanation::Deciding;

@@ -15,7 +15,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{LOOKED_FOR, Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{LOOKUPS_FIELD, Level, Line, Note, PRINTED, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -151,7 +151,7 @@ impl Dispatcher {
             });
             let batch = state.batches.get(&note.task.batch).filter(|_| note.is_finding());
             let Some(job) = attempt.map(|it| it.job).or_else(|| Some(batch?.job)) else { continue };
-            if attempt.is_some() && note.field(LOOKED_FOR).next().is_none() {
+            if attempt.is_some() && note.field(LOOKUPS_FIELD).next().is_none() {
                 self.keep_note(job, &note);
             }
             if note.is_finding() {

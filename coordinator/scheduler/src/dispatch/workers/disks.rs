@@ -1,7 +1,6 @@
 //! A worker whose disk is at fault is *benched*: it gets no tasks and keeps no new blobs, like one that drains.
 //!
-//! It can still run many tasks, and a swamped disk looks like one that hangs. So it is recalled for tasks that no other worker
-//! can run, which would otherwise fail.
+//! Such a worker can still run many tasks, and an overloaded disk cannot be told from one that hangs. So it is reinstated for tasks that no other worker can run, which would otherwise fail.
 
 use alloc::vec::Vec;
 use core::time::Duration;

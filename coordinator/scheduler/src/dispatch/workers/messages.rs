@@ -104,8 +104,8 @@ impl Dispatcher {
             FromWorker::Watch { owner, of } => {
                 self.graph.watch_for(&mut self.workers, state, id, &owner, of)
             }
-            FromWorker::Look { owner, of } => {
-                self.graph.look_up(&mut self.workers, state, id, &owner, of)
+            FromWorker::Poll { owner, of } => {
+                self.graph.poll_outcome(&mut self.workers, state, id, &owner, of)
             }
             FromWorker::Cancel { owner, batch, tasks } => {
                 call_off::cancel_tasks(state, &owner, batch, tasks, out);

@@ -8,7 +8,7 @@ use crate::extent::Extent;
 
 /// How long requests wait for trimming at a time.
 const TRIMMING_MAX: Duration = Duration::from_millis(20);
-/// How often files are looked at that others still have.
+/// How often files are checked again that cannot be trimmed yet, because others still have a link to them.
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

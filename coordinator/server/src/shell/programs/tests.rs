@@ -346,7 +346,7 @@ async fn uploader_is_notified_when_its_program_is_on_disk() {
     assert_eq!(both, [Some(id_of(BYTES)); 2]);
     rig.shell.offered_program(OTHER, program(BYTES));
     assert_eq!(told(&mut rig), Some(id_of(BYTES)), "it is there");
-    // After a start it is looked at first.
+    // After a restart, the file is verified before it is served.
     let mut rig = rig_in(rig.dir);
     rig.shell.offered_program(FIRST, program(BYTES));
     assert_eq!(told(&mut rig), None);

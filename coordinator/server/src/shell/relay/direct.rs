@@ -18,8 +18,8 @@ use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
 use allhands_transfer::node::Transfer;
 use tokio::time::{sleep, timeout};
 
-/// How often the relay looks whether the worker has dialled.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How often the relay checks whether the worker has connected.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Release of this coordinator, for the other side's log.
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
@@ -57,7 +57,7 @@ async fn forward(
         loop {
             match node.connection(worker.clone()).await {
                 Some(connection) => return connection,
-                None => sleep(LOOK_EVERY).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         }
     };

@@ -383,8 +383,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// Whatever comes and goes: what workers were told is what the leader has them keep, its books agree
-    /// (`Leader::step` looks), and once there is no handle nobody keeps anything.
+    /// After any sequence of events, the workers' orders match the leader's records, those records are consistent (`Leader::step` checks that), and nothing is kept once no handle is left.
     #[test]
     fn no_worker_is_asked_to_retain_a_blob_after_its_last_handle_is_dropped(steps in proptest::collection::vec(step(), 1..60)) {
         let mut leader = Leader::new();

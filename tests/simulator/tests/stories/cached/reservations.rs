@@ -32,7 +32,7 @@ impl Callers {
 
     fn miss(&mut self, step: TaskId) -> Vec<Action> {
         let (keys, found) = (vec![key(7)], RangeSet::new());
-        self.leader.step(Event::LookedUp { batch: step.batch, range: range(0, 1), keys, found })
+        self.leader.step(Event::CacheResponse { batch: step.batch, range: range(0, 1), keys, found })
     }
 
     /// The first caller has reserved the key. Returns the step of the second, which waits.

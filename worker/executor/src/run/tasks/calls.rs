@@ -195,11 +195,11 @@ mod tests {
         let mut calls = Calls::default();
         // Nearly as many as may be open never end, the others at once.
         let stays = OPEN_MAX as u32 - 10;
-        let mut looked_at = 0;
+        let mut checked = 0;
         for number in 0..2 * OPEN_MAX as u32 {
             loop {
                 let some = calls.take_some_open();
-                looked_at += some.len();
+                checked += some.len();
                 let is_room = some.is_empty();
                 let stays = |call: &BatchId| ids.get(call).is_some_and(|number| *number < stays);
                 let (late, ended): (Vec<BatchId>, Vec<BatchId>) = some.into_iter().partition(stays);
@@ -213,8 +213,8 @@ mod tests {
             assert!(calls.open.len() + calls.late.len() <= OPEN_MAX);
         }
         assert!(
-            looked_at < 8 * OPEN_MAX,
-            "{looked_at}: what never ends is not looked at each time"
+            checked < 8 * OPEN_MAX,
+            "{checked}: what never ends is not looked at each time"
         );
     }
 }
