@@ -1,7 +1,6 @@
-//! *Resident* values: long values of executions that stay in the memory of two workers, their *keepers*.
+//! *Resident* values: large results of executions (from 8 KiB on) that stay in the memory of two workers, their *replicas*.
 //!
-//! The outcome in the log has the tag [`RESIDENT`], and says where the value is. Readers [fetch] it from a keeper. The worker
-//! that has made it reports the outcome only after another has a copy, so the loss of one worker loses no committed value.
+//! The outcome in the log has the tag [`RESIDENT`], and says where the value is. Readers [fetch] it from a replica. The worker that has computed it reports the outcome only after another has a copy, so the loss of one worker loses no committed value.
 
 pub mod fetch;
 
@@ -26,7 +25,7 @@ pub struct ValueId {
 
 /// The process of a worker that keeps a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Keeper {
+pub struct Replica {
     pub worker: WorkerId,
     pub boot: BootId,
 }
@@ -37,7 +36,7 @@ pub struct Resident {
     pub id: ValueId,
     pub bytes: u32,
     /// The worker that has made the value, then the one with the copy.
-    pub keepers: [Keeper; 2],
+    pub replicas: [Replica; 2],
 }
 
 impl Resident {
@@ -63,7 +62,7 @@ impl Resident {
 
     /// What a reader is told if nobody has the value.
     pub fn lost(&self) -> String {
-        let (task, [one, other]) = (self.id.task, self.keepers.map(|keeper| keeper.worker));
+        let (task, [one, other]) = (self.id.task, self.replicas.map(|replica| replica.worker));
         format!(
             "the result of execution {task} is gone: its program has ended or dropped the \
              execution, or the two workers that kept it ({one} and {other}) were lost together. \

@@ -1,10 +1,10 @@
-//! Direct links: those that clients and other workers open to this worker's bulk endpoint, and those that it opens to the keepers
+//! Direct links: those that clients and other workers open to this worker's bulk endpoint, and those that it opens to the replicas
 //! of resident values. Each has a task on the thread that transfers chunks.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 
-use allhands_agent::{AgentEvent, ClientEvent, JobClient, KeeperEvent, PeerLink};
+use allhands_agent::{AgentEvent, ClientEvent, JobClient, ReplicaEvent, PeerLink};
 use allhands_common::chain::chain;
 use allhands_common::id::WorkerId;
 use allhands_common::net::access::Purpose;
@@ -15,7 +15,7 @@ use allhands_common::net::link::Link;
 use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
-use allhands_common::wire::resident::{FromKeeper, ToKeeper};
+use allhands_common::wire::resident::{FromReplica, ToReplica};
 use allhands_transfer::node::Transfer;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -35,7 +35,7 @@ enum LinkEvent {
     Client(JobClient, u64, Event<WorkerToClient, ClientToWorker>),
     Peer(PeerLink, Event<WorkerToClient, ClientToWorker>),
     /// `None` if the link has ended, or could not be opened.
-    Keeper(WorkerId, Option<Event<ClientToWorker, WorkerToClient>>),
+    Replica(WorkerId, Option<Event<ClientToWorker, WorkerToClient>>),
 }
 
 /// The worker loop's end of the links.
@@ -45,15 +45,15 @@ pub(crate) struct DirectLinks {
     /// The number and the send queue of each client's newest link. The agent bounds what is queued.
     current: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
     peers: BTreeMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
-    /// `None` while the keeper is dialled.
-    keepers: BTreeMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
+    /// The send queue of the link to each replica; `None` while it is being dialled.
+    replicas: BTreeMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
     dialler: Dialler,
     runtime: Handle,
     /// Aborted on drop.
     tasks: JoinSet<()>,
 }
 
-/// What the task of a link to a keeper needs.
+/// What the task of a link to a replica needs.
 #[derive(Debug, Clone)]
 struct Dialler {
     transfer: Transfer,
@@ -77,8 +77,8 @@ impl DirectLinks {
                 links.spawn(serve(applicant, number, tell.clone()));
             }
         });
-        let (current, peers, keepers) = Default::default();
-        Self { events, current, peers, keepers, dialler, runtime: Handle::current(), tasks }
+        let (current, peers, replicas) = Default::default();
+        Self { events, current, peers, replicas, dialler, runtime: Handle::current(), tasks }
     }
 
     /// The next event for the agent. Cancel-safe.
@@ -107,7 +107,7 @@ impl DirectLinks {
                 self.of_client(client, number, event, outlet)
             }
             LinkEvent::Peer(link, event) => self.of_peer(link, event),
-            LinkEvent::Keeper(worker, event) => self.of_keeper(worker, event),
+            LinkEvent::Replica(worker, event) => self.handle_replica_event(worker, event),
         }
     }
 
@@ -126,26 +126,26 @@ impl DirectLinks {
         None
     }
 
-    fn of_keeper(
+    fn handle_replica_event(
         &mut self,
         worker: WorkerId,
         event: Option<Event<ClientToWorker, WorkerToClient>>,
     ) -> Option<AgentEvent> {
         let event = match event {
             Some(Event::Up { out, .. }) => {
-                self.keepers.insert(worker, Some(out));
-                KeeperEvent::Up
+                self.replicas.insert(worker, Some(out));
+                ReplicaEvent::Up
             }
             Some(Event::Received(WorkerToClient::Resident(response))) => {
-                KeeperEvent::Received(response)
+                ReplicaEvent::Received(response)
             }
             Some(Event::Received(_)) => return None,
             Some(Event::Down(_)) | None => {
-                self.keepers.remove(&worker);
-                KeeperEvent::Down
+                self.replicas.remove(&worker);
+                ReplicaEvent::Down
             }
         };
-        Some(AgentEvent::Keeper(worker, event))
+        Some(AgentEvent::Replica(worker, event))
     }
 
     fn of_client(
@@ -182,24 +182,24 @@ impl DirectLinks {
         Some(AgentEvent::Client(client, event))
     }
 
-    /// Opens a link to a keeper. If one is up, returns the event that says so.
+    /// Opens a link to a replica. If one is up, returns the event that says so.
     pub(crate) fn dial(&mut self, worker: WorkerId, address: Holder) -> Option<AgentEvent> {
-        if let Some(link) = self.keepers.get(&worker) {
-            return link.is_some().then_some(AgentEvent::Keeper(worker, KeeperEvent::Up));
+        if let Some(link) = self.replicas.get(&worker) {
+            return link.is_some().then_some(AgentEvent::Replica(worker, ReplicaEvent::Up));
         }
-        self.keepers.insert(worker, None);
+        self.replicas.insert(worker, None);
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn_on(self.dialler.clone().run(worker, address), &self.runtime);
         None
     }
 
-    pub(crate) fn ask_keeper(&self, worker: WorkerId, message: ToKeeper) {
-        if let Some(Some(out)) = self.keepers.get(&worker) {
+    pub(crate) fn send_to_replica(&self, worker: WorkerId, message: ToReplica) {
+        if let Some(Some(out)) = self.replicas.get(&worker) {
             _ = out.send(ClientToWorker::Resident(message));
         }
     }
 
-    pub(crate) fn respond_to_peer(&self, link: PeerLink, message: FromKeeper) {
+    pub(crate) fn respond_to_peer(&self, link: PeerLink, message: FromReplica) {
         if let Some(out) = self.peers.get(&link) {
             _ = out.send(WorkerToClient::Resident(message));
         }
@@ -218,7 +218,7 @@ impl Dialler {
         if let Err(error) = self.serve(worker, &address).await {
             tracing::debug!(node = %address.node, cause = chain(&*error), "a direct connection to a worker ended");
         }
-        _ = self.events.send(LinkEvent::Keeper(worker, None)).await;
+        _ = self.events.send(LinkEvent::Replica(worker, None)).await;
     }
 
     async fn serve(
@@ -230,7 +230,7 @@ impl Dialler {
         let connection = self.transfer.dial(&self.endpoint, address).await?;
         let (link, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
         let tell =
-            async |event| self.events.send(LinkEvent::Keeper(worker, Some(event))).await.is_ok();
+            async |event| self.events.send(LinkEvent::Replica(worker, Some(event))).await.is_ok();
         dial::serve(link, None, &tell).await.map_or(Ok(()), |down| Err(down.into()))
     }
 }

@@ -444,11 +444,11 @@ impl Shell {
                     links.send(&client, message);
                 }
             }
-            AgentAction::DialKeeper { worker, address } => {
+            AgentAction::DialReplica { worker, address } => {
                 return self.direct_links.as_mut()?.dial(worker, address);
             }
-            AgentAction::AskKeeper { worker, message } => {
-                self.direct_links.as_ref()?.ask_keeper(worker, message)
+            AgentAction::SendToReplica { worker, message } => {
+                self.direct_links.as_ref()?.send_to_replica(worker, message)
             }
             AgentAction::RespondToPeer { link, message } => {
                 self.direct_links.as_ref()?.respond_to_peer(link, message)

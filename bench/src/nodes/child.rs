@@ -140,8 +140,8 @@ impl Inside {
                         let hashes = content(bytes, 0);
                         let hashes =
                             hashes.chunks(CHUNK_BYTES as usize).map(blake3::hash).collect();
-                        let keeper = raw::Keeper::start(&self.directory, bytes, hashes)?;
-                        raw::keep_quinn(bind(&self.files, self.ip)?, address, keeper).await?
+                        let replica = raw::Replica::start(&self.directory, bytes, hashes)?;
+                        raw::keep_quinn(bind(&self.files, self.ip)?, address, replica).await?
                     }
                     super::Raw::Tls => {
                         let files = self.files.clone();

@@ -29,7 +29,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// Pieces of a stream that are read at a time, as real links do.
 const PIECES: usize = 32;
 
-/// Chunks that wait for the keeper.
+/// How many chunks may wait to be hashed and written.
 const CHUNKS_WAITING: usize = 8;
 
 /// Bytes that are read from a TLS stream at a time.
@@ -100,7 +100,7 @@ async fn read_quinn(
 }
 
 /// Threads that hash chunks, compare the hashes, and write the chunks to a file: as many as there are cores.
-pub(super) struct Keeper {
+pub(super) struct Replica {
     chunks: SyncSender<Arrived>,
     bytes: u64,
     threads: Vec<JoinHandle<anyhow::Result<()>>>,
@@ -109,7 +109,7 @@ pub(super) struct Keeper {
 /// A chunk's index and its pieces.
 type Arrived = (usize, Vec<Bytes>);
 
-impl Keeper {
+impl Replica {
     /// `hashes` are those of the chunks that are to come, which make up `bytes` bytes.
     pub(super) fn start(
         directory: &Path,
@@ -150,9 +150,9 @@ impl Keeper {
 pub(super) async fn keep_quinn(
     endpoint: Endpoint,
     address: SocketAddr,
-    keeper: Keeper,
+    replica: Replica,
 ) -> anyhow::Result<Duration> {
-    let Keeper { chunks, bytes, threads } = keeper;
+    let Replica { chunks, bytes, threads } = replica;
     let (mut index, mut room, mut pieces) = (0, CHUNK_BYTES as usize, Vec::new());
     let mut received = 0;
     let begun = read_quinn(endpoint, address, |mut piece| {

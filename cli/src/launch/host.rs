@@ -33,7 +33,7 @@ use crate::operator::Operator;
 use crate::{output, ports};
 
 mod idle;
-mod keeper;
+mod supervision;
 mod logout;
 mod orphans;
 
@@ -88,13 +88,13 @@ pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<(
             // Nobody may be listening any more.
             _ = output::line(format_args!("\n{MARK}failed {error:#}"));
         }),
-        OnHost::Keep { dir } => keeper::run(dir, invocation),
+        OnHost::Keep { dir } => supervision::run(dir, invocation),
         OnHost::End { dir } => {
-            if keeper::runs(dir) {
+            if supervision::runs(dir) {
                 // If this fails, pools and their workers end when they find no leader.
                 _ = dismiss_pools(dir);
             }
-            keeper::stop(dir, Signal::TERM)
+            supervision::stop(dir, Signal::TERM)
         }
     }
 }
@@ -135,20 +135,20 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     let Some(line) = lines.next() else { return Ok(()) };
     let plan: Plan = serde_json::from_str(&line?)?;
     if before.as_ref() != Some(&plan) {
-        keeper::stop(dir, keeper::MAKE_WAY)?;
+        supervision::stop(dir, supervision::MAKE_WAY)?;
         install(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
     }
     // There is usually none.
     _ = fs::remove_file(dir.join(TROUBLE));
-    let started = (!keeper::runs(dir)).then(|| start(dir, &mut launcher)).transpose()?;
+    let started = (!supervision::runs(dir)).then(|| start(dir, &mut launcher)).transpose()?;
     for () in std::iter::once(()).chain(lines.map_while(|line| line.ok().map(drop))) {
         say(&Report { trouble: fs::read_to_string(dir.join(TROUBLE)).ok() })?;
     }
-    if let Some(mut keeper) = started.filter(|_| plan.in_step) {
-        // Slurm's SIGTERM must not end the step before the keeper has removed the files.
+    if let Some(mut supervisor) = started.filter(|_| plan.in_step) {
+        // Slurm's SIGTERM must not end the step before the supervisor has removed the files.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let _ignored = runtime.block_on(async { signal(SignalKind::terminate()) })?;
-        keeper.wait()?;
+        supervisor.wait()?;
     }
     Ok(())
 }
@@ -166,7 +166,7 @@ fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()
     let state = dir.join(STATE);
     let write = || {
         if is_other_cluster {
-            keeper::remove(&state)?;
+            supervision::remove(&state)?;
         }
         for (path, bytes) in &plan.files {
             let path = state.join(path);
@@ -178,19 +178,19 @@ fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()
     write().map_err(|error| anyhow::anyhow!("{error:#}; fix that, or give another --host-dir"))
 }
 
-/// Starts the keeper, and waits until it has its lock.
+/// Starts the supervisor process, and waits until it holds its lock.
 fn start(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
     let path = dir.join(STATE).join("keeper.log");
     let log =
         fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
     launcher.args(["host", "keep"]).arg(dir).current_dir("/");
     launcher.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-    let mut keeper = launcher
+    let mut supervisor = launcher
         .spawn()
         .with_context(|| format!("cannot run {}", launcher.get_program().display()))?;
-    let first_line = keeper.stdout.take().and_then(|out| BufReader::new(out).lines().next());
+    let first_line = supervisor.stdout.take().and_then(|out| BufReader::new(out).lines().next());
     ensure!(first_line.is_some(), "{}", fs::read_to_string(&path)?.trim().replace('\n', " "));
-    Ok(keeper)
+    Ok(supervisor)
 }
 
 /// Where `ssh` has arrived, or else the address of this host's name, or else of its first interface.

@@ -103,8 +103,8 @@ fn up_command_skips_failing_hosts_and_can_be_rerun_to_add_hosts() {
         assert!(stderr.contains(sentence), "{stderr}");
     }
 
-    let keeper = fs::read_to_string(laptop.hosts()[0].join("pid")).unwrap();
-    kill_9(Pid::from_raw(keeper.parse().unwrap()).unwrap());
+    let replica = fs::read_to_string(laptop.hosts()[0].join("pid")).unwrap();
+    kill_9(Pid::from_raw(replica.parse().unwrap()).unwrap());
     eventually("its daemons' end", || processes_of(laptop.0.path()).is_empty().then_some(()));
     let (code, _, stderr) = laptop.up("b=127.0.0.1 -- --slots 7");
     assert!(code == Some(0) && stderr.contains("b: a worker with 7 slots"), "{stderr}");

@@ -18,7 +18,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
-use allhands_common::wire::resident::FromKeeper;
+use allhands_common::wire::resident::FromReplica;
 use bytes::Bytes;
 
 use super::batch::{Batch, PendingSegment};
@@ -293,11 +293,11 @@ impl Client {
             WorkerEvent::Down => {
                 direct.links.remove(&link);
                 direct.awaited_until = None;
-                return self.keeper_link_down(link);
+                return self.replica_link_down(link);
             }
             WorkerEvent::Received(WorkerToClient::Resident(response)) => {
-                if let FromKeeper::Value(value) = response {
-                    self.hear_keeper(link, &value, out);
+                if let FromReplica::Value(value) = response {
+                    self.on_replica_value(link, &value, out);
                 }
                 return;
             }

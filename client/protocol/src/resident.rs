@@ -1,5 +1,4 @@
-//! Fetches [resident values](allhands_common::resident) from their keepers, and tells the leader which long values the program
-//! has dropped.
+//! Fetches [resident values](allhands_common::resident) from their replicas, and tells the leader which large values the program has dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -11,7 +10,7 @@ use allhands_common::resident::fetch::{Fetcher, Request};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
-use allhands_common::wire::resident::{FromReader, ToKeeper, ToReader, Value};
+use allhands_common::wire::resident::{FromReader, ToReplica, ToReader, Value};
 
 use crate::{Action, Client, JobState, Peer, WorkerLink};
 
@@ -20,7 +19,7 @@ pub(crate) struct Residents {
     /// Whether a leader has allowed them. All later ones do.
     pub(crate) is_allowed: bool,
     pub(crate) fetcher: Fetcher,
-    /// The address of each keeper that the leader was asked about.
+    /// The address of each replica that the leader was asked about.
     addresses: BTreeMap<WorkerId, Holder>,
     /// The links that are up, by the worker's name in its certificate.
     links: BTreeMap<String, WorkerLink>,
@@ -33,20 +32,20 @@ impl Residents {
         self.links.get(&self.addresses.get(&worker)?.node.name).copied()
     }
 
-    fn keepers_at(&self, link: WorkerLink) -> Vec<WorkerId> {
+    fn workers_on_link(&self, link: WorkerLink) -> Vec<WorkerId> {
         self.addresses.keys().copied().filter(|it| self.link_of(*it) == Some(link)).collect()
     }
 
     pub(crate) fn link_up(&mut self, link: WorkerLink, name: String) {
         self.links.insert(name, link);
-        self.keepers_at(link).into_iter().for_each(|worker| self.fetcher.link_up(worker));
+        self.workers_on_link(link).into_iter().for_each(|worker| self.fetcher.link_up(worker));
     }
 }
 
 impl Client {
-    pub(crate) fn keeper_link_down(&mut self, link: WorkerLink) {
+    pub(crate) fn replica_link_down(&mut self, link: WorkerLink) {
         let residents = &mut self.residents;
-        for worker in residents.keepers_at(link) {
+        for worker in residents.workers_on_link(link) {
             residents.fetcher.link_down(self.now, worker);
         }
         residents.links.retain(|_, other| *other != link);
@@ -69,8 +68,8 @@ impl Client {
         }
     }
 
-    pub(crate) fn hear_keeper(&mut self, link: WorkerLink, value: &Value, out: &mut Vec<Action>) {
-        for worker in self.residents.keepers_at(link) {
+    pub(crate) fn on_replica_value(&mut self, link: WorkerLink, value: &Value, out: &mut Vec<Action>) {
+        for worker in self.residents.workers_on_link(link) {
             self.residents.fetcher.heard(self.now, worker);
             self.take_value(Some(worker), value, out);
         }
@@ -94,8 +93,8 @@ impl Client {
         out.extend(requests.into_iter().filter_map(|request| match request {
             Request::Link(worker) => to_leader(FromReader::WantAddress(worker)),
             Request::Leader(ids) => to_leader(FromReader::Want(ids)),
-            Request::Keeper(worker, ids) => {
-                let message = ClientToWorker::Resident(ToKeeper::Want(ids));
+            Request::Replica(worker, ids) => {
+                let message = ClientToWorker::Resident(ToReplica::Want(ids));
                 Some(Action::SendToWorker { link: self.residents.link_of(worker)?, message })
             }
         }));

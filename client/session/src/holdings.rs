@@ -11,7 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::arrays::transport::{Keeper, Offering};
+use allhands_calls::arrays::transport::{BlobPinner, Offering};
 use allhands_calls::outcomes::Fetched;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
@@ -348,7 +348,7 @@ impl Offered {
 }
 
 impl Offering for Offered {
-    fn keeper(&self) -> Arc<dyn Keeper> {
+    fn pinner(&self) -> Arc<dyn BlobPinner> {
         Arc::clone(&self.holdings.0.session) as _
     }
 }

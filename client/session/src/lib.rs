@@ -45,7 +45,7 @@ use std::time::{Duration, Instant};
 
 #[cfg(feature = "embedded")]
 use allhands_calls::arrays::mapping::{Mapping, Stored};
-use allhands_calls::arrays::transport::Keeper;
+use allhands_calls::arrays::transport::BlobPinner;
 use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::Outcome;
 use allhands_common::blob::BlobRef;
@@ -409,7 +409,7 @@ impl Session {
     }
 }
 
-impl Keeper for Session {
+impl BlobPinner for Session {
     fn keep(&self, keep: Keep) -> bool {
         if !self.may_keep() {
             return false;

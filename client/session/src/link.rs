@@ -54,7 +54,7 @@ pub(super) struct Links {
     events: UnboundedSender<LinkEvent>,
     roster: RefCell<Roster>,
     /// The task of each link, by peer number.
-    keepers: RefCell<Vec<JoinHandle<()>>>,
+    tasks: RefCell<Vec<JoinHandle<()>>>,
 }
 
 impl Links {
@@ -65,21 +65,21 @@ impl Links {
         events: UnboundedSender<LinkEvent>,
     ) -> Rc<Self> {
         let roster = RefCell::new(Roster::new(&places));
-        let links = Rc::new(Self { endpoint, events, roster, keepers: RefCell::default() });
+        let links = Rc::new(Self { endpoint, events, roster, tasks: RefCell::default() });
         places.into_iter().enumerate().for_each(|(number, place)| links.begin_one(number, place));
         links
     }
 
     /// Waits for the links to flush and close, after the session has ended.
     pub(super) async fn end(&self) {
-        for keeper in self.keepers.take() {
-            _ = timeout(END_MAX, keeper).await;
+        for task in self.tasks.take() {
+            _ = timeout(END_MAX, task).await;
         }
     }
 
     fn begin_one(self: &Rc<Self>, number: usize, place: Place) {
-        let keeper = Rc::clone(self).keep(Peer(number), place);
-        self.keepers.borrow_mut().push(tokio::task::spawn_local(keeper));
+        let task = Rc::clone(self).keep(Peer(number), place);
+        self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
     /// Keeps a link to the coordinator at `place` until the session ends. A connected link then flushes its queue. An
@@ -130,8 +130,8 @@ impl Links {
     }
 
     fn end_one(&self, number: usize) {
-        if let Some(keeper) = self.keepers.borrow().get(number) {
-            keeper.abort();
+        if let Some(task) = self.tasks.borrow().get(number) {
+            task.abort();
         }
         let cause = "the coordinator at this address was removed from the cluster, or is now \
              listed with another address"

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Origin};
-use allhands_calls::arrays::transport::{Keeper, OnWorkers};
+use allhands_calls::arrays::transport::{BlobPinner, OnWorkers};
 use allhands_calls::error::chain;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::failure::Cause;
@@ -141,7 +141,7 @@ impl OnWorkers for RemoteArray {
         self.data_plane.cluster()
     }
 
-    fn keeper(&self) -> Arc<dyn Keeper> {
+    fn pinner(&self) -> Arc<dyn BlobPinner> {
         Arc::clone(self.data_plane.session()) as _
     }
 

@@ -49,7 +49,7 @@ impl Value {
 /// The prefix of the type name of an `Execution`.
 const EXECUTION: &str = "allhands::execution::Execution<";
 
-/// Enough to dial both keepers of a resident value in vain, and to get it from the leader.
+/// Long enough for the dials to both replicas of a resident value to fail, and for fetching it through the leader.
 const RESIDENT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.

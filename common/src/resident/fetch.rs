@@ -1,4 +1,4 @@
-//! Decides whom a worker or a program asks for a resident value: one keeper, then the other, and at last the leader.
+//! Decides where a worker or a program fetches a resident value from: the first replica, then the second, and finally the leader.
 //!
 //! The leader always responds, so a fetch does not depend on a working link to a replica.
 
@@ -27,7 +27,7 @@ const REDIAL_EVERY: Duration = Duration::from_secs(5);
 pub enum Request {
     /// Ask the leader for a worker's address, and dial it.
     Link(WorkerId),
-    Keeper(WorkerId, Vec<ValueId>),
+    Replica(WorkerId, Vec<ValueId>),
     Leader(Vec<ValueId>),
 }
 
@@ -39,7 +39,7 @@ pub enum Reach {
     No,
 }
 
-/// The values that a reader waits for, and its links to keepers.
+/// The values that a reader waits for, and its links to replicas.
 #[derive(Debug, Default)]
 pub struct Fetcher {
     /// Values for which there is no room yet.
@@ -58,7 +58,7 @@ pub struct Fetcher {
 #[derive(Debug)]
 struct Fetch {
     value: Resident,
-    /// How many keepers have failed it.
+    /// How many replicas have failed to deliver the value.
     failures: usize,
     is_asked: bool,
 }
@@ -66,7 +66,7 @@ struct Fetch {
 impl Fetch {
     /// `None` stands for the leader.
     fn source(&self) -> Option<WorkerId> {
-        self.value.keepers.get(self.failures).map(|keeper| keeper.worker)
+        self.value.replicas.get(self.failures).map(|replica| replica.worker)
     }
 }
 
@@ -145,7 +145,7 @@ impl Fetcher {
             out.push(match source {
                 Some(worker) => {
                     self.expect_responses(now, worker, ids.len());
-                    Request::Keeper(worker, ids)
+                    Request::Replica(worker, ids)
                 }
                 None => Request::Leader(ids),
             });
@@ -253,15 +253,15 @@ mod tests {
 
     use super::*;
     use crate::id::{AttemptId, BatchId, BootId, TaskId};
-    use crate::resident::Keeper;
+    use crate::resident::Replica;
 
-    const KEEPERS: [WorkerId; 2] = [WorkerId(1), WorkerId(2)];
+    const REPLICAS: [WorkerId; 2] = [WorkerId(1), WorkerId(2)];
     const START: Instant = Instant(0);
 
     fn value(index: u32) -> Resident {
         let task = TaskId { batch: BatchId([1; 16]), index };
-        let keepers = KEEPERS.map(|worker| Keeper { worker, boot: BootId([0; 16]) });
-        Resident { id: ValueId { task, attempt: AttemptId::default() }, bytes: 1 << 20, keepers }
+        let replicas = REPLICAS.map(|worker| Replica { worker, boot: BootId([0; 16]) });
+        Resident { id: ValueId { task, attempt: AttemptId::default() }, bytes: 1 << 20, replicas }
     }
 
     fn poll(fetcher: &mut Fetcher, now: Instant) -> Vec<Request> {
@@ -271,19 +271,19 @@ mod tests {
     }
 
     #[test]
-    fn leader_is_asked_after_an_unreachable_keeper_and_a_silent_one() {
+    fn leader_is_asked_after_an_unreachable_replica_and_a_silent_one() {
         let (mut fetcher, id) = (Fetcher::default(), value(0).id);
         fetcher.want(value(0), false);
-        fetcher.link_up(KEEPERS[1]);
-        assert_eq!(poll(&mut fetcher, START), [Request::Link(KEEPERS[0])]);
+        fetcher.link_up(REPLICAS[1]);
+        assert_eq!(poll(&mut fetcher, START), [Request::Link(REPLICAS[0])]);
         let now = fetcher.next_deadline().unwrap();
-        assert_eq!(poll(&mut fetcher, now), [Request::Keeper(KEEPERS[1], vec![id])]);
+        assert_eq!(poll(&mut fetcher, now), [Request::Replica(REPLICAS[1], vec![id])]);
         let now = fetcher.next_deadline().unwrap();
         assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
         fetcher.leader_changed();
         assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
 
-        assert_eq!(fetcher.on_response(Some(KEEPERS[1]), id, false), None, "only the leader knows");
+        assert_eq!(fetcher.on_response(Some(REPLICAS[1]), id, false), None, "only the leader knows");
         assert_eq!(fetcher.on_response(None, id, false), Some(value(0)));
         assert!(fetcher.is_idle());
     }
@@ -291,13 +291,13 @@ mod tests {
     #[test]
     fn urgent_value_overtakes_those_that_wait_for_room() {
         let mut fetcher = Fetcher::default();
-        fetcher.link_up(KEEPERS[0]);
+        fetcher.link_up(REPLICAS[0]);
         (0..20).for_each(|index| fetcher.want(value(index), false));
         let first = (0..8).map(|index| value(index).id).collect();
-        assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], first)]);
+        assert_eq!(poll(&mut fetcher, START), [Request::Replica(REPLICAS[0], first)]);
         fetcher.want(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
-        fetcher.on_response(Some(KEEPERS[0]), value(0).id, true);
-        assert_eq!(poll(&mut fetcher, START), [Request::Keeper(KEEPERS[0], vec![value(19).id])]);
+        fetcher.on_response(Some(REPLICAS[0]), value(0).id, true);
+        assert_eq!(poll(&mut fetcher, START), [Request::Replica(REPLICAS[0], vec![value(19).id])]);
     }
 }

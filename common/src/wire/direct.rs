@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::bulk::{Bulk, Carries};
 use crate::id::{AttemptId, BatchId, JobId};
 use crate::range::TaskRange;
-use crate::wire::resident::{FromKeeper, ToKeeper};
+use crate::wire::resident::{FromReplica, ToReplica};
 
 /// The first protocol of the log that has stubs. A stored log may be older until its leader raises it.
 pub const DIRECT_VERSION: u16 = 17;
@@ -57,7 +57,7 @@ pub enum WorkerToClient {
     /// Answered by [`ClientToWorker::Printed`].
     Printed(Printed),
     /// The response to [`ClientToWorker::Resident`].
-    Resident(FromKeeper),
+    Resident(FromReplica),
 }
 
 /// A client's message.
@@ -87,7 +87,7 @@ pub enum ClientToWorker {
         stream: u64,
     },
     /// The only message that a worker sends to another.
-    Resident(ToKeeper),
+    Resident(ToReplica),
 }
 
 impl Carries for WorkerToClient {
@@ -95,8 +95,8 @@ impl Carries for WorkerToClient {
         match self {
             Self::Outcomes { segment, .. } => visit(segment),
             Self::Printed(printed) => visit(&mut printed.bytes),
-            Self::Resident(FromKeeper::Value(value)) => value.each_bulk(visit),
-            Self::WantArguments(_) | Self::Resident(FromKeeper::Kept { .. }) => {}
+            Self::Resident(FromReplica::Value(value)) => value.each_bulk(visit),
+            Self::WantArguments(_) | Self::Resident(FromReplica::Kept { .. }) => {}
         }
     }
 }
@@ -105,8 +105,8 @@ impl Carries for ClientToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Arguments(arguments) => visit(&mut arguments.segment),
-            Self::Resident(ToKeeper::Keep { value, .. }) => value.each_bulk(visit),
-            Self::Resident(ToKeeper::Want(_))
+            Self::Resident(ToReplica::Keep { value, .. }) => value.each_bulk(visit),
+            Self::Resident(ToReplica::Want(_))
             | Self::To { .. }
             | Self::From { .. }
             | Self::Job(_)

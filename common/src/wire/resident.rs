@@ -1,6 +1,6 @@
 //! Messages about [resident values](crate::resident).
 //!
-//! A *reader* is a worker or a program that needs such a value. It asks a keeper over a [direct link](super::direct).
+//! A *reader* is a worker or a program that needs such a value. It asks a replica over a [direct link](super::direct).
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -31,18 +31,18 @@ impl Value {
     }
 }
 
-/// A request to a keeper.
+/// A request to a replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum ToKeeper {
-    /// Answered by a [`FromKeeper::Value`] for each.
+pub enum ToReplica {
+    /// Answered by a [`FromReplica::Value`] for each.
     Want(Vec<ValueId>),
-    /// A worker asks for a copy to be kept, of a value of this identity. Answered by [`FromKeeper::Kept`].
+    /// Asks the replica to keep a copy of a value that belongs to the identity `owner`. Answered by [`FromReplica::Kept`].
     Keep { owner: String, value: Value },
 }
 
 /// A keeper's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum FromKeeper {
+pub enum FromReplica {
     Value(Value),
     /// Names the process that keeps the copy, unless it declines.
     Kept {
@@ -56,7 +56,7 @@ pub enum FromKeeper {
 pub enum FromReader {
     /// Answered by [`ToReader::Address`].
     WantAddress(WorkerId),
-    /// No keeper has delivered these values. Answered by a [`ToReader::Value`] for each, and repeated to a new leader.
+    /// No replica has delivered these values. Answered by a [`ToReader::Value`] for each, and repeated to a new leader.
     Want(Vec<ValueId>),
 }
 

@@ -91,7 +91,7 @@ pub enum Action {
         /// Whether this is the batch's last segment.
         last: bool,
     },
-    /// Ask a keeper for resident values (`ToWorker::WantValues`).
+    /// Ask a replica for resident values (`ToWorker::WantValues`).
     WantValues { worker: WorkerId, ids: Vec<ValueId> },
     /// Send a reader the value that is stored in `segment`, or the response that it is lost (`ToReader::Value`).
     GiveValue { to: Requester, id: ValueId, segment: Option<SegmentId> },

@@ -212,7 +212,7 @@ pub enum Command {
     Raise { protocol: u16 },
     /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970. For display only.
     Clock { clock_ms: u64 },
-    /// Stores a resident value that has lost a keeper, or that a reader cannot reach.
+    /// Stores a resident value that has lost a replica, or that a reader cannot reach.
     StoreValue(Value),
     /// The program has no handle on these tasks any more.
     DropValues { batch: BatchId, tasks: Vec<TaskRange> },

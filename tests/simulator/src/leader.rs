@@ -228,7 +228,7 @@ impl World {
         let now = self.now;
         let leader = self.leader(term);
         leader.ticks = leader.ticks.split_off(&(now + 1));
-        self.check_keepers()?;
+        self.check_replicas()?;
         self.lead(term, Event::Tick)
     }
 

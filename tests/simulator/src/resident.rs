@@ -1,12 +1,12 @@
-//! Resident values: the links between workers, the leader's shell, and the rule that a value outlives one of its keepers.
+//! Resident values: the links between workers, the leader's shell, and the rule that a value outlives one of its replicas.
 
 use std::collections::BTreeMap;
 
-use allhands_agent::{AgentEvent, KeeperEvent, PeerLink};
+use allhands_agent::{AgentEvent, ReplicaEvent, PeerLink};
 use allhands_common::id::{BatchId, BootId, JobId, TaskId, Term, WorkerId};
-use allhands_common::resident::{Keeper, Resident, ValueId, complete};
+use allhands_common::resident::{Replica, Resident, ValueId, complete};
 use allhands_common::wire::client::ToClient;
-use allhands_common::wire::resident::{FromKeeper, ToKeeper, ToReader};
+use allhands_common::wire::resident::{FromReplica, ToReplica, ToReader};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
 use allhands_scheduler::{Fate, Place};
@@ -18,7 +18,7 @@ use crate::direct::{BREAKS, UNREACHABLE, holder};
 use crate::oracle::broken;
 use crate::world::{Happening, World};
 
-/// After faults have ended, a value that has lost a keeper is stored within this time. A pause may last for 12 s of it.
+/// After faults have ended, a value that has lost a replica is stored within this time. A pause may last for 12 s of it.
 const STORED_WITHIN: u64 = 18 * SECOND;
 
 /// The zeros that follow the random part of the value of a task of a graph.
@@ -33,7 +33,7 @@ pub(crate) fn padding(TaskId { batch: BatchId(batch), index }: TaskId) -> &'stat
 
 /// The bytes of every value that a worker has sent to a partner.
 #[derive(Debug, Default)]
-pub(crate) struct Copied(BTreeMap<ValueId, (Bytes, [Keeper; 2])>);
+pub(crate) struct Copied(BTreeMap<ValueId, (Bytes, [Replica; 2])>);
 
 impl Copied {
     /// The outcomes that every reader must see in place of these.
@@ -49,11 +49,11 @@ impl Copied {
     }
 }
 
-/// A link from a worker to a keeper.
+/// A link from a worker to a replica.
 #[derive(Debug)]
-pub(crate) struct KeeperLink {
-    /// The dialler, then the keeper.
-    ends: [Keeper; 2],
+pub(crate) struct ReplicaLink {
+    /// The dialler, then the replica.
+    ends: [Replica; 2],
     is_broken: bool,
     /// Whether the dialler has noticed that.
     is_over: bool,
@@ -66,14 +66,14 @@ fn number_of(worker: WorkerId) -> usize {
 }
 
 impl World {
-    fn process(&self, number: usize) -> Keeper {
+    fn process(&self, number: usize) -> Replica {
         let worker = &self.workers[number];
-        Keeper { worker: worker.id, boot: boot(worker.id, worker.start) }
+        Replica { worker: worker.id, boot: boot(worker.id, worker.start) }
     }
 
-    fn is_alive(&self, keeper: Keeper) -> bool {
-        let number = number_of(keeper.worker);
-        self.workers[number].agent.is_some() && self.process(number) == keeper
+    fn is_alive(&self, replica: Replica) -> bool {
+        let number = number_of(replica.worker);
+        self.workers[number].agent.is_some() && self.process(number) == replica
     }
 
     pub(crate) fn tell_reader(&mut self, term: Term, to: Requester, message: ToReader) {
@@ -98,74 +98,74 @@ impl World {
         self.send_worker(term, self.workers[number].id, ToWorker::Partner(job, partner));
     }
 
-    fn link_to(&self, number: usize, keeper: WorkerId) -> Option<usize> {
-        let is_it = |it: &KeeperLink| {
-            !it.is_over && it.ends[0] == self.process(number) && it.ends[1].worker == keeper
+    fn link_to(&self, number: usize, replica: WorkerId) -> Option<usize> {
+        let is_it = |it: &ReplicaLink| {
+            !it.is_over && it.ends[0] == self.process(number) && it.ends[1].worker == replica
         };
-        self.keeper_links.iter().rposition(is_it)
+        self.replica_links.iter().rposition(is_it)
     }
 
-    pub(crate) fn dial_keeper(&mut self, number: usize, keeper: WorkerId) {
-        let id = self.link_to(number, keeper).unwrap_or_else(|| {
-            let ends = [self.process(number), self.process(number_of(keeper))];
+    pub(crate) fn dial_replica(&mut self, number: usize, replica: WorkerId) {
+        let id = self.link_to(number, replica).unwrap_or_else(|| {
+            let ends = [self.process(number), self.process(number_of(replica))];
             let last = [self.now + self.rng.skewed(100..SECOND); 2];
-            self.keeper_links.push(KeeperLink { ends, is_broken: false, is_over: false, last });
-            self.keeper_links.len() - 1
+            self.replica_links.push(ReplicaLink { ends, is_broken: false, is_over: false, last });
+            self.replica_links.len() - 1
         });
-        if !self.is_alive(self.keeper_links[id].ends[1]) || self.rng.chance(UNREACHABLE) {
-            self.break_keeper_link(id);
+        if !self.is_alive(self.replica_links[id].ends[1]) || self.rng.chance(UNREACHABLE) {
+            self.break_replica_link(id);
         }
-        self.send_between(id, AgentEvent::Keeper(keeper, KeeperEvent::Up));
+        self.send_between(id, AgentEvent::Replica(replica, ReplicaEvent::Up));
     }
 
-    pub(crate) fn ask_keeper(&mut self, number: usize, keeper: WorkerId, message: ToKeeper) {
-        let Some(id) = self.link_to(number, keeper) else { return };
-        if let ToKeeper::Keep { value, .. } = &message {
-            let ends = self.keeper_links[id].ends;
+    pub(crate) fn ask_replica(&mut self, number: usize, replica: WorkerId, message: ToReplica) {
+        let Some(id) = self.link_to(number, replica) else { return };
+        if let ToReplica::Keep { value, .. } = &message {
+            let ends = self.replica_links[id].ends;
             self.oracle.copied.0.insert(value.id, (value.bytes().unwrap_or_default(), ends));
         }
         self.send_between(id, AgentEvent::Peer(PeerLink(id as u64), message));
     }
 
-    pub(crate) fn respond_to_peer(&mut self, number: usize, link: PeerLink, message: FromKeeper) {
+    pub(crate) fn respond_to_peer(&mut self, number: usize, link: PeerLink, message: FromReplica) {
         self.stats.count(match message {
-            FromKeeper::Kept { .. } => "values copied to partners",
-            FromKeeper::Value(_) => "values fetched by workers",
+            FromReplica::Kept { .. } => "values copied to partners",
+            FromReplica::Value(_) => "values fetched by workers",
         });
-        let event = AgentEvent::Keeper(self.workers[number].id, KeeperEvent::Received(message));
+        let event = AgentEvent::Replica(self.workers[number].id, ReplicaEvent::Received(message));
         self.send_between(link.0 as usize, event);
     }
 
     fn send_between(&mut self, id: usize, event: AgentEvent) {
         if self.now < self.climate.faults_end && self.rng.chance(BREAKS) {
-            self.break_keeper_link(id);
+            self.break_replica_link(id);
         }
-        if !self.keeper_links[id].is_broken {
+        if !self.replica_links[id].is_broken {
             self.plan_between(id, event);
         }
     }
 
     fn plan_between(&mut self, id: usize, event: AgentEvent) {
         let soonest = self.now + self.rng.skewed(20..self.climate.delay_max);
-        let last = &mut self.keeper_links[id].last[end_of(&event)];
+        let last = &mut self.replica_links[id].last[end_of(&event)];
         *last = (*last + 1).max(soonest);
         let at = *last;
         self.plan(at, Happening::BetweenWorkers(id, Box::new(event)));
     }
 
-    fn break_keeper_link(&mut self, id: usize) {
-        let link = &mut self.keeper_links[id];
+    fn break_replica_link(&mut self, id: usize) {
+        let link = &mut self.replica_links[id];
         if !std::mem::replace(&mut link.is_broken, true) {
-            let down = AgentEvent::Keeper(link.ends[1].worker, KeeperEvent::Down);
+            let down = AgentEvent::Replica(link.ends[1].worker, ReplicaEvent::Down);
             self.plan_between(id, down);
         }
     }
 
     /// Breaks the links to a worker whose process has ended.
-    pub(crate) fn break_links_to_keeper(&mut self, number: usize) {
-        for id in 0..self.keeper_links.len() {
-            if self.keeper_links[id].ends[1] == self.process(number) {
-                self.break_keeper_link(id);
+    pub(crate) fn break_links_to_replica(&mut self, number: usize) {
+        for id in 0..self.replica_links.len() {
+            if self.replica_links[id].ends[1] == self.process(number) {
+                self.break_replica_link(id);
             }
         }
     }
@@ -175,30 +175,30 @@ impl World {
         id: usize,
         event: AgentEvent,
     ) -> Result<(), Violation> {
-        let link = &mut self.keeper_links[id];
-        link.is_over |= matches!(event, AgentEvent::Keeper(_, KeeperEvent::Down));
+        let link = &mut self.replica_links[id];
+        link.is_over |= matches!(event, AgentEvent::Replica(_, ReplicaEvent::Down));
         let to = link.ends[end_of(&event)];
         if self.is_alive(to) { self.work(number_of(to.worker), event) } else { Ok(()) }
     }
 
-    /// Whether a value may be lost with this worker, because its other keeper is gone or leaves. No promise covers that.
+    /// Whether a value may be lost with this worker, because its other replica is gone or leaves. No promise covers that.
     pub(crate) fn has_last_copy(&self, number: usize) -> bool {
         let (own, state) = (self.process(number), &self.newest().state);
-        let goes = |it: &Keeper| {
+        let goes = |it: &Replica| {
             !self.is_alive(*it) || *it != own && self.workers[number_of(it.worker)].arrays.leaves
         };
-        self.oracle.copied.0.iter().any(|(id, (_, keepers))| {
+        self.oracle.copied.0.iter().any(|(id, (_, replicas))| {
             let is_resident =
                 matches!(state.long_value(id.task).map(|it| it.place), Some(Place::Resident(_)));
-            keepers.contains(&own)
-                && keepers.iter().any(goes)
+            replicas.contains(&own)
+                && replicas.iter().any(goes)
                 && (is_resident || state.fate(id.task) == Fate::Unfinished)
         })
     }
 
-    /// Checks that no value is left with a single keeper.
-    pub(crate) fn check_keepers(&mut self) -> Result<(), Violation> {
-        let is_single = |place: &&Place| matches!(place, Place::Resident(it) if !it.keepers.iter().all(|it| self.is_alive(*it)));
+    /// Checks that no value is left with a single replica.
+    pub(crate) fn check_replicas(&mut self) -> Result<(), Violation> {
+        let is_single = |place: &&Place| matches!(place, Place::Resident(it) if !it.replicas.iter().all(|it| self.is_alive(*it)));
         let single = self.newest().state.places().find(is_single).copied();
         let since = self.single_since.unwrap_or(self.now).max(self.climate.faults_end);
         self.single_since = single.map(|_| since);

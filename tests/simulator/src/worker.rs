@@ -185,8 +185,8 @@ impl World {
                 self.say_to_leader(number, message);
             }
             AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
-            AgentAction::DialKeeper { worker, .. } => self.dial_keeper(number, worker),
-            AgentAction::AskKeeper { worker, message } => self.ask_keeper(number, worker, message),
+            AgentAction::DialReplica { worker, .. } => self.dial_replica(number, worker),
+            AgentAction::SendToReplica { worker, message } => self.ask_replica(number, worker, message),
             AgentAction::RespondToPeer { link, message } => self.respond_to_peer(number, link, message),
             AgentAction::FetchProgram(program) => {
                 let (start, nobody) = (self.workers[number].start, ExecutorId(u32::MAX));
@@ -273,7 +273,7 @@ impl World {
     fn end_process(&mut self, number: usize, away_max: u64) {
         self.lose_arrays(number);
         self.break_links_of(number);
-        self.break_links_to_keeper(number);
+        self.break_links_to_replica(number);
         let worker = &mut self.workers[number];
         worker.agent = None;
         worker.standing = None;

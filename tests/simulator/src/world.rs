@@ -22,7 +22,7 @@ use super::stats::Stats;
 use super::trace::Trace;
 use super::worker::Worker;
 use super::{Outcome, Violation, arrays};
-use crate::resident::KeeperLink;
+use crate::resident::ReplicaLink;
 
 /// Replicas of the log.
 pub(crate) const REPLICAS: usize = 3;
@@ -99,8 +99,8 @@ pub(crate) struct World {
     next_planned: u64,
     pub(crate) connections: Vec<Connection>,
     pub(crate) links: Links,
-    pub(crate) keeper_links: Vec<KeeperLink>,
-    /// Since when some resident value has lacked a keeper.
+    pub(crate) replica_links: Vec<ReplicaLink>,
+    /// Since when some resident value has lacked a replica.
     pub(crate) single_since: Option<u64>,
     /// The committed log.
     pub(crate) log: Vec<Entry>,
@@ -133,7 +133,7 @@ impl World {
             next_planned: 0,
             connections: Vec::new(),
             links: Links::default(),
-            keeper_links: Vec::new(),
+            replica_links: Vec::new(),
             single_since: None,
             log: Vec::new(),
             digests: BTreeMap::new(),

@@ -109,7 +109,7 @@ pub(crate) fn values_outlast_the_draining_of_all_workers() {
     values.check_tasks(&cluster);
 }
 
-pub(crate) fn value_that_has_lost_both_keepers_is_an_error_and_never_another_value() {
+pub(crate) fn value_that_has_lost_both_replicas_is_an_error_and_never_another_value() {
     let dev = with_workers("2");
     let cluster = connect(&dev);
     let values = Used::resident(&dev, &cluster);
@@ -133,7 +133,7 @@ pub(crate) fn value_that_has_lost_both_keepers_is_an_error_and_never_another_val
     assert!(lost > VALUES / 2, "{lost}");
 }
 
-pub(crate) fn readers_need_no_link_to_a_keeper() {
+pub(crate) fn readers_need_no_link_to_a_replica() {
     let (dev, (_socket, address)) = (with_workers("2"), silent());
     let _coordinator = block_relay(&dev, &address);
     let _worker = restart(&dev, "worker-1", ["--data-address", &address]);

@@ -106,12 +106,12 @@ fn with_a_result_held_back(
     eventually("all but the last have ended", || ended(SHORT));
     std::fs::write(&gate, "").unwrap();
     eventually("the last has ended", || ended(SHORT + 1));
-    let keeper = eventually("somebody is known to keep it", || {
+    let replica = eventually("somebody is known to keep it", || {
         let blobs = json(dev, &["blobs"]);
         assert!(blobs["blobs"].as_array()?.iter().all(|blob| blob["wanted_by"] == 0));
         Some(blobs["blobs"][0]["workers"][0]["name"].as_str()?.to_owned())
     });
-    meanwhile(&keeper);
+    meanwhile(&replica);
     batch.wait()
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn result_of_a_lost_worker_is_recomputed() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster);
-    let results = with_a_result_held_back(&dev, &parallel, |keeper| kill_9(dev.pid(keeper)));
+    let results = with_a_result_held_back(&dev, &parallel, |replica| kill_9(dev.pid(replica)));
     let results = results.unwrap();
     for (n, result) in results[..SHORT].iter().enumerate() {
         assert!(*result == vec![u8::try_from(n).unwrap(); SHORT_BYTES], "{n}");
@@ -132,7 +132,7 @@ pub(crate) fn lost_result_that_may_not_be_recomputed_is_an_error() {
     let dev = cluster();
     let cluster = connect(&dev);
     let parallel = Parallel::new().on(&cluster).idempotent(false);
-    let error = with_a_result_held_back(&dev, &parallel, |keeper| kill_9(dev.pid(keeper)));
+    let error = with_a_result_held_back(&dev, &parallel, |replica| kill_9(dev.pid(replica)));
     let error = error.unwrap_err();
     let text = error.to_string();
     for part in [
@@ -161,10 +161,10 @@ pub(crate) fn result_survives_a_worker_restart() {
     let cluster = connect(&dev);
     let mut again = None;
     let parallel = Parallel::new().on(&cluster);
-    let results = with_a_result_held_back(&dev, &parallel, |keeper| {
-        kill_9(dev.pid(keeper));
+    let results = with_a_result_held_back(&dev, &parallel, |replica| {
+        kill_9(dev.pid(replica));
         eventually("its loss is noticed", || (dev.workers_ready() == 1).then_some(()));
-        again = Some(dev.start_again(keeper));
+        again = Some(dev.start_again(replica));
         eventually("it is back", || (dev.workers_ready() == 2).then_some(()));
     });
     assert!(results.unwrap()[SHORT][4..] == vec![7; 8 << 20]);

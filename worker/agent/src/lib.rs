@@ -55,7 +55,7 @@ use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::measured::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
-use allhands_common::wire::resident::{FromKeeper, ToKeeper};
+use allhands_common::wire::resident::{FromReplica, ToReplica};
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
 
@@ -75,7 +75,7 @@ use samples::Untold;
 use allhands_common::hashed::HashMap;
 use allhands_common::sorted::SortedMap;
 pub use direct::{ClientEvent, JobClient};
-pub use resident::{KeeperEvent, PeerLink};
+pub use resident::{ReplicaEvent, PeerLink};
 pub use samples::{ExecutorSample, Sample};
 
 /// A worker's identity and capacity.
@@ -110,9 +110,9 @@ pub enum AgentEvent {
     ProgramFailed(ProgramId, Cause),
     Executor(ExecutorId, ExecutorEvent),
     Client(JobClient, ClientEvent),
-    Keeper(WorkerId, KeeperEvent),
+    Replica(WorkerId, ReplicaEvent),
     /// A request of another worker.
-    Peer(PeerLink, ToKeeper),
+    Peer(PeerLink, ToReplica),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
     /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
@@ -210,11 +210,11 @@ pub enum AgentAction {
     /// Send a request over a direct link.
     Direct { client: JobClient, message: WorkerToClient },
     /// Open a link to a replica of values, unless there is one. Respond with `Up` or `Down`.
-    DialKeeper { worker: WorkerId, address: Holder },
+    DialReplica { worker: WorkerId, address: Holder },
     /// Send a request over that link.
-    AskKeeper { worker: WorkerId, message: ToKeeper },
+    SendToReplica { worker: WorkerId, message: ToReplica },
     /// Respond to the request of another worker.
-    RespondToPeer { link: PeerLink, message: FromKeeper },
+    RespondToPeer { link: PeerLink, message: FromReplica },
     /// Fetch this program into the store. Respond with `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
@@ -416,7 +416,7 @@ impl Agent {
                 self.handle_executor_event(now, executor, event, out)
             }
             AgentEvent::Client(client, event) => self.handle_client_event(client, event, out),
-            AgentEvent::Keeper(worker, event) => self.handle_keeper_event(now, worker, event, out),
+            AgentEvent::Replica(worker, event) => self.handle_replica_event(now, worker, event, out),
             AgentEvent::Peer(link, request) => self.serve_peer(link, request, out),
             AgentEvent::Drain => self.drain(out),
             AgentEvent::Leaving(leaving) => self.draining.set_leaving(leaving),

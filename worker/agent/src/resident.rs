@@ -3,7 +3,7 @@
 //! | job | where |
 //! |---|---|
 //! | keeping values, within a share of the memory | [`shelf`] |
-//! | getting a new value a second keeper before its outcome is reported | [`copies`] |
+//! | getting a new value a second replica before its outcome is reported | [`copies`] |
 //! | fetching the values that tasks here need | [`inputs`] |
 //!
 //! This file routes the messages. Executors know nothing of all this: they return and receive plain outcomes.
@@ -20,7 +20,7 @@ use allhands_common::resident::ValueId;
 use allhands_common::resident::fetch::{Fetcher, Request};
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::WorkerToClient;
-use allhands_common::wire::resident::{FromKeeper, FromReader, ToKeeper, ToReader, Value};
+use allhands_common::wire::resident::{FromReplica, FromReader, ToReplica, ToReader, Value};
 use allhands_common::wire::worker::FromWorker;
 
 use self::copies::Copies;
@@ -32,11 +32,11 @@ use crate::{Agent, AgentAction, JobClient};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PeerLink(pub u64);
 
-/// An event on the link that this worker has opened to a keeper.
+/// An event on the link that this worker has opened to a replica.
 #[derive(Debug, Clone, PartialEq)]
-pub enum KeeperEvent {
+pub enum ReplicaEvent {
     Up,
-    Received(FromKeeper),
+    Received(FromReplica),
     /// The link has ended, or could not be opened.
     Down,
 }
@@ -97,32 +97,32 @@ impl Agent {
             }
             ToReader::Address(worker, _) if self.residents.fetcher.is_up(worker) => {}
             ToReader::Address(worker, Some(address)) => {
-                out.push(AgentAction::DialKeeper { worker, address });
+                out.push(AgentAction::DialReplica { worker, address });
             }
             ToReader::Address(worker, None) => self.residents.fetcher.link_down(now, worker),
             ToReader::Value(value) => self.take_input(None, &value, out),
         }
     }
 
-    pub(crate) fn handle_keeper_event(
+    pub(crate) fn handle_replica_event(
         &mut self,
         now: Instant,
         worker: WorkerId,
-        event: KeeperEvent,
+        event: ReplicaEvent,
         out: &mut Vec<AgentAction>,
     ) {
         let Residents { fetcher, copies, .. } = &mut self.residents;
         match event {
-            KeeperEvent::Up => fetcher.link_up(worker),
-            KeeperEvent::Down => {
+            ReplicaEvent::Up => fetcher.link_up(worker),
+            ReplicaEvent::Down => {
                 fetcher.link_down(now, worker);
                 copies.give_up_on(worker);
             }
-            KeeperEvent::Received(response) => {
+            ReplicaEvent::Received(response) => {
                 fetcher.heard(now, worker);
                 match response {
-                    FromKeeper::Value(value) => self.take_input(Some(worker), &value, out),
-                    FromKeeper::Kept { id, by } => copies.handle_response(now, worker, id, by),
+                    FromReplica::Value(value) => self.take_input(Some(worker), &value, out),
+                    FromReplica::Kept { id, by } => copies.handle_response(now, worker, id, by),
                 }
             }
         }
@@ -132,15 +132,15 @@ impl Agent {
     pub(crate) fn serve_peer(
         &mut self,
         link: PeerLink,
-        request: ToKeeper,
+        request: ToReplica,
         out: &mut Vec<AgentAction>,
     ) {
         let respond = |message| AgentAction::RespondToPeer { link, message };
         match request {
-            ToKeeper::Want(ids) => {
-                out.extend(self.values(ids, None).map(FromKeeper::Value).map(respond))
+            ToReplica::Want(ids) => {
+                out.extend(self.values(ids, None).map(FromReplica::Value).map(respond))
             }
-            ToKeeper::Keep { owner, value } => {
+            ToReplica::Keep { owner, value } => {
                 // The leader of an earlier term may not know the batch, and would have it forgotten.
                 let may_keep =
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
@@ -150,7 +150,7 @@ impl Agent {
                     shelf.keep(value.id, &owner, bytes);
                     self.config.boot
                 });
-                out.push(respond(FromKeeper::Kept { id: value.id, by }));
+                out.push(respond(FromReplica::Kept { id: value.id, by }));
             }
         }
     }
@@ -159,13 +159,13 @@ impl Agent {
     pub(crate) fn serve_client(
         &self,
         client: &JobClient,
-        request: ToKeeper,
+        request: ToReplica,
         out: &mut Vec<AgentAction>,
     ) {
-        let ToKeeper::Want(ids) = request else { return };
+        let ToReplica::Want(ids) = request else { return };
         out.extend(self.values(ids, Some(&client.owner)).map(|value| AgentAction::Direct {
             client: client.clone(),
-            message: WorkerToClient::Resident(FromKeeper::Value(value)),
+            message: WorkerToClient::Resident(FromReplica::Value(value)),
         }));
     }
 
@@ -188,8 +188,8 @@ impl Agent {
         out.extend(requests.into_iter().filter_map(|request| match request {
             Request::Link(worker) => to_leader(FromReader::WantAddress(worker)),
             Request::Leader(ids) => to_leader(FromReader::Want(ids)),
-            Request::Keeper(worker, ids) => {
-                Some(AgentAction::AskKeeper { worker, message: ToKeeper::Want(ids) })
+            Request::Replica(worker, ids) => {
+                Some(AgentAction::SendToReplica { worker, message: ToReplica::Want(ids) })
             }
         }));
     }

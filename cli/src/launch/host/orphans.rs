@@ -1,4 +1,4 @@
-//! Processes that tasks have started and whose parents are gone, as daemons are. The keeper adopts them, and ends them.
+//! Orphaned processes that tasks have started, such as daemons. The supervisor process adopts them, and kills them when it stops.
 
 use allhands_os::proc::{self, Stat};
 use rustix::process::{

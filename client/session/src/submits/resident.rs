@@ -85,7 +85,7 @@ impl Session {
     pub(crate) fn value_came(&self, id: ValueId, value: Result<Bytes, String>) {
         let mut table = self.submits.table();
         let Some(missing) = table.unfetched.0.get(&id.task) else { return };
-        // The keepers may be back by the time that somebody reads it.
+        // Ignore a failed prefetch: the replicas may be back by the time the value is read.
         if value.is_err() && !missing.is_read {
             return;
         }

@@ -24,7 +24,7 @@ use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
 
 use super::cache::{self, Used};
-use super::transport::{Keeper, Offering, OnWorkers};
+use super::transport::{BlobPinner, Offering, OnWorkers};
 use super::{handles, task};
 use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
@@ -94,14 +94,14 @@ impl Stored {
 /// A guard that makes workers keep replicas of a blob.
 #[derive(Debug)]
 struct Copies {
-    keeper: Arc<dyn Keeper>,
+    pinner: Arc<dyn BlobPinner>,
     blob: BlobId,
     workers: u8,
 }
 
 impl Drop for Copies {
     fn drop(&mut self) {
-        self.keeper.let_go_of(self.blob);
+        self.pinner.let_go_of(self.blob);
     }
 }
 
@@ -252,12 +252,12 @@ impl Mapping {
     /// # Errors
     /// The array is a file in place or was lent, or workers already keep too many arrays for this process.
     pub fn replicate(&self, workers: u8) -> Result<()> {
-        let (keeper, blob) = match &self.origin {
+        let (pinner, blob) = match &self.origin {
             Origin::Put(stored) => match &stored.offering {
-                Some(offering) => (offering.keeper(), stored.reference()),
+                Some(offering) => (offering.pinner(), stored.reference()),
                 None => return Ok(()),
             },
-            Origin::Remote(remote) => (remote.keeper(), remote.reference()),
+            Origin::Remote(remote) => (remote.pinner(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
                 let what = "cannot set how many workers keep a copy of this array: the array must \
                     come from `put` or a task's result, and the caller must not be a task";
@@ -266,10 +266,10 @@ impl Mapping {
         };
         let mut copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
         let replicas = workers.max(1);
-        if !keeper.keep(Keep { blob, replicas, at: None, again: false }) {
+        if !pinner.keep(Keep { blob, replicas, at: None, again: false }) {
             return Err(Error::new(ErrorKind::Shape(too_many_kept())));
         }
-        *copies = Some(Copies { keeper, blob: blob.id, workers: replicas });
+        *copies = Some(Copies { pinner, blob: blob.id, workers: replicas });
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use allhands_common::wire::client::Keep;
 use allhands_store::map::{FileRange, Map};
 
 /// Makes workers keep blobs for this process.
-pub trait Keeper: Debug + Send + Sync {
+pub trait BlobPinner: Debug + Send + Sync {
     /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of handles is reached.
     fn keep(&self, keep: Keep) -> bool;
 
@@ -23,7 +23,7 @@ pub trait Keeper: Debug + Send + Sync {
 /// A guard that offers a local blob to workers on other machines.
 pub trait Offering: Debug + Send + Sync {
     /// The session that makes the offer.
-    fn keeper(&self) -> Arc<dyn Keeper>;
+    fn pinner(&self) -> Arc<dyn BlobPinner>;
 }
 
 /// An array stored on another machine.
@@ -34,7 +34,7 @@ pub trait OnWorkers: Any + Debug + Send + Sync {
     fn cluster(&self) -> ClusterId;
 
     /// The session with that cluster.
-    fn keeper(&self) -> Arc<dyn Keeper>;
+    fn pinner(&self) -> Arc<dyn BlobPinner>;
 
     /// Maps the bytes `range`, and fetches them first if necessary.
     ///

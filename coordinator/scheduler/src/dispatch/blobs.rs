@@ -72,12 +72,12 @@ pub(super) struct Blobs {
     session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
     /// The blobs that each worker was told to keep.
     kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
-    /// Claimed blobs with too few keepers. Planned again when a worker registers.
+    /// Claimed blobs with too few replicas. Planned again when a worker registers.
     under_replicated: SortedSet<BlobId>,
     /// Persisted blobs whose placement may have changed in this step.
     replanned: SortedSet<BlobId>,
-    /// The worker that was last told to fetch a blob. Keepers are chosen in rotation.
-    last_keeper: Option<WorkerId>,
+    /// The worker that was last told to fetch a blob. Replicas are chosen in rotation.
+    last_replica: Option<WorkerId>,
     /// Per node name, the workers that received corrupt bytes from it.
     corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
     /// Nodes that cannot reach holders, and until when their blobs are relayed.
@@ -288,7 +288,7 @@ impl Blobs {
     /// Forgets a worker that may never come back.
     pub(super) fn forget_worker(&mut self, worker: WorkerId) {
         self.remove_worker(worker);
-        self.forget_keeper(worker);
+        self.forget_replica(worker);
         self.locations.retain(worker, |_| false);
     }
 
@@ -391,7 +391,7 @@ impl BlobHandler<'_> {
             self.serve_waiting(blob.id, out);
         }
         if is_all {
-            self.blobs.recheck_keeper(worker);
+            self.blobs.recheck_replica(worker);
         }
         self.resend_keeps(worker);
         // Earlier observations remain valid for the blobs that it still has.
@@ -426,7 +426,7 @@ impl BlobHandler<'_> {
                 self.serve_waiting(blob.id, out);
             }
             if *whole {
-                self.keeper_has(worker, blob.id);
+                self.on_blob_complete(worker, blob.id);
             }
         }
     }
@@ -522,12 +522,12 @@ impl BlobHandler<'_> {
                 && self.workers.is_present(*id)
         };
         let [last_whole, last_part, last_wanting] = entry.named;
-        let keepers: SortedSet<WorkerId> =
+        let replicas: SortedSet<WorkerId> =
             self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
-        // A confirmed keeper has the blob, even if its own list of blobs omits it.
-        let kept = keepers.iter().copied().filter(usable);
+        // A confirmed replica has the blob, even if its own list of blobs omits it.
+        let kept = replicas.iter().copied().filter(usable);
         let whole = after(last_whole, |range| entry.whole.range(range)).filter(usable);
-        let whole = whole.filter(|id| !keepers.contains(id)).chain(kept);
+        let whole = whole.filter(|id| !replicas.contains(id)).chain(kept);
         let mut whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
         // What a hanging disk has in memory can still be read, so it is the last resort.
         if !whole.iter().all(|id| self.workers.disk_hangs(*id)) {
@@ -542,13 +542,13 @@ impl BlobHandler<'_> {
         }
         let left = HOLDERS_NAMED_MAX - whole.len() - clients.len();
         let part = after(last_part, |range| entry.part.range(range)).filter(usable);
-        let part = part.filter(|id| !keepers.contains(id));
+        let part = part.filter(|id| !replicas.contains(id));
         let part: Vec<WorkerId> = part.take(left).collect();
         if whole.is_empty() && part.is_empty() && clients.is_empty() {
             return None;
         }
         let holds = |id: &WorkerId| {
-            entry.whole.contains(id) || entry.part.contains(id) || keepers.contains(id)
+            entry.whole.contains(id) || entry.part.contains(id) || replicas.contains(id)
         };
         let soon = after(last_wanting, |range| entry.wanting.range(range).map(|(id, _)| id));
         let soon = soon.filter(|id| usable(id) && !holds(id)).take(left - part.len());

@@ -41,7 +41,7 @@ pub(super) enum Timer {
     Unheard,
     /// The caller that has reserved a cache key may have ended.
     Reservations,
-    /// A resident value may have lost a keeper.
+    /// A resident value may have lost a replica.
     Values,
     /// A worker's delayed orders are due.
     Orders(WorkerId),

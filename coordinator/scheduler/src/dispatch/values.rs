@@ -1,7 +1,7 @@
 //! The leader's care of long values. It passes none of their bytes while all is well.
 //!
-//! There is one remedy for everything that can go wrong with a [resident](allhands_common::resident) value: a keeper sends it to
-//! the leader, and the log stores it. That happens when the other keeper is gone, when either drains, and when a reader
+//! There is one remedy for everything that can go wrong with a [resident](allhands_common::resident) value: a replica sends it to
+//! the leader, and the log stores it. That happens when the other replica is gone, when either drains, and when a reader
 //! reaches neither.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use core::time::Duration;
 use allhands_common::id::{TaskId, WorkerId};
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::range::TaskRange;
-use allhands_common::resident::{Keeper, Resident, ValueId};
+use allhands_common::resident::{Replica, Resident, ValueId};
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::resident::Value;
@@ -23,20 +23,20 @@ use crate::action::{Action, Requester};
 use crate::command::Command;
 use crate::state::{LongValue, Place, State};
 
-/// Most bytes on their way from keepers into the log: what its entries in flight hold.
+/// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight can hold.
 const STORING_BYTES_MAX: usize = 16 << 20;
 
-/// How long readers wait while both keepers of a value are away. They may only be cut off from the leader.
+/// How long readers wait while both replicas of a value are away. They may only be cut off from the leader.
 const AWAY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Values {
-    /// The resident values, by their keepers. A worker seldom changes its partner, so there are few pairs.
-    pairs: BTreeMap<[Keeper; 2], Pair>,
-    /// The keeper that was asked for each value that is to be stored, and the value's length.
-    storing: BTreeMap<TaskId, (Keeper, u32)>,
+    /// The resident values, by their replicas. A worker seldom changes its partner, so there are few pairs.
+    pairs: BTreeMap<[Replica; 2], Pair>,
+    /// The replica that was asked for each value that is to be stored, and the value's length.
+    storing: BTreeMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
-    lacking: BTreeSet<(TaskId, Keeper)>,
+    lacking: BTreeSet<(TaskId, Replica)>,
     /// Who waits for a value to be stored.
     readers: BTreeMap<ValueId, SortedSet<Requester>>,
     /// The workers that have fetched a long value for their tasks.
@@ -49,7 +49,7 @@ pub(super) struct Values {
 #[derive(Debug, Default)]
 struct Pair {
     tasks: BTreeSet<TaskId>,
-    /// Since when both keepers have been away.
+    /// Since when both replicas have been away.
     away_since: Option<Instant>,
 }
 
@@ -65,7 +65,7 @@ impl Values {
     }
 
     pub(super) fn add(&mut self, resident: &Resident) {
-        self.pairs.entry(resident.keepers).or_default().tasks.insert(resident.id.task);
+        self.pairs.entry(resident.replicas).or_default().tasks.insert(resident.id.task);
     }
 
     /// Has workers drop a value that is no longer needed at `place`.
@@ -76,14 +76,14 @@ impl Values {
         task: TaskId,
         place: Place,
     ) {
-        if let Place::Resident(Resident { keepers, .. }) = place {
-            if let Some(pair) = self.pairs.get_mut(&keepers)
+        if let Place::Resident(Resident { replicas, .. }) = place {
+            if let Some(pair) = self.pairs.get_mut(&replicas)
                 && pair.tasks.remove(&task)
                 && pair.tasks.is_empty()
             {
-                self.pairs.remove(&keepers);
+                self.pairs.remove(&replicas);
             }
-            keepers.into_iter().for_each(|keeper| _ = self.lacking.remove(&(task, keeper)));
+            replicas.into_iter().for_each(|replica| _ = self.lacking.remove(&(task, replica)));
             self.is_due |= self.storing.remove(&task).is_some() || !self.readers.is_empty();
         }
         let others = self.fetched_by.remove(&task).unwrap_or_default();
@@ -117,25 +117,25 @@ impl Values {
         }
     }
 
-    /// Whether a value has one keeper left, so that it will soon be either stored or lost.
+    /// Whether a value has one replica left, so that it will soon be either stored or lost.
     pub(super) fn is_in_doubt(
         &self,
         state: &State,
-        Resident { id, keepers, .. }: Resident,
+        Resident { id, replicas, .. }: Resident,
     ) -> bool {
-        let may_have = |it: &Keeper| !state.is_gone(*it) && !self.lacking.contains(&(id.task, *it));
-        keepers.iter().any(|it| state.is_gone(*it)) && keepers.iter().any(may_have)
+        let may_have = |it: &Replica| !state.is_gone(*it) && !self.lacking.contains(&(id.task, *it));
+        replicas.iter().any(|it| state.is_gone(*it)) && replicas.iter().any(may_have)
     }
 
     /// Whether a worker keeps a value that is not stored.
-    pub(super) fn is_keeper(&self, workers: &Workers, worker: WorkerId) -> bool {
-        self.pairs.iter().any(|(keepers, pair)| {
-            let mut own = keepers.iter().filter(|it| it.worker == worker && workers.is_there(**it));
+    pub(super) fn holds_unstored_value(&self, workers: &Workers, worker: WorkerId) -> bool {
+        self.pairs.iter().any(|(replicas, pair)| {
+            let mut own = replicas.iter().filter(|it| it.worker == worker && workers.is_there(**it));
             own.any(|it| pair.tasks.iter().any(|task| !self.lacking.contains(&(*task, *it))))
         })
     }
 
-    /// Handles a reader that has reached no keeper. With `owner`, it gets only the values of that identity.
+    /// Handles a reader that has reached no replica. With `owner`, it gets only the values of that identity.
     pub(super) fn want(
         &mut self,
         state: &State,
@@ -156,21 +156,21 @@ impl Values {
     /// Handles a keeper's response.
     pub(super) fn received(&mut self, worker: WorkerId, value: Value, out: &mut Vec<Action>) {
         let task = value.id.task;
-        let Some(&(keeper, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
+        let Some(&(replica, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
         else {
             return;
         };
         if value.bytes().is_some() {
             return out.push(Action::Propose(Command::StoreValue(value)));
         }
-        self.lacking.insert((task, keeper));
+        self.lacking.insert((task, replica));
         self.storing.remove(&task);
         self.is_due = true;
     }
 
     /// Forgets what a worker was asked over an earlier connection.
     pub(super) fn registered(&mut self, worker: WorkerId) {
-        self.storing.retain(|_, (keeper, _)| keeper.worker != worker);
+        self.storing.retain(|_, (replica, _)| replica.worker != worker);
     }
 
     pub(super) const fn timer_fired(&mut self) {
@@ -192,12 +192,12 @@ impl Values {
         if !core::mem::take(&mut self.is_due) {
             return;
         }
-        for (keepers, Pair { away_since, .. }) in &mut self.pairs {
-            let is_away = !keepers.iter().any(|keeper| workers.is_there(*keeper));
+        for (replicas, Pair { away_since, .. }) in &mut self.pairs {
+            let is_away = !replicas.iter().any(|replica| workers.is_there(*replica));
             *away_since = is_away.then(|| away_since.unwrap_or(now));
         }
         self.respond_to_readers(workers, now, state, out);
-        self.ask_keepers(workers, state, out);
+        self.request_from_replicas(workers, state, out);
     }
 
     fn respond_to_readers(
@@ -207,14 +207,14 @@ impl Values {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let may_come = |Resident { id, keepers, .. }: Resident| {
-            let away_since = self.pairs.get(&keepers).and_then(|pair| pair.away_since);
-            let lacks = |keeper: &Keeper| self.lacking.contains(&(id.task, *keeper));
+        let may_come = |Resident { id, replicas, .. }: Resident| {
+            let away_since = self.pairs.get(&replicas).and_then(|pair| pair.away_since);
+            let lacks = |replica: &Replica| self.lacking.contains(&(id.task, *replica));
             let may_return =
-                !keepers.iter().any(lacks) && away_since.is_none_or(|since| now < since + AWAY_MAX);
-            keepers.iter().any(|keeper| match workers.is_there(*keeper) {
-                true => !lacks(keeper),
-                false => may_return && !workers.has_restarted(*keeper),
+                !replicas.iter().any(lacks) && away_since.is_none_or(|since| now < since + AWAY_MAX);
+            replicas.iter().any(|replica| match workers.is_there(*replica) {
+                true => !lacks(replica),
+                false => may_return && !workers.has_restarted(*replica),
             })
         };
         self.readers.retain(|&id, readers| {
@@ -228,14 +228,14 @@ impl Values {
         });
     }
 
-    fn ask_keepers(&mut self, workers: &Workers, state: &State, out: &mut Vec<Action>) {
-        self.storing.retain(|_, (keeper, _)| workers.is_there(*keeper));
+    fn request_from_replicas(&mut self, workers: &Workers, state: &State, out: &mut Vec<Action>) {
+        self.storing.retain(|_, (replica, _)| workers.is_there(*replica));
         let mut storing_bytes: usize =
             self.storing.values().map(|(_, bytes)| *bytes as usize).sum();
-        let stays = |it: &Keeper| workers.is_there(*it) && !workers.is_draining(it.worker);
-        let at_risk = self.pairs.iter().filter(|(keepers, pair)| {
+        let stays = |it: &Replica| workers.is_there(*it) && !workers.is_draining(it.worker);
+        let at_risk = self.pairs.iter().filter(|(replicas, pair)| {
             pair.away_since.is_none()
-                && !keepers.iter().all(stays)
+                && !replicas.iter().all(stays)
                 && !crate::planted("last_copy_not_stored")
         });
         let wanted = self.readers.keys().map(|id| &id.task);
@@ -245,14 +245,14 @@ impl Values {
                 break;
             }
             let has_it =
-                |it: &Keeper| workers.is_there(*it) && !self.lacking.contains(&(task, *it));
+                |it: &Replica| workers.is_there(*it) && !self.lacking.contains(&(task, *it));
             if !self.storing.contains_key(&task)
-                && let Some(Resident { id, bytes, keepers }) = state.resident(task)
-                && let Some(keeper) = keepers.into_iter().find(has_it)
+                && let Some(Resident { id, bytes, replicas }) = state.resident(task)
+                && let Some(replica) = replicas.into_iter().find(has_it)
             {
                 storing_bytes += bytes as usize;
-                self.storing.insert(task, (keeper, bytes));
-                asked.entry(keeper.worker).or_default().push(id);
+                self.storing.insert(task, (replica, bytes));
+                asked.entry(replica.worker).or_default().push(id);
             }
         }
         out.extend(asked.into_iter().map(|(worker, ids)| Action::WantValues { worker, ids }));

@@ -23,7 +23,7 @@ use allhands_common::failure::Cause;
 use allhands_common::hashed::HashMap;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
 use allhands_common::program::{Platform, Program, ProgramId};
-use allhands_common::resident::Keeper;
+use allhands_common::resident::Replica;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
@@ -225,13 +225,13 @@ impl Workers {
     }
 
     /// Whether the very process that keeps a value is present.
-    pub(super) fn is_there(&self, keeper: Keeper) -> bool {
-        self.get(&keeper.worker).is_some_and(|it| it.present && it.boot == keeper.boot)
+    pub(super) fn is_there(&self, replica: Replica) -> bool {
+        self.get(&replica.worker).is_some_and(|it| it.present && it.boot == replica.boot)
     }
 
     /// Whether that process is known to have ended.
-    pub(super) fn has_restarted(&self, keeper: Keeper) -> bool {
-        self.get(&keeper.worker).is_some_and(|it| it.earlier.contains(&keeper.boot))
+    pub(super) fn has_restarted(&self, replica: Replica) -> bool {
+        self.get(&replica.worker).is_some_and(|it| it.earlier.contains(&replica.boot))
     }
 
     /// See [`Worker::has_room`].

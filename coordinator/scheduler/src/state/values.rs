@@ -12,7 +12,7 @@ use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
 use allhands_common::names::Names;
 use allhands_common::range::TaskRange;
-use allhands_common::resident::{Keeper, Resident, ValueId};
+use allhands_common::resident::{Replica, Resident, ValueId};
 use allhands_common::segment::{RESIDENT, STORED, Segment};
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::resident::Value;
@@ -65,7 +65,7 @@ impl Place {
     /// The workers that the log knows to have the bytes.
     pub fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
         let workers = match self {
-            Self::Resident(resident) => resident.keepers.map(|keeper| Some(keeper.worker)),
+            Self::Resident(resident) => resident.replicas.map(|replica| Some(replica.worker)),
             Self::Stored(..) => [None; 2],
             Self::Blobs(worker) => [Some(*worker), None],
         };
@@ -200,13 +200,13 @@ impl State {
         own.filter_map(|value| value.place.resident()).chain(returned)
     }
 
-    /// Whether a keeper's process has left the roster.
-    pub(crate) fn is_gone(&self, keeper: Keeper) -> bool {
-        self.workers.get(&keeper.worker).is_none_or(|worker| worker.boot != keeper.boot)
+    /// Whether a replica's process has left the roster.
+    pub(crate) fn is_gone(&self, replica: Replica) -> bool {
+        self.workers.get(&replica.worker).is_none_or(|worker| worker.boot != replica.boot)
     }
 
     pub(crate) fn is_lost(&self, value: Resident) -> bool {
-        value.keepers.into_iter().all(|keeper| self.is_gone(keeper))
+        value.replicas.into_iter().all(|replica| self.is_gone(replica))
     }
 
     /// Begins to track values, and counts the users that exist.
@@ -268,7 +268,7 @@ impl State {
         }
     }
 
-    /// Stores a resident value, which then needs no keeper.
+    /// Stores a resident value, which then needs no replica.
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
         let (task, segment) = (value.id.task, self.next_segment);
         if let Some(long) = self.values.as_mut().and_then(|values| values.long.get_mut(&task))

@@ -1,4 +1,4 @@
-//! Tells workers and programs where the keepers of resident values are, and passes on the values that the log has stored.
+//! Tells workers and programs where the replicas of resident values are, and passes on the values that the log has stored.
 
 use allhands_common::chain::chain;
 use allhands_common::id::{JobId, SegmentId, WorkerId};

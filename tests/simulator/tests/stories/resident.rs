@@ -3,7 +3,7 @@
 use allhands_common::frame::RESIDENT_VERSION;
 use allhands_common::id::{BootId, TaskId, WorkerId};
 use allhands_common::policy::{EqualCalls, Policy};
-use allhands_common::resident::{Keeper, Resident, ValueId};
+use allhands_common::resident::{Replica, Resident, ValueId};
 use allhands_common::resources::Resources;
 use allhands_common::segment::{RESIDENT, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
@@ -24,21 +24,21 @@ fn first_value() -> ValueId {
 }
 
 /// Reports that the first task has left a megabyte with these workers.
-fn make(leader: &mut Leader, keepers: [u8; 2]) -> Vec<Action> {
-    make_on(leader, 1, first_value(), keepers)
+fn make(leader: &mut Leader, replicas: [u8; 2]) -> Vec<Action> {
+    make_on(leader, 1, first_value(), replicas)
 }
 
-fn make_on(leader: &mut Leader, worker: u64, id: ValueId, keepers: [u8; 2]) -> Vec<Action> {
-    let keepers = keepers.map(|id| Keeper { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
-    let resident = Resident { id, bytes: 1_000_000, keepers };
+fn make_on(leader: &mut Leader, worker: u64, id: ValueId, replicas: [u8; 2]) -> Vec<Action> {
+    let replicas = replicas.map(|id| Replica { worker: WorkerId(id.into()), boot: BootId([1; 16]) });
+    let resident = Resident { id, bytes: 1_000_000, replicas };
     let segment = SegmentBuilder::repeated(0, RESIDENT, &[&resident.to_bytes()], 1);
     leader.tell(worker, id.attempt, id.task, ran(segment, range(0, 1)))
 }
 
-fn with_value(keepers: [u8; 2]) -> Leader {
+fn with_value(replicas: [u8; 2]) -> Leader {
     let mut leader = cluster(8);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);
-    make(&mut leader, keepers);
+    make(&mut leader, replicas);
     leader
 }
 

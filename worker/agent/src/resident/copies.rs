@@ -1,6 +1,6 @@
 //! Copies the long values of executions to another worker, the *partner*, and then reports where they are.
 //!
-//! A value that gets no second keeper, for whatever reason, is reported whole and goes through the log.
+//! A value that gets no second replica, for whatever reason, is reported whole and goes through the log.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -9,11 +9,11 @@ use core::time::Duration;
 use allhands_common::id::{AttemptId, BootId, JobId, TaskId, WorkerId};
 use allhands_common::limit::DIRECT_BYTES_MIN;
 use allhands_common::resident::fetch::{Reach, Request};
-use allhands_common::resident::{Keeper, Resident, ValueId, rewrite};
+use allhands_common::resident::{Replica, Resident, ValueId, rewrite};
 use allhands_common::segment::{DONE, RESIDENT, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
-use allhands_common::wire::resident::{ToKeeper, Value};
+use allhands_common::wire::resident::{ToReplica, Value};
 use allhands_common::wire::worker::FromWorker;
 use bytes::Bytes;
 
@@ -47,8 +47,8 @@ enum Partner {
 struct Waiting {
     attempt: AttemptId,
     owed: Owed,
-    /// Its long values, and the keeper of each one's copy, once there is one.
-    values: SortedMap<ValueId, (Bytes, Option<Keeper>)>,
+    /// The large values, each with the replica that has its copy, once there is one.
+    values: SortedMap<ValueId, (Bytes, Option<Replica>)>,
     sent_to: Option<WorkerId>,
     unanswered: usize,
 }
@@ -88,8 +88,8 @@ impl Copies {
     ) {
         for Queue { partner, waiting } in self.0.values_mut() {
             for one in waiting.iter_mut().filter(|one| one.sent_to == Some(worker)) {
-                if let Some((_, keeper)) = one.values.get_mut(&id) {
-                    *keeper = by.map(|boot| Keeper { worker, boot });
+                if let Some((_, replica)) = one.values.get_mut(&id) {
+                    *replica = by.map(|boot| Replica { worker, boot });
                     one.unanswered = one.unanswered.saturating_sub(1);
                     if by.is_none() {
                         *partner = Partner::NoneUntil(now + ASK_EVERY);
@@ -199,8 +199,8 @@ impl Agent {
         self.residents.fetcher.expect_responses(now, worker, one.values.len());
         for (id, (bytes, _)) in &one.values {
             let value = Value::new(*id, Some(bytes.clone()));
-            let message = ToKeeper::Keep { owner: owner.into(), value };
-            out.push(AgentAction::AskKeeper { worker, message });
+            let message = ToReplica::Keep { owner: owner.into(), value };
+            out.push(AgentAction::SendToReplica { worker, message });
         }
     }
 
@@ -212,12 +212,12 @@ impl Agent {
     ) {
         values.retain(|_, (_, partner)| partner.is_some());
         if !values.is_empty() {
-            let own = Keeper { worker: self.config.worker, boot: self.config.boot };
+            let own = Replica { worker: self.config.worker, boot: self.config.boot };
             owed.segment = rewrite(&owed.segment, |row, _, string| {
                 let id = id_of(attempt, &owed, row);
-                let (bytes, keepers) =
+                let (bytes, replicas) =
                     (u32::try_from(string.len()).ok()?, [own, values.get(&id)?.1?]);
-                Some((RESIDENT, Resident { id, bytes, keepers }.to_bytes().into()))
+                Some((RESIDENT, Resident { id, bytes, replicas }.to_bytes().into()))
             });
         }
         for (id, (bytes, _)) in values {
@@ -233,7 +233,7 @@ const fn id_of(attempt: AttemptId, owed: &Owed, row: u32) -> ValueId {
 }
 
 /// The long values among outcomes. Those that name arrays or files stay in the log, where others find these names.
-fn long_values(attempt: AttemptId, owed: &Owed) -> SortedMap<ValueId, (Bytes, Option<Keeper>)> {
+fn long_values(attempt: AttemptId, owed: &Owed) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
     let Ok(segment) = Segment::parse(owed.segment.clone()) else { return SortedMap::new() };
     let long = (0..segment.tasks()).filter_map(|row| {
         let mut value = [&[][..]];

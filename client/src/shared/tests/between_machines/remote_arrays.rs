@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::arrays::transport::Keeper;
+use allhands_calls::arrays::transport::BlobPinner;
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, WorkerId};

@@ -62,9 +62,9 @@ fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
     let kept = Arc::new(Mutex::new(Some(stored(&store, &one).map(0..CHUNK_U64).unwrap())));
     let used = Arc::new(stored(&store, &one).map(7..9).unwrap());
-    let (keeper, user) = (Arc::clone(&kept), Arc::downgrade(&used));
+    let (replica, user) = (Arc::clone(&kept), Arc::downgrade(&used));
     store.when_full(move || {
-        let kept = keeper.lock().unwrap().take();
+        let kept = replica.lock().unwrap().take();
         if let Some(kept) = kept {
             assert!(*kept == one, "who has it mapped keeps it");
         }
@@ -153,9 +153,9 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     let store = Store::open(dir.path(), CLUSTER, quota).unwrap();
     let contents = [content(1, 24 * CHUNK), content(2, 24 * CHUNK)];
     let kept: Arc<[Mutex<Option<Map>>; THREADS]> = Arc::default();
-    let keeper = Arc::clone(&kept);
+    let replica = Arc::clone(&kept);
     store.when_full(move || {
-        keeper.iter().for_each(|kept| drop(kept.lock().unwrap().take()));
+        replica.iter().for_each(|kept| drop(kept.lock().unwrap().take()));
     });
     thread::scope(|scope| {
         for (thread, kept) in kept.iter().enumerate() {

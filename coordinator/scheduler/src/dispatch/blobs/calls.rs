@@ -13,7 +13,7 @@ use allhands_common::wire::client::ToClient;
 
 use super::Blobs;
 use super::claims::{Claim, Owner};
-use super::keeps::{ClaimedBlob, KeepOrders, KeeperState};
+use super::keeps::{ClaimedBlob, KeepOrders, ReplicaState};
 use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, State};
 
@@ -32,12 +32,12 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Restores the claims of calls for a new leader. Keepers are chosen once holders register.
+    /// Restores the claims of calls for a new leader. Replicas are chosen once holders register.
     pub(in crate::dispatch) fn claim_for_all_calls(&mut self, state: &State) {
         let mut orders = KeepOrders::default();
         for (holder, blob) in state.arrays_of_calls() {
             self.blobs.claim_for_call(holder, *blob);
-            self.plan_keepers(blob.id, &mut orders);
+            self.plan_replicas(blob.id, &mut orders);
         }
         self.send_keep_orders(orders);
     }
@@ -63,15 +63,13 @@ impl BlobHandler<'_> {
             if *whole {
                 self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, new, &mut orders);
             }
-            self.plan_keepers(*id, &mut orders);
+            self.plan_replicas(*id, &mut orders);
         }
         self.send_keep_orders(orders);
         self.tell_holder(holder, &held, ToClient::Hold, out);
     }
 
-    /// Makes a worker with the complete blob a keeper if too few keepers have it, even if the worker has not reported the
-    /// blob. Keepers that are still fetching do not count: they may find no source. Unless the call is `new`, none
-    /// counts: its caller runs again, perhaps because a keeper has died unnoticed.
+    /// Makes a worker with the complete blob a replica if too few replicas have it, even if the worker has not reported the blob. Replicas that are still fetching do not count: they may find no source. For a repeated call no replica counts, because its caller may be running again after a replica has died unnoticed.
     fn keep_where_it_is(
         &mut self,
         worker: WorkerId,
@@ -81,13 +79,13 @@ impl BlobHandler<'_> {
     ) {
         let wanted = self.blobs.wanted(&blob.id);
         let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
-        let has = |(id, keeper_state): &(&WorkerId, &KeeperState)| {
-            new && **keeper_state == KeeperState::Has
+        let has = |(id, replica_state): &(&WorkerId, &ReplicaState)| {
+            new && **replica_state == ReplicaState::Has
                 && self.workers.get(id).is_some_and(|worker_state| worker_state.usable())
         };
-        if kept.keepers.iter().filter(has).count() < wanted && !kept.keepers.contains_key(&worker) {
+        if kept.replicas.iter().filter(has).count() < wanted && !kept.replicas.contains_key(&worker) {
             kept.unable.remove(&worker);
-            self.blobs.add_keeper(worker, blob.id, KeeperState::Has);
+            self.blobs.add_replica(worker, blob.id, ReplicaState::Has);
             orders.add(worker, blob);
         }
     }
@@ -147,7 +145,7 @@ impl BlobHandler<'_> {
 
     fn plan_one(&mut self, blob: BlobId) {
         let mut orders = KeepOrders::default();
-        self.plan_keepers(blob, &mut orders);
+        self.plan_replicas(blob, &mut orders);
         self.send_keep_orders(orders);
     }
 

@@ -116,14 +116,14 @@ impl Blobs {
                 return wrong(format!("a session for which {blob} is kept keeps it not"));
             }
             let told = |id| self.kept_by_worker.get(id).is_some_and(|told| told.contains(blob));
-            if !kept.keepers.keys().all(told) {
+            if !kept.replicas.keys().all(told) {
                 return wrong(format!("a worker that keeps {blob} was not told"));
             }
-            if kept.keepers.keys().any(|id| kept.unable.contains(id)) {
+            if kept.replicas.keys().any(|id| kept.unable.contains(id)) {
                 return wrong(format!("a worker that keeps {blob} cannot"));
             }
             by += kept.sessions().count();
-            at += kept.keepers.len();
+            at += kept.replicas.len();
         }
         let counts = (
             self.session_claims.values().map(|keeps| keeps.len()).sum::<usize>(),

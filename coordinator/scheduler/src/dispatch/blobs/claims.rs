@@ -88,13 +88,13 @@ impl Blobs {
         self.claimed.entry(blob.id).or_insert_with(|| ClaimedBlob::new(blob.bytes))
     }
 
-    /// Removes a blob if it has no claims left. Returns its former keepers.
+    /// Removes a blob if it has no claims left. Returns its former replicas.
     fn forget_unclaimed(&mut self, blob: BlobId) -> Vec<WorkerId> {
         let Some(kept) = self.claimed.get(&blob).filter(|kept| kept.claims.is_empty()) else {
             return Vec::new();
         };
-        let at: Vec<WorkerId> = kept.keepers.keys().copied().collect();
-        at.iter().for_each(|worker| self.remove_keeper(*worker, blob));
+        let at: Vec<WorkerId> = kept.replicas.keys().copied().collect();
+        at.iter().for_each(|worker| self.remove_replica(*worker, blob));
         self.claimed.remove(&blob);
         self.under_replicated.remove(&blob);
         at
@@ -102,7 +102,7 @@ impl Blobs {
 }
 
 impl BlobHandler<'_> {
-    /// Removes an owner's claim, and releases keepers that are no longer needed.
+    /// Removes an owner's claim, and releases replicas that are no longer needed.
     pub(super) fn unclaim(&mut self, blob: BlobId, owner: Owner, orders: &mut KeepOrders) {
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.claims.remove(&owner);
@@ -110,6 +110,6 @@ impl BlobHandler<'_> {
         for worker in self.blobs.forget_unclaimed(blob) {
             orders.let_go.entry(worker).or_default().push(blob);
         }
-        self.plan_keepers(blob, orders);
+        self.plan_replicas(blob, orders);
     }
 }

@@ -1,7 +1,7 @@
 //! Blobs that detached jobs need: their claims, and telling the client when workers keep them.
 //!
 //! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
-//! workers. Keepers chosen by an earlier leader keep the blobs in the meantime.
+//! workers. Replicas chosen by an earlier leader keep the blobs in the meantime.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,7 +13,7 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::{Placement, ToClient};
 
 use super::claims::{Claim, Owner};
-use super::keeps::{KeepOrders, KeeperState};
+use super::keeps::{KeepOrders, ReplicaState};
 use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, State};
 
@@ -40,7 +40,7 @@ impl Persistence {
 }
 
 impl BlobHandler<'_> {
-    /// Restores the claims of jobs for a new leader. Keepers are chosen once workers register.
+    /// Restores the claims of jobs for a new leader. Replicas are chosen once workers register.
     pub(in crate::dispatch) fn claim_for_all_jobs(&mut self, state: &State) {
         for (id, job) in &state.jobs {
             let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
@@ -63,7 +63,7 @@ impl BlobHandler<'_> {
             if let Some(needed) = needed {
                 let kept = self.blobs.claims_on(BlobRef { id: *blob, bytes: needed.bytes });
                 kept.claims.insert(Owner::Job(job), Claim::replicas(needed.replicas()));
-                self.plan_keepers(*blob, &mut orders);
+                self.plan_replicas(*blob, &mut orders);
             } else {
                 self.unclaim(*blob, Owner::Job(job), &mut orders);
             }
@@ -100,7 +100,7 @@ impl BlobHandler<'_> {
     pub(super) fn source_has_come(&mut self, blob: BlobId) {
         if self.blobs.under_replicated.contains(&blob) {
             let mut orders = KeepOrders::default();
-            self.plan_keepers(blob, &mut orders);
+            self.plan_replicas(blob, &mut orders);
             self.send_keep_orders(orders);
         }
     }
@@ -129,9 +129,9 @@ impl BlobHandler<'_> {
     /// The current placement of a claimed blob.
     fn placement(&self, blob: BlobId) -> Option<Placement> {
         let kept = self.blobs.claimed.get(&blob)?;
-        let keeping = kept.keepers.iter().filter(|(id, _)| self.workers.is_usable(**id));
+        let keeping = kept.replicas.iter().filter(|(id, _)| self.workers.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
-            keeping.partition(|(_, keeper_state)| **keeper_state == KeeperState::Has);
+            keeping.partition(|(_, replica_state)| **replica_state == ReplicaState::Has);
         let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted(&blob);
         let can_be_reached = || {
             let mut stores = self.blobs.stores.iter();

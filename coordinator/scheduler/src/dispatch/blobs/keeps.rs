@@ -1,8 +1,8 @@
-//! Chooses the *keepers* of a [claimed](super::claims) blob: the workers that must not evict it.
+//! Chooses the *replicas* of a [claimed](super::claims) blob: the workers that must not evict it.
 //!
 //! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`Keep`], and
 //! repeats that after each attach. The leader tells that worker to keep it, and has others fetch it if more replicas are
-//! wanted. A lost keeper is replaced as long as a complete copy exists. A draining or leaving keeper is released once another
+//! wanted. A lost replica is replaced as long as a complete copy exists. A draining or leaving replica is released once another
 //! has the blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
 //!
 //! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that
@@ -30,7 +30,7 @@ use crate::dispatch::workers::Workers;
 /// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
 const BLOB_BYTES: usize = 4 * 42;
 
-/// The claims on a blob, and its keepers.
+/// The claims on a blob, and its replicas.
 #[derive(Debug)]
 pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) bytes: u64,
@@ -38,16 +38,16 @@ pub(in crate::dispatch) struct ClaimedBlob {
     /// Clients that wait until the blob is kept for a detached job.
     pub(super) persistence: Persistence,
     /// Workers that were told to keep the blob.
-    pub(super) keepers: SortedMap<WorkerId, KeeperState>,
+    pub(super) replicas: SortedMap<WorkerId, ReplicaState>,
     /// Workers that could not keep it.
     pub(super) unable: SortedSet<WorkerId>,
-    /// The owner that the keepers were last told of.
+    /// The owner that the replicas were last told of.
     told: NeededBy,
 }
 
-/// Whether a keeper has its blob yet.
+/// Whether a replica has its blob yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeeperState {
+pub(super) enum ReplicaState {
     Has,
     Fetching,
 }
@@ -68,32 +68,32 @@ impl KeepOrders {
 impl ClaimedBlob {
     /// An entry without claims.
     pub(super) fn new(bytes: u64) -> Self {
-        let (claims, keepers, unable) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
+        let (claims, replicas, unable) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
         let (persistence, told) = (Persistence::default(), NeededBy::Session);
-        Self { bytes, claims, persistence, keepers, unable, told }
+        Self { bytes, claims, persistence, replicas, unable, told }
     }
 
-    /// Keepers that have the complete blob, as far as the leader knows.
+    /// Replicas that have the complete blob, as far as the leader knows.
     pub(super) fn holders(&self) -> impl Iterator<Item = WorkerId> + '_ {
-        self.keepers
+        self.replicas
             .iter()
-            .filter(|(_, keeper_state)| **keeper_state == KeeperState::Has)
+            .filter(|(_, replica_state)| **replica_state == ReplicaState::Has)
             .map(|(id, _)| *id)
     }
 }
 
 impl Blobs {
     /// Notes that a worker is to keep a blob.
-    pub(super) fn add_keeper(&mut self, worker: WorkerId, blob: BlobId, keeper_state: KeeperState) {
+    pub(super) fn add_replica(&mut self, worker: WorkerId, blob: BlobId, replica_state: ReplicaState) {
         if let Some(kept) = self.claimed.get_mut(&blob) {
-            kept.keepers.insert(worker, keeper_state);
+            kept.replicas.insert(worker, replica_state);
             self.kept_by_worker.entry(worker).or_default().insert(blob);
         }
     }
 
-    pub(super) fn remove_keeper(&mut self, worker: WorkerId, blob: BlobId) {
+    pub(super) fn remove_replica(&mut self, worker: WorkerId, blob: BlobId) {
         if let Some(kept) = self.claimed.get_mut(&blob) {
-            kept.keepers.remove(&worker);
+            kept.replicas.remove(&worker);
         }
         if let Some(blobs) = self.kept_by_worker.get_mut(&worker) {
             blobs.remove(&blob);
@@ -103,24 +103,24 @@ impl Blobs {
         }
     }
 
-    /// Removes a worker that may never come back from the keepers of all blobs.
-    pub(super) fn forget_keeper(&mut self, worker: WorkerId) {
+    /// Removes a worker that may never come back from the replicas of all blobs.
+    pub(super) fn forget_replica(&mut self, worker: WorkerId) {
         for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
             if let Some(kept) = self.claimed.get_mut(&blob) {
-                kept.keepers.remove(&worker);
+                kept.replicas.remove(&worker);
             }
         }
     }
 
-    /// Marks a keeper as fetching the blobs that its complete inventory lacks.
-    pub(super) fn recheck_keeper(&mut self, worker: WorkerId) {
+    /// Marks a replica as fetching the blobs that its complete inventory lacks.
+    pub(super) fn recheck_replica(&mut self, worker: WorkerId) {
         let there = self.stores.get(&worker).map(|store| &store.blobs);
         for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
             if !there.is_some_and(|there| there.contains(blob))
-                && let Some(keeper_state) =
-                    self.claimed.get_mut(blob).and_then(|kept| kept.keepers.get_mut(&worker))
+                && let Some(replica_state) =
+                    self.claimed.get_mut(blob).and_then(|kept| kept.replicas.get_mut(&worker))
             {
-                *keeper_state = KeeperState::Fetching;
+                *replica_state = ReplicaState::Fetching;
             }
         }
     }
@@ -187,13 +187,13 @@ impl BlobHandler<'_> {
             let claim = Claim { again, ..Claim::replicas(replicas.max(1)) };
             kept.claims.insert(Owner::Session(session), claim);
             if let Some(worker) = at
-                && !kept.keepers.contains_key(&worker)
+                && !kept.replicas.contains_key(&worker)
             {
                 kept.unable.remove(&worker);
-                self.blobs.add_keeper(worker, id, KeeperState::Has);
+                self.blobs.add_replica(worker, id, ReplicaState::Has);
                 orders.add(worker, BlobRef { id, bytes });
             }
-            self.plan_keepers(id, &mut orders);
+            self.plan_replicas(id, &mut orders);
         }
         if all {
             let stale = self.blobs.session_claims.get(&session).into_iter().flatten();
@@ -220,12 +220,12 @@ impl BlobHandler<'_> {
             }
             let kept = self.blobs.claims_on(blob);
             let is_new = kept.claims.insert(Owner::Cache, Claim::replicas(0)).is_none();
-            if kept.keepers.is_empty() {
+            if kept.replicas.is_empty() {
                 // It was computed again.
                 kept.unable.clear();
             }
             self.blobs.cached += usize::from(is_new);
-            self.plan_keepers(blob.id, &mut orders);
+            self.plan_replicas(blob.id, &mut orders);
         }
         self.send_keep_orders(orders);
     }
@@ -264,38 +264,38 @@ impl BlobHandler<'_> {
             if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
                 kept.unable.remove(&worker);
             }
-            self.plan_keepers(blob, &mut orders);
+            self.plan_replicas(blob, &mut orders);
         }
         for blob in self.blobs.kept_at(worker) {
             if let Some(kept) = self.blobs.claimed.get(&blob) {
                 let bytes = kept.bytes;
                 orders.add(worker, BlobRef { id: blob, bytes });
             }
-            self.plan_keepers(blob, &mut orders);
+            self.plan_replicas(blob, &mut orders);
         }
         self.send_keep_orders(orders);
     }
 
     /// Plans a worker's blobs again after it was lost, or began to drain or to leave.
-    pub(in crate::dispatch) fn keepers_changed(&mut self, worker: WorkerId) {
+    pub(in crate::dispatch) fn replan_worker_blobs(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         self.blobs
             .kept_at(worker)
             .into_iter()
-            .for_each(|blob| self.plan_keepers(blob, &mut orders));
+            .for_each(|blob| self.plan_replicas(blob, &mut orders));
         self.send_keep_orders(orders);
     }
 
-    /// Handles a keeper's disconnection. Nothing is copied yet, because it may come back. A worker that already has the blob
+    /// Handles a replica's disconnection. Nothing is copied yet, because it may come back. A worker that already has the blob
     /// keeps it in the meantime.
-    pub(in crate::dispatch) fn keeper_is_away(&mut self, worker: WorkerId) {
+    pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.blobs.kept_at(worker) {
             let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
             let (bytes, is_here) =
                 (kept.bytes, kept.holders().any(|id| self.workers.is_usable(id)));
             if !is_here && let Some(other) = self.has_it_already(&blob) {
-                self.blobs.add_keeper(other, blob, KeeperState::Has);
+                self.blobs.add_replica(other, blob, ReplicaState::Has);
                 orders.add(other, BlobRef { id: blob, bytes });
             }
         }
@@ -306,52 +306,52 @@ impl BlobHandler<'_> {
     pub(in crate::dispatch) fn plan_under_replicated(&mut self) {
         let mut orders = KeepOrders::default();
         let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
-        short.into_iter().for_each(|blob| self.plan_keepers(blob, &mut orders));
+        short.into_iter().for_each(|blob| self.plan_replicas(blob, &mut orders));
         self.send_keep_orders(orders);
     }
 
     /// Notes that a worker has a complete blob.
-    pub(super) fn keeper_has(&mut self, worker: WorkerId, blob: BlobId) {
+    pub(super) fn on_blob_complete(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
-        if let Some(keeper_state) = kept.keepers.get_mut(&worker) {
-            *keeper_state = KeeperState::Has;
+        if let Some(replica_state) = kept.replicas.get_mut(&worker) {
+            *replica_state = ReplicaState::Has;
         } else if kept.needed_by() != NeededBy::Cache {
             // It could not fetch the blob, but has it now. A blob of the cache would only be evicted again.
             kept.unable.remove(&worker);
         }
         let mut orders = KeepOrders::default();
-        self.plan_keepers(blob, &mut orders);
+        self.plan_replicas(blob, &mut orders);
         self.send_keep_orders(orders);
     }
 
     /// Handles a worker's report that it cannot keep a blob.
     pub(in crate::dispatch) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
-        self.blobs.remove_keeper(worker, blob);
+        self.blobs.remove_replica(worker, blob);
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.unable.insert(worker);
             kept.persistence.refused(why);
         }
         let mut orders = KeepOrders::default();
-        self.plan_keepers(blob, &mut orders);
+        self.plan_replicas(blob, &mut orders);
         self.send_keep_orders(orders);
     }
 
-    /// Adds and releases keepers until a blob has the wanted number.
-    pub(super) fn plan_keepers(&mut self, blob: BlobId, orders: &mut KeepOrders) {
+    /// Adds and releases replicas until a blob has the wanted number.
+    pub(super) fn plan_replicas(&mut self, blob: BlobId, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted(&blob);
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
         let (bytes, needed_by) = (kept.bytes, kept.needed_by());
         if core::mem::replace(&mut kept.told, needed_by) != needed_by {
-            for worker in kept.keepers.keys() {
+            for worker in kept.replicas.keys() {
                 orders.add(*worker, BlobRef { id: blob, bytes });
             }
         }
         let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        let mut keeping = kept.keepers.keys().filter(|id| self.workers.stays(**id)).count();
+        let mut keeping = kept.replicas.keys().filter(|id| self.workers.stays(**id)).count();
         while keeping < wanted
-            && let Some((worker, keeper_state)) = self.another_keeper(blob)
+            && let Some((worker, replica_state)) = self.choose_replica(blob)
         {
-            self.blobs.add_keeper(worker, blob, keeper_state);
+            self.blobs.add_replica(worker, blob, replica_state);
             orders.add(worker, BlobRef { id: blob, bytes });
             keeping += 1;
         }
@@ -364,40 +364,40 @@ impl BlobHandler<'_> {
             self.blobs.replanned.insert(blob);
         }
         let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.stays(*id)).collect();
-        // Nobody can compute the array of a call again, so each copy stays: any of its keepers may have died unnoticed.
+        // The array of a call cannot be recomputed, so every copy stays: any of its replicas may have died unnoticed.
         let staying = if wanted > 0 && kept.is_for_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
-        // Draining keepers are released once enough others have the blob, or if none ever will.
-        let is_hopeless = || !kept.keepers.keys().any(|id| self.workers.is_usable(*id));
+        // Draining replicas are released once enough others have the blob, or if none ever will.
+        let is_hopeless = || !kept.replicas.keys().any(|id| self.workers.is_usable(*id));
         if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
-            spare.extend(kept.keepers.keys().filter(|id| self.workers.is_draining(**id)));
+            spare.extend(kept.replicas.keys().filter(|id| self.workers.is_draining(**id)));
         }
         // Leaving ones are released once all that were asked have it, but never with the last copy.
         if have.len() >= wanted.min(keeping.max(1)) {
             let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.stays(id);
-            spare.extend(kept.keepers.keys().filter(|id| is_leaving(**id)));
+            spare.extend(kept.replicas.keys().filter(|id| is_leaving(**id)));
         }
         for worker in spare {
-            self.blobs.remove_keeper(worker, blob);
+            self.blobs.remove_replica(worker, blob);
             orders.let_go.entry(worker).or_default().push(blob);
         }
     }
 
-    /// Whether a worker could become another keeper of a blob.
+    /// Whether a worker could become another replica of a blob.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
-        self.workers.stays(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
+        self.workers.stays(id) && !kept.replicas.contains_key(&id) && !kept.unable.contains(&id)
     }
 
-    /// A worker that could become another keeper and already has the blob.
+    /// A worker that could become another replica and already has the blob.
     fn has_it_already(&self, blob: &BlobId) -> Option<WorkerId> {
         let (kept, entry) = (self.blobs.claimed.get(blob)?, self.blobs.directory.get(blob)?);
         entry.whole.iter().copied().find(|id| self.may_keep(kept, *id))
     }
 
-    /// Chooses another keeper: a worker that already has the blob, or else one that can fetch it.
-    fn another_keeper(&mut self, blob: BlobId) -> Option<(WorkerId, KeeperState)> {
+    /// Chooses another replica: a worker that already has the blob, or else one that can fetch it.
+    fn choose_replica(&mut self, blob: BlobId) -> Option<(WorkerId, ReplicaState)> {
         if let Some(has) = self.has_it_already(&blob) {
-            return Some((has, KeeperState::Has));
+            return Some((has, ReplicaState::Has));
         }
         let kept = self.blobs.claimed.get(&blob)?;
         let entry = self.blobs.directory.get(&blob);
@@ -414,11 +414,11 @@ impl BlobHandler<'_> {
         let can_be_reached =
             |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());
         let mut others =
-            after(self.blobs.last_keeper, |range| stores.range(range).map(|(id, _)| id));
+            after(self.blobs.last_replica, |range| stores.range(range).map(|(id, _)| id));
         let found =
             others.find(|id| has_source && self.may_keep(kept, *id) && can_be_reached(id))?;
-        self.blobs.last_keeper = Some(found);
-        Some((found, KeeperState::Fetching))
+        self.blobs.last_replica = Some(found);
+        Some((found, ReplicaState::Fetching))
     }
 
     pub(super) fn send_keep_orders(&mut self, orders: KeepOrders) {

@@ -42,7 +42,7 @@ impl Dispatcher {
             wanted_by: count(entry.wanting.len() + entry.wanting_sessions.len()),
             bytes: entry.bytes,
             handles: count(holding.len()),
-            kept_by: count(kept.map_or(0, |kept| kept.keepers.len())),
+            kept_by: count(kept.map_or(0, |kept| kept.replicas.len())),
         }
     }
 }

@@ -30,7 +30,7 @@ impl Dispatcher {
             false => workers.leaving.remove(&id),
         };
         if has_changed {
-            self.blob_handler().keepers_changed(id);
+            self.blob_handler().replan_worker_blobs(id);
             self.blob_handler().plan_under_replicated();
         }
     }

@@ -91,7 +91,7 @@ impl Dispatcher {
         }
         self.graph.forget_watches(id);
         self.workers.forget_starting(id);
-        self.blob_handler().keepers_changed(id);
+        self.blob_handler().replan_worker_blobs(id);
         if !connected {
             self.forget_worker(id);
         }
@@ -112,7 +112,7 @@ impl Dispatcher {
             self.forget_worker(id);
         }
         self.workers.change(id, |worker| worker.present = false);
-        self.blob_handler().keeper_is_away(id);
+        self.blob_handler().on_replica_disconnected(id);
     }
 
     /// Restores a worker that was given up and has reappeared on its old connection.

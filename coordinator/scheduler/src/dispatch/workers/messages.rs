@@ -138,7 +138,7 @@ impl Dispatcher {
                 self.workers.change(id, |worker| worker.draining = true);
                 // Any worker may be needed for its blobs. The next heartbeats decide anew who can leave.
                 self.workers.leaving.clear();
-                self.blob_handler().keepers_changed(id);
+                self.blob_handler().replan_worker_blobs(id);
             }
         }
     }
@@ -177,7 +177,7 @@ impl Dispatcher {
         self.attempt_handler(now, state).reconcile(id, Some(processed), held, out);
         self.attempt_handler(now, state).stop_all_called_off(id);
         let has_drained = held.is_empty() && self.workers.is_draining(id);
-        if has_drained && state.allows_residents() && !self.values.is_keeper(&self.workers, id) {
+        if has_drained && state.allows_residents() && !self.values.holds_unstored_value(&self.workers, id) {
             out.push(Action::MayLeave { worker: id });
         }
     }

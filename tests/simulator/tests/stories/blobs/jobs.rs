@@ -240,10 +240,10 @@ fn draining_worker_hands_over_blobs_that_a_job_needs() {
     let mut leader = opened(2);
     offer(&mut leader);
     persist(&mut leader, 1);
-    let keeper = 1;
-    have(&mut leader, keeper, true);
+    let replica = 1;
+    have(&mut leader, replica, true);
     leader.submit_in(JOB, 0, 1, Policy::default());
     leader.client(FromClient::Detach);
-    assert_eq!(drain(&mut leader, keeper), [(2, true)]);
+    assert_eq!(drain(&mut leader, replica), [(2, true)]);
     assert_eq!(words(&have(&mut leader, 2, true)), [(1, false)]);
 }

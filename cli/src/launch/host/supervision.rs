@@ -22,13 +22,13 @@ use crate::invocation::Invocation;
 use crate::launch::supervisor::{Daemon, Supervisor};
 use crate::{directory, output};
 
-/// Stops the keeper, and leaves the files to the next one.
+/// The signal that stops the supervisor but keeps the files for its successor.
 pub(super) const MAKE_WAY: Signal = Signal::USR1;
 
 /// The pause before a daemon is started again.
 const RESTART: Duration = Duration::from_secs(2);
 
-/// How long a keeper may take to end: its daemons' grace, and the removal of a large store.
+/// How long the supervisor may take to exit. This covers its daemons' grace period and the removal of a large store.
 const STOP_DEADLINE: Duration = Duration::from_secs(40);
 
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
@@ -98,11 +98,11 @@ fn is_held(lock: &File) -> bool {
     lock.try_lock_shared().and_then(|()| lock.unlock().map_err(fs::TryLockError::Error)).is_err()
 }
 
-/// Sends `signal` to the keeper, if one runs, and waits for its end. Kills it if that takes too long.
+/// Sends `signal` to the supervisor, if one runs, and waits for it to exit. Kills it if that takes too long.
 #[expect(clippy::disallowed_methods, reason = "a lock cannot be awaited with a deadline")]
 pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
     let Some(lock) = File::open(dir.join("lock")).ok().filter(is_held) else { return Ok(()) };
-    // The file is missing if the keeper is removing its directory already.
+    // The file is missing if the supervisor is already removing its directory.
     let pid = fs::read_to_string(dir.join("pid")).ok().and_then(|pid| pid.parse().ok());
     for signal in [signal, Signal::KILL] {
         if let Some(pid) = pid.and_then(Pid::from_raw) {
