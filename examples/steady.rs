@@ -1,5 +1,4 @@
-//! A job that checks itself, to run while machines come and go. For as long as a file is there it makes calls, and sums of
-//! arrays by calls that need what others return. Each must have its own value, once, and all readers of a random value must agree.
+//! A self-checking job, to run while machines come and go. While a given file exists, it makes calls, and sums arrays with calls that depend on each other. Each call must return its own value exactly once, and all readers of a random value must agree.
 //!
 //! ```text
 //! touch runs && ALLHANDS_CLUSTER=… cargo run --release --example steady -- runs & … rm runs
@@ -27,7 +26,7 @@ fn text(n: u64, kilobytes: usize) -> String {
     format!("{n:020}").repeat(50 * kilobytes)
 }
 
-/// Its argument and its result are long enough to travel directly between the program and the worker.
+/// This task's argument and result are large enough to travel directly between the program and the worker.
 fn next(number: String) -> String {
     std::thread::sleep(NAP);
     text(number[..20].parse::<u64>().map_or(0, |n| n + 1), 100)
@@ -43,7 +42,7 @@ fn add(sums: &[u64]) -> u64 {
     sums.iter().sum()
 }
 
-/// It differs each time that it is computed, and is long enough to stay on workers.
+/// Returns a value that differs each time it is computed, and is large enough to stay on workers.
 #[allhands::task]
 #[expect(clippy::disallowed_types, reason = "it is meant to differ")]
 fn random() -> String {

@@ -65,7 +65,7 @@ enum Workload {
     CachedMany,
     /// Calls that sleep, on the cluster that ALLHANDS_CLUSTER names. `bench/wide.py` makes one that is wide or far.
     WideNaps,
-    /// The same for calls that return long strings.
+    /// The same for calls that return large strings.
     WideResults,
     /// The same for calls that take them.
     WideArguments,

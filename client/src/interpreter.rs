@@ -189,7 +189,7 @@ impl Settings {
         Self { options: self.options.clone(), of_single: Arc::new(of_single) }
     }
 
-    /// Opens a run. With a `name` it can be taken up again, for `keep`. The interpreter stores long arguments itself.
+    /// Opens a run. A run with a `name` can be resumed for the duration `keep`. The interpreter stores large arguments itself.
     ///
     /// # Errors
     /// The cluster is unavailable.

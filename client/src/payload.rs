@@ -1,7 +1,7 @@
 //! Encodes the user's arguments and results, one byte string each.
 //!
 //! * [`described`] is the encoding. [`released`] reads what earlier releases have stored, and serves Python's extension.
-//! * `arguments` holds those of one call. A long array behind an `Arc` is encoded only [`once`].
+//! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind an `Arc` is encoded only once.
 //! * Cached calls are encoded a second time for their key, in a form that is never decoded: [`canonical`].
 //! * `locks` warns of values that tasks cannot share. `failed` sees whether a result is an `Err`. `text` shows a value.
 //!

@@ -1,5 +1,4 @@
-//! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits, provides its arrays, and stores
-//! its long arguments.
+//! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits, provides its arrays, and stores its large arguments.
 
 mod offload;
 
@@ -114,7 +113,7 @@ fn check_needs(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Gives `cluster` the arrays and the long arguments of `call`.
+/// Gives `cluster` the arrays and the large arguments of `call`.
 fn store<'a>(
     call: &'a Call,
     cluster: &Cluster,
@@ -124,8 +123,8 @@ fn store<'a>(
     let mut new = call.named().iter().filter(|named| !provided.names(&named.mapping));
     new.try_for_each(|named| cluster.data().provide(&named.mapping))?;
     let offloaded = offloader.offload(cluster.data(), &call.arguments, call.entry)?;
-    let long: Vec<_> = offloaded.references().collect();
-    cluster.session().persist(call.named(), (&long, &offloaded.keep_alives))?;
+    let large: Vec<_> = offloaded.references().collect();
+    cluster.session().persist(call.named(), (&large, &offloaded.keep_alives))?;
     Ok(offloaded)
 }
 
@@ -146,12 +145,12 @@ mod tests {
 
     #[test]
     fn call_with_oversized_arguments_or_too_many_dependencies_is_refused() {
-        let long = delayed(|text: String| text.len())("x".repeat(CALL_BYTES_MAX));
+        let large = delayed(|text: String| text.len())("x".repeat(CALL_BYTES_MAX));
         let tasks =
             (0..=DEPENDENCIES_MAX as u32).map(|index| TaskId { batch: BatchId([7; 16]), index });
         let many = delayed(|all: Vec<Execution<u8>>| all.len())(tasks.map(unknown).collect());
         for index in [None, Some(3)] {
-            let message = refusal(&long.call, index);
+            let message = refusal(&large.call, index);
             assert!(message.contains(&format!("the limit is {CALL_BYTES_MAX}")), "{message}");
             let message = refusal(&many.call, index);
             assert!(

@@ -344,7 +344,7 @@ fn cached_calls_return_correct_results_however_they_are_submitted() {
     assert_eq!(squares::submit(0, 10).unwrap().result().unwrap(), 285);
     assert_eq!(later::submit(7).unwrap().result().unwrap(), 8);
 
-    // Long arguments lie in the store, also where all are long.
+    // Large arguments go into the store, even if all arguments are large.
     let numbers = vec![0.5; 300_000];
     assert_eq!(sum::submit(&numbers).unwrap().result().unwrap(), 150_000.0);
     let summed = Parallel::new().max_nbytes(Some(0)).run([sum::delayed(&numbers)]).unwrap();

@@ -46,7 +46,7 @@ pub enum ManifestError {
     Chunks { bytes: u64, wanted: u64, chunks: usize },
     /// The blob exceeds [`CHUNKS_MAX`] chunks.
     #[error("the data has {0} bytes, the limit is {max}", max = u64::from(CHUNKS_MAX) * u64::from(CHUNK_BYTES))]
-    TooLong(u64),
+    TooLarge(u64),
 }
 
 impl Manifest {
@@ -57,7 +57,7 @@ impl Manifest {
     pub fn new(bytes: u64, chunks: Vec<ChunkId>) -> Result<Self, ManifestError> {
         let wanted = bytes.div_ceil(CHUNK_BYTES.into());
         if wanted > CHUNKS_MAX.into() {
-            return Err(ManifestError::TooLong(bytes));
+            return Err(ManifestError::TooLarge(bytes));
         }
         if chunks.len() as u64 != wanted {
             return Err(ManifestError::Chunks { bytes, wanted, chunks: chunks.len() });
@@ -169,7 +169,7 @@ impl fmt::Display for Content {
     }
 }
 
-/// A blob's id and length. Replaces an argument or result that is too long to travel with its task.
+/// A blob's id and length. Replaces an argument or result that is too large to travel with its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobRef {
     pub id: BlobId,
@@ -246,7 +246,7 @@ mod tests {
         let wrong = Manifest::new(CHUNK + 1, one());
         assert_eq!(wrong, Err(ManifestError::Chunks { bytes: CHUNK + 1, wanted: 2, chunks: 1 }));
         assert!(Manifest::new(0, one()).is_err());
-        assert_eq!(Manifest::new(u64::MAX, one()), Err(ManifestError::TooLong(u64::MAX)));
+        assert_eq!(Manifest::new(u64::MAX, one()), Err(ManifestError::TooLarge(u64::MAX)));
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub enum End {
     Forgotten,
     /// Outcomes cannot be read any more.
     Unreadable(String),
-    /// No coordinator has led for so long.
+    /// The cluster has had no leader for `waited`.
     Leaderless {
         waited: Duration,
         /// Whether a coordinator could be reached.

@@ -126,8 +126,7 @@ pub const REPLICAS_MAX: u8 = 8;
 /// Longer than a client may take to reconnect and ask again.
 pub const KEEP_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
 
-/// Most bytes of a batch's long results that its client has not fetched; above it no new range is dispatched. These
-/// results are in the stores of the workers that computed them.
+/// The limit on the bytes of a batch's large results that its client has not fetched. Above it, no new range is dispatched. These results are in the stores of the workers that computed them.
 pub const UNFETCHED_BYTES_MAX: u64 = 1 << 30;
 
 /// How long a draining worker waits for other nodes to fetch more of the blobs that only it has.

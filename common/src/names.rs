@@ -1,8 +1,7 @@
 //! The list of arrays that a task's result has handles on. It travels beside the result, so that nodes on the way can
 //! keep those arrays without decoding the result.
 //!
-//! An outcome that has handles carries the encoded [`Names`] as its second string. So does an outcome that is too long
-//! to travel and stays on its worker, and one with [outputs](crate::outputs), which follow the names in that string.
+//! An outcome that has handles carries the encoded [`ResultRefs`] as its second string. So does an outcome that is too large to travel and stays on its worker, and one with [outputs](crate::outputs), which follow the references in that string.
 
 use alloc::vec::Vec;
 
@@ -54,7 +53,7 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
         (DONE | STORED, [value, names]) => (*value, Names::read(names).ok()?),
         _ => return None,
     };
-    let long = match tag {
+    let large = match tag {
         STORED => Some(BlobRef::from_bytes(value)?),
         _ => None,
     };
@@ -62,7 +61,7 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
         Content::Blob { id, bytes } => Some(BlobRef { id: *id, bytes: *bytes }),
         Content::File(_) => None,
     });
-    let mut blobs = named.chain(long.map(Some)).collect::<Option<Vec<_>>>()?;
+    let mut blobs = named.chain(large.map(Some)).collect::<Option<Vec<_>>>()?;
     blobs.sort_unstable();
     blobs.dedup();
     Some(blobs)
@@ -72,9 +71,9 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
 /// skipped.
 pub fn contents_of(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
     let [value, names] = strings else { return Vec::new() };
-    let long = if tag == STORED { BlobRef::from_bytes(value) } else { None };
+    let large = if tag == STORED { BlobRef::from_bytes(value) } else { None };
     let named = Names::read(names).map(|names| names.contents).unwrap_or_default();
-    named.into_iter().map(|(content, _)| content).chain(long.map(BlobRef::content)).collect()
+    named.into_iter().map(|(content, _)| content).chain(large.map(BlobRef::content)).collect()
 }
 
 #[cfg(test)]
@@ -130,14 +129,14 @@ mod tests {
         let arrays = string(vec![blob(2).content(), blob(1).content()]);
         assert_eq!(blobs_of(DONE, &[b"value"]), Some(vec![]));
         assert_eq!(blobs_of(DONE, &[b"value", &arrays]), Some(vec![blob(1), blob(2)]));
-        let long = blob(3).to_bytes();
-        assert_eq!(blobs_of(STORED, &[&long, &arrays]), Some(vec![blob(1), blob(2), blob(3)]));
+        let large = blob(3).to_bytes();
+        assert_eq!(blobs_of(STORED, &[&large, &arrays]), Some(vec![blob(1), blob(2), blob(3)]));
         assert_eq!(
-            blobs_of(STORED, &[&long, &string(vec![blob(3).content()])]),
+            blobs_of(STORED, &[&large, &string(vec![blob(3).content()])]),
             Some(vec![blob(3)])
         );
         let contents = [blob(2), blob(1), blob(3)].map(BlobRef::content);
-        assert_eq!(contents_of(STORED, &[&long, &arrays]), contents);
+        assert_eq!(contents_of(STORED, &[&large, &arrays]), contents);
         assert_eq!(contents_of(crate::segment::FAILED, &[b"error", &arrays]), contents[..2]);
         assert_eq!(contents_of(DONE, &[b"value"]), []);
         assert_eq!(blobs_of(crate::segment::FAILED, &[b"error"]), None);

@@ -14,7 +14,7 @@ use crate::blob::BlobRef;
 use crate::names::Names;
 use crate::segment::Segment;
 
-/// A longer archive is a blob, as a long result is.
+/// A larger archive is stored as a blob, as a large result is.
 pub const INLINE_BYTES_MAX: u64 = 1 << 20;
 
 /// Where the archive of a task's outputs is.

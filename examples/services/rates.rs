@@ -42,7 +42,7 @@ fn main() -> Result<(), Failure> {
     Command::new(std::env::current_exe()?).arg(&url).status()?;
     println!("  requests so far: {}", server.requests());
 
-    // An hour is long for some: they say themselves what is too old.
+    // A caller for which an hour is too old sets its own maximum age.
     thread::sleep(Duration::from_secs(1));
     let recent = memory.max_age(Duration::from_secs(1)).cache(rate);
     println!("a second later: a euro is {} dollars", recent(url, "EUR".into()).submit()?.ok()?);

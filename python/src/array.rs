@@ -116,7 +116,7 @@ pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     Ok(unsafe { bytes.as_ref() })
 }
 
-/// Like [`PyByteArray::new`]. One system call brings in the pages of a long array, instead of a fault for each.
+/// Like [`PyByteArray::new`], but prefaults the pages of a large array with one system call.
 pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
     if bytes.len() < POPULATED_BYTES_MIN {
         return Ok(PyByteArray::new(py, bytes).into_any());

@@ -2,7 +2,7 @@
 //!
 //! * a [plain](crate::plain) value;
 //! * an exception, encoded like that of a single call;
-//! * a pickle with its buffers. Those of a long result are mapped where they are.
+//! * a pickle with its buffers. The buffers of a large result are mapped in place.
 //!
 //! ```text
 //! PICKLED | count of pieces u64 | length of each u64 | handles | pickle | buffer | buffer ...

@@ -71,7 +71,7 @@ impl<'a, 'py> Writer<'a, 'py> {
         if let Ok(truth) = value.cast_exact::<PyBool>() {
             self.put(if truth.is_true() { TRUE } else { FALSE }, &[])
         } else if let Ok(text) = value.cast_exact::<PyString>() {
-            // A long text would keep its UTF-8 copy.
+            // Check the length first, because `to_str` makes a large string keep a UTF-8 copy of itself.
             let text = (value.len().ok()? <= BYTES_MAX).then(|| text.to_str().ok())??;
             self.string(STR, text.as_bytes())
         } else if let Ok(bytes) = value.cast_exact::<PyBytes>() {

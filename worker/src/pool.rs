@@ -6,7 +6,7 @@
 //!
 //! * `spawner` is the one thread that starts processes, `command` builds their command, `echo` passes what they
 //!   print to their program, and `output` to the worker's log.
-//! * `blob_socket` lends executors the data that they map, and stores their long results.
+//! * `blob_socket` lends executors the data that they map, and stores their large results.
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
 //! * `temporary` has the directories for their temporary files.
@@ -190,7 +190,7 @@ impl Pool {
         self.config.blobs.forget(batch);
     }
 
-    /// The batches that wait for [`Self::forget`]: those with long results here, then those that only executors know.
+    /// The batches that wait for [`Self::forget`]: those with large results here, then those that only executors know.
     pub fn batches(&self) -> Vec<BatchId> {
         let results = self.config.blobs.batches();
         let mut known: BTreeSet<_> = self.handles.values().flat_map(|it| it.batches()).collect();

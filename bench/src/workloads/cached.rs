@@ -17,10 +17,10 @@ use crate::measure::{Line, complain};
 /// First argument that makes this program a second reader of the same cache.
 pub(crate) const AS_READER: &str = "as-reader";
 
-/// Hits on a long result that are measured.
-const LONG_HITS: u64 = 200;
+/// How many hits on a large result are measured.
+const LARGE_HITS: u64 = 200;
 
-/// Hits of calls with a long argument that are measured.
+/// How many hits of calls with a large argument are measured.
 const ARGUMENT_HITS: u64 = 20;
 
 #[allhands::task(cache)]
@@ -40,7 +40,7 @@ fn length(bytes: Vec<u8>) -> u64 {
     bytes.len() as u64
 }
 
-/// Times hits of calls with a long argument. The first call is not counted.
+/// Times hits of calls with a large argument. The first call is not counted.
 fn give(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     let bytes = vec![7u8; 64 << 20];
     let hit = |_| {
@@ -57,7 +57,7 @@ fn give(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     (0..ARGUMENT_HITS).map(hit).collect()
 }
 
-/// Times hits on the long result, each until its first number is read.
+/// Times hits on the large result, each until its first number is read.
 fn map(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     let hit = |_| {
         let begun = Instant::now();
@@ -66,7 +66,7 @@ fn map(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
         anyhow::ensure!(first.to_bits() == 7.0f64.to_bits(), "a result is wrong");
         Ok(took)
     };
-    (0..LONG_HITS).map(hit).collect()
+    (0..LARGE_HITS).map(hit).collect()
 }
 
 /// The `main` of the second reader: prints the time of each hit, in nanoseconds.
@@ -121,7 +121,7 @@ pub(super) fn one_by_one(arguments: &Arguments) -> anyhow::Result<()> {
         let sum: Duration = times.iter().sum();
         Line::new("allhands", "cached", tasks, rep, sum).spread(times).print()?;
     }
-    // On a real cluster, long results would measure the network. `transfer` does that.
+    // On a real cluster, large results would measure the network. `transfer` does that.
     let Some(results) = &measured.results else { return Ok(()) };
     map(&measured.cluster)?;
     // Asking for the cache's statistics makes sure that other programs find the result.

@@ -40,7 +40,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Pauses after starts that fail, one after the other.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
-/// After so long without a leader, the cluster has ended.
+/// The cluster is considered gone after this time without a leader.
 const ALONE_MAX: Duration = Duration::from_secs(600);
 
 /// How long the workers' certificates are valid. The cluster remembers them for as long; workers renew them.

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 /// The name by which released log filters know this module.
 const LOG_TARGET: &str = "allhands_cli::slurm";
 
-/// How long a command may take, for `timeout`. A controller that is down would hold it for a minute.
+/// The argument for `timeout`. Without it, a Slurm command blocks for a minute if the controller is down.
 const DEADLINE: &str = "20";
 
 /// The job in whose allocation this process runs.

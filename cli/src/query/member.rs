@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The least time between progress messages.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-/// A change without progress for this long fails. It is generous, because a long log is copied in one step.
+/// A membership change fails after this time without progress. It is generous, because a large log is copied in one step.
 const STALLED: Duration = Duration::from_secs(600);
 
 /// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from anyone yet.

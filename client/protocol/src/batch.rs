@@ -38,7 +38,7 @@ pub(crate) struct Batch {
     pub(crate) cancelled: Option<String>,
     /// Since when the leader has not known the batch, although it was committed.
     pub(crate) unknown_since: Option<Instant>,
-    /// The tasks whose long values the program has dropped.
+    /// The tasks whose large values the program has dropped.
     pub(crate) dropped: RangeSet,
 }
 

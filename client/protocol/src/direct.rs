@@ -1,5 +1,4 @@
-//! Direct links: the client keeps long arguments for workers to fetch, and takes their long outcomes. The log has stubs
-//! of both.
+//! Direct links: the client keeps large arguments for workers to fetch, and receives large outcomes from them. The log has stubs of both.
 //!
 //! Arguments stay here only while some worker has a link. So a program that reaches neither workers nor the relay sends
 //! everything through the log.
@@ -65,7 +64,7 @@ pub(crate) struct Direct {
     links: SortedMap<WorkerLink, (Duration, bool)>,
     /// When the leader was last asked for a worker to dial.
     probed: Option<Instant>,
-    /// Until when long arguments wait for that link. Only the first probe is waited for.
+    /// Until when large arguments wait for the first link. Later probes do not delay them.
     awaited_until: Option<Instant>,
     batches: SortedMap<BatchId, Segments>,
     argument_bytes: usize,
@@ -210,7 +209,7 @@ impl Direct {
 }
 
 impl Client {
-    /// Replaces a batch's long unsent arguments by stubs. Returns `false` while they wait for the first link.
+    /// Replaces a batch's large unsent arguments by stubs. Returns `false` while they wait for the first link.
     pub(crate) fn stub_arguments(
         &mut self,
         id: BatchId,

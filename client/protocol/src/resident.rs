@@ -107,7 +107,7 @@ impl Client {
         out.extend(all.map(|resident| Action::Value(resident.id, Err(why.into()))));
     }
 
-    /// Notes that the program has dropped a long value. The leader hears of it with the next acknowledgement.
+    /// Records that the program has dropped a large value. This is sent to the leader with the next acknowledgement.
     pub(crate) fn drop_value(&mut self, TaskId { batch, index }: TaskId, bytes: u64) {
         if let Some(kept) = self.batches.get_mut(&batch).filter(|_| self.residents.is_allowed) {
             let one = TaskRange::new(index, index + 1);

@@ -81,14 +81,14 @@ impl Home for Session {
     }
 }
 
-/// Fetches the long result of `promise` through the session with its cluster.
+/// Fetches the large result of `promise`, using the session of the promise's cluster.
 pub fn fetch(promise: &Arc<Promise>, reference: Reference) {
     match session_with(promise.cluster()) {
         Some(running) => match reference {
-            Reference::Blob(blob) => running.session.fetch_long(&running.data, promise, blob),
+            Reference::Blob(blob) => running.session.fetch_large(&running.data, promise, blob),
             Reference::Resident(value) => running.session.hurry_value(value),
         },
-        None => promise.put_long(Err(
+        None => promise.put_large(Err(
             "the program has disconnected from the cluster that ran this execution".into(),
         )),
     }

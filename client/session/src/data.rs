@@ -83,7 +83,7 @@ impl Data {
         self.local_worker()?.claim(task, id).or_else(|| self.result(id))
     }
 
-    /// The long result `id`, if a local worker keeps it.
+    /// The large result `id`, if a local worker stores it.
     pub fn result(&self, id: &BlobId) -> Option<Blob> {
         self.local_worker()?.store().ok()?.get(id)
     }

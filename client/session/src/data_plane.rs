@@ -1,5 +1,4 @@
-//! The data plane serves chunks to workers, [fetches](super::fetching) long results from them, and has the direct links.
-//! It has its own endpoint and threads, so that calls never wait behind bulk data. Both start on first use.
+//! The data plane serves chunks to workers, [fetches](super::fetching) large results from them, and owns the direct links. It has its own endpoint and threads, so that calls never wait behind bulk data. Both start on first use.
 //!
 //! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
 //! ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)). The program dials the worker, which requests

@@ -1,4 +1,4 @@
-//! A queue of outcomes that wait for long results. It decides when to fetch each result, and when to deliver.
+//! A queue of outcomes that wait for large results. It decides when to fetch each result, and when to deliver.
 //!
 //! A batch's outcomes are delivered in order, and its end after them, so waiting outcomes hold up later ones. Other batches
 //! are not held up. Undelivered outcomes are not acknowledged, so workers still keep their results.
@@ -25,7 +25,7 @@ pub(super) const FETCHES_MAX: usize = 64;
 /// Most bytes of concurrent fetches, unless there is only one. Early results are thus delivered before the last ones arrive.
 pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
-/// Outcomes that wait for long results. `T` is a fetched result.
+/// Outcomes that wait for large results. `T` is a fetched result.
 #[derive(Debug)]
 pub(super) struct Deliveries<T> {
     batches: BTreeMap<BatchId, VecDeque<Waiting<T>>>,
@@ -66,7 +66,7 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Outcomes with their long results.
+/// Outcomes with their large results.
 #[derive(Debug)]
 pub(super) struct Ready<T> {
     pub(super) range: TaskRange,
@@ -103,7 +103,7 @@ impl<T: Clone> Deliveries<T> {
         self.batches.contains_key(batch)
     }
 
-    /// Queues the next outcomes of a batch. `names` are their long results, and may be empty.
+    /// Queues the next outcomes of a batch. `results` are their large results, and may be empty.
     pub(super) fn add(
         &mut self,
         batch: BatchId,

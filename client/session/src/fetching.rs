@@ -1,4 +1,4 @@
-//! Fetches long results from the workers that keep them, on the thread of the [`data_plane`](super::data_plane).
+//! Fetches large results from the workers that keep them, on the thread of the [`data_plane`](super::data_plane).
 //!
 //! ```text
 //! session's loop ── FetchOrder ──► Fetching ── fetch ──► Transfer ◄══► workers

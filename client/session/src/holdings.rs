@@ -230,7 +230,7 @@ impl Shared {
                 }
             }
         }
-        // Unlock first: freeing the space of long arrays is slow.
+        // Unlock first: freeing the space of large arrays is slow.
         drop(inventory);
         drop(removed);
     }

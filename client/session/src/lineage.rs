@@ -1,8 +1,6 @@
 //! Lineage: everything needed to rerun a task whose output was lost with a worker. `shell/lineage.rs` does the rerun.
 //!
-//! A handle on an array holds the array's lineage. For an undelivered long result, the session does. The lineage in turn
-//! keeps alive the values that the arguments refer to. It lives in this process's memory, within a budget. If the budget is
-//! used up, lost data stays lost.
+//! A handle on an array holds the array's lineage. For an undelivered large result, the session does. The lineage in turn keeps alive the values that the arguments refer to. It lives in this process's memory, within a budget. If the budget is used up, lost data stays lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

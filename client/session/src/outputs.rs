@@ -88,7 +88,7 @@ fn write(receiver: &mut Receiver, warnings: &Warnings, mut arrival: Arrival) -> 
     arrival
 }
 
-/// Writes the outputs of `outcomes`, and lets the workers drop the long archives among the `named` arrays.
+/// Writes the outputs of `outcomes`, and lets the workers drop the large archives among the `named` arrays.
 fn write_all(
     receiver: &mut Receiver,
     first: TaskId,

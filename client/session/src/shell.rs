@@ -83,7 +83,7 @@ struct Shell {
     naming: BTreeSet<BatchId>,
     /// Tasks being rerun for lost data, each in its own batch.
     reruns: BTreeMap<BatchId, Rerun>,
-    /// The batches of finished reruns whose long result is still being fetched.
+    /// The batches of finished reruns whose large result is still being fetched.
     unread: BTreeMap<BlobId, BatchId>,
     /// Blobs of this process that calls made by tasks need.
     held: BTreeMap<BlobId, Offered>,

@@ -75,7 +75,7 @@ struct Table {
     pause_ends: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.
     foreign: Foreign,
-    /// Long results being fetched, and the promises that wait for each.
+    /// Large results being fetched, and the promises that wait for each.
     fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
     unfetched: Unfetched,
     unobserved: Unobserved,
@@ -424,7 +424,7 @@ impl Session {
             promise.settle(Settled::Ended(end.clone()));
         }
         for promise in fetching.filter_map(|promise| promise.upgrade()) {
-            promise.put_long(Err("this program has disconnected from the cluster".into()));
+            promise.put_large(Err("this program has disconnected from the cluster".into()));
         }
     }
 

@@ -1,8 +1,6 @@
 //! Calls whose results this process finds in the cache itself, without sending anything.
 //!
-//! The execution of such a call has no task until its id is needed. Then a task is submitted that returns the value
-//! found, whatever the cache holds by then. If the value is long or holds arrays, the original call is submitted
-//! instead, and the cluster finds the same result.
+//! The execution of such a call has no task until its id is needed. Then a task is submitted that returns the value found, whatever the cache holds by then. If the value is large or holds arrays, the original call is submitted instead, and the cluster finds the same result.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -24,7 +22,7 @@ use crate::function::entry;
 use crate::payload::{Arguments, Codec, decode};
 
 /// From this size on, the arguments of an unsent call are freed on another thread.
-const LONG_BYTES: usize = 16 << 20;
+const BACKGROUND_DROP_BYTES_MIN: usize = 16 << 20;
 
 /// A call that was answered from the local cache, and not sent.
 #[derive(Debug)]
@@ -60,7 +58,7 @@ impl CacheHit {
         call.downcast_ref()
     }
 
-    /// The cached value, unless it is long.
+    /// The cached value, unless it is stored as a blob.
     fn value<T: DeserializeOwned>(&self) -> Option<T> {
         let Outcome { tag, codec, bytes, arrays, .. } = &self.found;
         let codec = Codec::from_byte(*codec).filter(|_| *tag == DONE)?;
@@ -79,7 +77,7 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
 
 /// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
 fn let_go(call: Call) {
-    if call.arguments.bytes() >= LONG_BYTES {
+    if call.arguments.bytes() >= BACKGROUND_DROP_BYTES_MIN {
         // If the thread cannot start, the call is dropped here.
         _ = thread::Builder::new().name("allhands-free".into()).spawn(move || drop(call));
     }

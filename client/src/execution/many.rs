@@ -225,7 +225,7 @@ pub struct AsCompleted<R> {
     of: Arc<[Execution<R>]>,
     ended: EndedQueue,
     left: Remaining,
-    /// An execution that has ended, but whose long result may still be on its way.
+    /// An execution that has ended, but whose large result may still be on its way.
     next: Option<usize>,
     cursor: WaitCursor,
     /// In a task: registers the wait, from the first pending poll on.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Long, Outcome, Promise, Reference, Returned, Settled};
+use allhands_calls::promise::{FetchedValue, Outcome, Promise, Reference, Returned, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::end::End;
@@ -32,7 +32,7 @@ use crate::payload::{Codec, Decode, Decoder, result_of};
 #[derive(Debug)]
 pub(super) enum Value {
     Short(Bytes),
-    Long(Map),
+    Mapped(Map),
     Lent(Arc<Mapping>),
 }
 
@@ -40,7 +40,7 @@ impl Value {
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
             Self::Short(bytes) => bytes,
-            Self::Long(map) => map,
+            Self::Mapped(map) => map,
             Self::Lent(mapping) => mapping.all(),
         }
     }
@@ -59,7 +59,7 @@ fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
-/// Returns the outcome with all its bytes, or registers `waker`. A long outcome is fetched first, and gets the tag [`DONE`].
+/// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first, and gets the tag [`DONE`].
 fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
     // If the outer execution returned an `Err`, there is no inner one, and the error has another type.
     if let Some(outer) = promise.outer()
@@ -86,12 +86,12 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
             "the record of where it is stored is invalid; this is a bug in allhands",
         )));
     };
-    let value = match promise.poll_long(reference, waker)? {
-        Ok(Long::Here(blob, _)) => {
-            blob.map(0..blob.manifest().bytes()).map(Value::Long).map_err(|error| error.to_string())
+    let value = match promise.poll_large(reference, waker)? {
+        Ok(FetchedValue::Here(blob, _)) => {
+            blob.map(0..blob.manifest().bytes()).map(Value::Mapped).map_err(|error| error.to_string())
         }
-        Ok(Long::Lent(mapping)) => Ok(Value::Lent(Arc::clone(mapping))),
-        Ok(Long::Bytes(bytes)) => Ok(Value::Short(bytes.clone())),
+        Ok(FetchedValue::Lent(mapping)) => Ok(Value::Lent(Arc::clone(mapping))),
+        Ok(FetchedValue::Bytes(bytes)) => Ok(Value::Short(bytes.clone())),
         Err(why) => Err(why.clone()),
     };
     let lost = |message| match reference {

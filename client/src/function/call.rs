@@ -136,7 +136,7 @@ impl Call {
         }
     }
 
-    /// Encodes the arguments, and appends their key. With `is_given`, the encoding of long arguments may be postponed.
+    /// Encodes the arguments, and appends their key. With `is_owned`, the encoding of large arguments may be postponed.
     #[cold]
     fn write_with_key(&mut self, cached: &Cached, put: Put<'_>, is_given: bool) {
         let arguments = &mut self.arguments;

@@ -124,8 +124,7 @@ impl<R: DeserializeOwned> Delayed<R> {
         delayed
     }
 
-    /// Builds a call that owns `args`. `put` encodes them, but may postpone long ones until the call is sent. `give`
-    /// then moves those into the call.
+    /// Builds a call that owns `args`. `put` encodes them, but may postpone large ones until the call is sent. `give` then moves those into the call.
     #[inline]
     pub(crate) fn given<X>(
         entry: &'static Entry,

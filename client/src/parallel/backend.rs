@@ -58,8 +58,7 @@ impl Backend {
         self.cluster.as_ref()
     }
 
-    /// The store for arrays and long arguments. `None` in a task: its arrays come from its worker, where its calls find
-    /// them too.
+    /// The store for arrays and large arguments. It is `None` in a task, because the worker stores the arrays of a task and of its calls.
     pub(super) fn data(&self) -> Option<&Data> {
         self.cluster.as_ref().map(Cluster::data)
     }

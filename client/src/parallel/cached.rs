@@ -24,7 +24,7 @@ pub(super) struct CachedCalls {
     files: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
     initializer: Option<[u8; 32]>,
-    /// Their digest, once it was needed: files may be long.
+    /// The digest of the settings above. It is computed on first use, because the files may be large.
     given: Option<Option<Given>>,
     /// Whether any call was entered into `doubts`. Others pay for no lock.
     has_doubts: bool,
@@ -96,7 +96,7 @@ impl CachedCalls {
     pub(super) fn doubt(&mut self, call: &Call, index: usize, inbox: &Inbox) {
         self.has_doubts = true;
         // Only a result that has come here can be checked.
-        inbox.leave_long(false);
+        inbox.leave_large_on_workers(false);
         self.doubts().insert(index, Doubt::Unchecked(Box::new(call.clone())));
     }
 

@@ -23,12 +23,12 @@ use crate::function::delayed::{Calls, Delayed};
 use crate::payload::{Decode, result_of};
 use crate::progress::Display;
 
-/// How long a task that waits for an outcome leaves its [`Gate`] unwatched. Only outcomes can wake a task.
+/// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only outcomes can wake a task.
 const GATE_PATIENCE: Duration = Duration::from_millis(5);
 
 /// The outcomes of a call, one by one.
 pub(super) struct Results<R, I: Iterator> {
-    /// Dropped first, so that the calls are cancelled however long the iterator takes to end.
+    /// This is dropped before `source`, so that the calls are cancelled even if dropping the source is slow.
     reader: Box<Reader>,
     source: Calls<R, I>,
 }

@@ -1,7 +1,6 @@
 //! The context of `with` and `map_with`: a value that all tasks borrow.
 //!
-//! The context is sent once, with the batch. A long context is stored, and only its handle is sent. Each thread of an
-//! executor decodes it once per batch, and lends it to every call.
+//! The context is sent once, with the batch. A large context is stored, and only its handle is sent. Each thread of an executor decodes it once per batch, and lends it to every call.
 
 use std::any::Any;
 use std::borrow::Borrow;
@@ -42,7 +41,7 @@ pub(super) fn share<C: Referent + ?Sized>(
     sent(options, bytes, canonical)
 }
 
-/// Stores the encoded `context` if it is long.
+/// Builds the `MapContext` to send. An encoded `context` above `max_nbytes` is stored, and replaced by its handle.
 fn sent(options: &Options, mut context: Bytes, canonical: Vec<u8>) -> Result<MapContext, RunError> {
     if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.inline() {
         context = store_context(&context, options.cluster.as_ref())?;
@@ -72,7 +71,7 @@ fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError
     Ok(bytes)
 }
 
-/// Stores a long context in `cluster` or, in a task, with the worker. Returns the handle to send instead.
+/// Stores a large context in `cluster` or, in a task, with the worker. Returns the handle to send instead.
 fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = inline_on(cluster, || put(context))?;
     let mut bytes = vec![STORED];

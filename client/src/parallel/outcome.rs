@@ -62,7 +62,7 @@ impl Run {
         read.map_err(|kind| self.error(arrived, row, index, kind))
     }
 
-    /// Gives the long result that `reference` names to `decode`.
+    /// Gives the large result that `reference` names to `decode`.
     #[cold]
     fn stored(
         &self,
@@ -80,7 +80,7 @@ impl Run {
         decode(&arrived.outcomes.stored(reference).map_err(|error| undecodable(&error))?)
     }
 
-    /// Maps the long result in `row` copy-on-write. `None` if the result is not long, or cannot be mapped.
+    /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or cannot be mapped.
     pub(super) fn map_stored(&self, arrived: &Arrived, row: u32) -> Option<PrivateMap> {
         let (_, reference) = arrived.outcomes.value(row).filter(|(tag, _)| *tag == STORED)?;
         if self.backend.is_task() {

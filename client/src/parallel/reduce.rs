@@ -1,8 +1,6 @@
 //! `reduce` and `fold`: a tree of tasks combines neighbouring results on the workers.
 //!
-//! The calls run as those of `run_unordered` do. Their results wait here in groups, and whenever enough have come, a *round* of
-//! tasks combines the complete groups. Its results go to the next level of the tree. The tree depends only on the number of calls,
-//! however the rounds fall. A long result stays with its worker, and only its handle comes here.
+//! The calls run as those of `run_unordered` do. Their results are buffered in groups, and whenever enough have arrived, a *round* of tasks combines the complete groups. Its results go to the next level of the tree. The tree's shape depends only on the number of calls, not on the timing of the rounds. A large result stays on its worker, and only its handle is sent to the program.
 //!
 //! `tree` decides on the rounds, `flow` runs the calls of one level, and a `piece` is a result or its handle.
 //! `merged` has the calls that cannot go by range.

@@ -289,8 +289,7 @@ impl Run {
         Ok(self.push(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
     }
 
-    /// Adds a task whose only argument is `string`, without a [`Call`]. Returns `None` if it needs one: it is long, has a key,
-    /// or differs from the last task.
+    /// Adds a task whose only argument is `string`, without building a [`Call`]. Returns `None` if a `Call` is needed: the argument is large, the run is named, or the function differs from the last task's.
     #[inline]
     pub(super) fn give_string(&mut self, entry: &Entry, string: &[u8]) -> Option<Added> {
         let target = self.last_plain.filter(|target| ptr::eq(target.entry, entry))?;
@@ -300,7 +299,7 @@ impl Run {
             .then(|| self.push(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
     }
 
-    /// Adds a task that has long arguments, or refers to arrays or executions.
+    /// Adds a task that has large arguments, or refers to arrays or executions.
     #[cold]
     fn give_with_data(&mut self, call: &Call, target: Target, last: bool) -> Result<Added, Reason> {
         let (cluster, index) = (self.backend.cluster(), Some(self.given));

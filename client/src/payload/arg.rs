@@ -3,8 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// One argument: owned, and a serde type both ways. A long array behind an [`Arc`](std::sync::Arc) (of numbers,
-/// or a text) is written, stored and sent once for all calls of a batch that carry it.
+/// An argument of a task: an owned type that implements `Serialize` and `Deserialize`. A large array of numbers or a large string behind an [`Arc`](std::sync::Arc) is encoded, stored and sent once for all calls of a batch.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be an argument of a task",
     label = "not a serde type",

@@ -34,7 +34,7 @@ const MOVED_BYTES_MIN: usize = 4 << 10;
 /// From this size on, an argument's buffer is allocated in advance: growing it would copy it.
 const ROOM_BYTES_MIN: usize = 1 << 20;
 
-/// Spare capacity after a long argument, so that a few short ones and the key fit without a reallocation.
+/// Spare capacity after a large argument, so that a few small ones and the key fit without a reallocation.
 const SPARE_BYTES: usize = 256;
 
 /// The largest scratch buffer that a thread keeps for its next argument.
@@ -107,14 +107,14 @@ thread_local! {
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Allocates the buffer in advance for a long array of `bytes` bytes and its length prefix.
+/// Allocates the buffer in advance for a large array of `bytes` bytes and its length prefix.
 fn make_room(scratch: &mut Vec<u8>, bytes: usize) {
     if bytes >= ROOM_BYTES_MIN && scratch.capacity() < bytes {
         *scratch = room_for(size_of::<u64>() + bytes + SPARE_BYTES);
     }
 }
 
-/// Encodes a value of `size` bytes into the scratch buffer, then appends it to `buffer`. A long first argument is moved, not copied.
+/// Encodes a value of `size` bytes into the scratch buffer, then appends it to `buffer`. A large first argument is moved, not copied.
 fn encode_in_scratch(
     codec: Codec,
     place: u8,
@@ -281,7 +281,7 @@ impl<'a> ArgWriter<'a> {
         Self { arguments, is_given: false, is_next_given: false }
     }
 
-    /// A writer that postpones the encoding of long vectors of numbers. The caller must [`give`](Self::give) them afterwards.
+    /// A writer that postpones the encoding of large vectors of numbers. The caller must pass them to [`move_in`](Self::move_in) afterwards.
     pub(crate) const fn of_given(arguments: &'a mut Arguments) -> Self {
         Self { arguments, is_given: true, is_next_given: false }
     }
@@ -343,20 +343,19 @@ impl<'a> ArgWriter<'a> {
     #[inline]
     fn end_argument(&mut self, type_name: &'static str) -> Result<(), EncodeError> {
         let Ok(end) = u32::try_from(self.arguments.buffer.bytes().len()) else {
-            return Err(too_long(type_name));
+            return Err(too_large(type_name));
         };
         self.arguments.ends[usize::from(self.arguments.count)] = end;
         self.arguments.count += 1;
         Ok(())
     }
 
-    /// [`put`](Self::put)s an owned argument; a long array behind an `Arc` is written once, for all calls
-    /// that carry it.
+    /// Like [`put`](Self::put), for an owned argument. A large array behind an `Arc` is encoded once, for all calls that carry it.
     #[inline(always)]
     pub(crate) fn put_owned<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
         // Only such a type can be a `Vec` or an `Arc`.
         if const { needs_drop::<T>() && size_of::<T>() <= size_of::<Vec<u8>>() } {
-            self.put_long(value, &encoder(value), type_name::<T>())
+            self.put_maybe_large(value, &encoder(value), type_name::<T>())
         } else if self.arguments.codec == Codec::Described
             && rows::write_number(value, |bytes| self.arguments.buffer.extend(bytes))
         {
@@ -366,8 +365,8 @@ impl<'a> ArgWriter<'a> {
         }
     }
 
-    /// Encodes a value that may be a long array, behind an `Arc` or not.
-    fn put_long(
+    /// Encodes a value that may be a large array, behind an `Arc` or not.
+    fn put_maybe_large(
         &mut self,
         value: &dyn Any,
         encode: Encode<'_>,
@@ -448,7 +447,7 @@ impl<'a> ArgWriter<'a> {
 }
 
 #[cold]
-fn too_long(type_name: &'static str) -> EncodeError {
+fn too_large(type_name: &'static str) -> EncodeError {
     EncodeError::new(
         type_name,
         &"the arguments of one call have more than 4 GiB: send large data once with `Shared`",
@@ -474,20 +473,20 @@ mod tests {
     }
 
     #[test]
-    fn long_and_short_arguments_can_be_mixed() {
-        let (long, codec): (Vec<u32>, _) = ((0..5_000).collect(), Codec::Described);
+    fn large_and_small_arguments_can_be_mixed() {
+        let (large, codec): (Vec<u32>, _) = ((0..5_000).collect(), Codec::Described);
         let mut arguments = Arguments::new(codec);
         let mut writer = ArgWriter::new(&mut arguments);
-        writer.put(&long).unwrap();
+        writer.put(&large).unwrap();
         writer.put("short").unwrap();
         writer.put(&7u8).unwrap();
-        writer.put(&long[..]).unwrap();
+        writer.put(&large[..]).unwrap();
         let read: Vec<&[u8]> = arguments.iter().collect();
         assert!(arguments.with_slices(|slices| slices == read));
-        assert_eq!(decode(codec, read[0]), Ok(long.clone()));
+        assert_eq!(decode(codec, read[0]), Ok(large.clone()));
         assert_eq!(decode(codec, read[1]), Ok("short".to_owned()));
         assert_eq!(decode(codec, read[2]), Ok(7u8));
-        assert_eq!(decode(codec, read[3]), Ok(long));
+        assert_eq!(decode(codec, read[3]), Ok(large));
     }
 
     #[test]

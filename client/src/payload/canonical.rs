@@ -4,8 +4,7 @@
 //! little-endian, floats are written as their bits. Names of types, fields and variants are included, so that a changed
 //! type gives other keys. Maps and sets whose type is known to have no order are written in the order of their entries' bytes.
 //!
-//! The form stays short for any value. Arrays of numbers ([`array`]) and long texts are replaced by the id that they
-//! would have as a [blob](allhands_common::blob). In other sequences, each 64 KiB are replaced by a hash.
+//! The form stays small for any value. Arrays of numbers ([`array`]) and texts above 1 KiB are replaced by the id that they would have as a [blob](allhands_common::blob). In other sequences, each 64 KiB are replaced by a hash.
 //!
 //! # The key
 //!
@@ -59,9 +58,7 @@
 //! | `Shared<[T]>`, all of a blob, one axis, numbers | the same: it is what a `Vec` of them is |
 //! | another `Shared<[T]>` | the tuple struct `part of a blob` of the type's name (or an element's bytes as a `u64`), the blob id, the first byte as a `u64`, and the shape as numbers in a row |
 //!
-//! When the elements of a value (or the entries of a map) reach 64 KiB, they are replaced by `22` and their blake3. The
-//! check follows each element. So the hashed bytes are never all in memory. A long array is copied a mebibyte at a
-//! time, or not at all.
+//! When the elements of a value (or the entries of a map) reach 64 KiB, they are replaced by `22` and their blake3. The size is checked after each element, so the hashed bytes are never all in memory. A large array is copied a mebibyte at a time, or not at all.
 
 pub(crate) mod array;
 mod maps;

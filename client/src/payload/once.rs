@@ -1,7 +1,6 @@
-//! Long values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
+//! Large values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
 //!
-//! This applies only to arrays of numbers and to texts: they can be long, and cannot change while the `Arc` is held. A
-//! long [row](rows) that was moved into a call is also kept here until it is encoded.
+//! This applies only to arrays of numbers and to texts: they can be large, and cannot change while the `Arc` is held. A large [row](rows) that was moved into a call is also kept here until it is encoded.
 
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -21,7 +20,7 @@ const BYTES_MIN: usize = 64 << 10;
 /// Values that an executor keeps decoded: the most recently read ones.
 const READ_MAX: usize = 4;
 
-/// A long argument, with its encoded, canonical and stored forms.
+/// A large argument, with its encoded, canonical and stored forms.
 pub(crate) struct Once {
     bytes: OnceLock<Vec<u8>>,
     /// The encoded length, known even before encoding.
@@ -253,7 +252,7 @@ fn remember(content: Content, codec: Codec, value: &dyn Any) {
     }
     let oldest = (all.len() >= READ_MAX).then(|| all.remove(0));
     all.push(Read { content, codec, value: recognised.clone });
-    // Freeing a long value takes time: not under the lock.
+    // Freeing a large value takes time, so release the lock first.
     drop(all);
     drop(oldest);
 }

@@ -1,4 +1,4 @@
-//! Offloads long arguments from the segment into the chunk store, and leaves a stand-in of 41 bytes.
+//! Offloads large arguments (above `max_nbytes`) from the segment into the chunk store, and leaves a stand-in of 41 bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,23 +14,23 @@ use crate::error::Result;
 use crate::function::entry::Entry;
 use crate::payload::Arguments;
 
-/// After this many calls with equal long arguments, the user is advised to share them.
+/// After this many calls with equal large arguments, the user is advised to share them.
 const EQUAL_MAX: u32 = 10;
 
-/// The most distinct long arguments whose repeats are counted.
+/// The most distinct large arguments whose repeats are counted.
 const COUNTED_MAX: usize = 1024;
 
-/// Offloads the long arguments of one `Parallel`, or of one submitted call.
+/// Offloads the large arguments of one `Parallel`, or of one submitted call.
 #[derive(Debug)]
 pub(crate) struct Offloader {
-    /// How long an argument may be, in bytes, without being offloaded.
+    /// Arguments above this size in bytes are offloaded.
     above: usize,
-    /// How often each long argument was passed by value.
+    /// How often each large argument was passed by value.
     equal: BTreeMap<BlobId, u32>,
     told: bool,
 }
 
-/// The arguments of a task, with references in place of the long ones.
+/// The arguments of a task, with references in place of the large ones.
 #[derive(Debug)]
 pub(super) struct Offloaded<'a> {
     pub(super) strings: Vec<Cow<'a, [u8]>>,
@@ -71,7 +71,7 @@ impl Offloader {
         self.above
     }
 
-    /// Stores a call's long arguments, each only once.
+    /// Stores a call's large arguments, each only once.
     pub(super) fn offload<'a>(
         &mut self,
         data: &Data,

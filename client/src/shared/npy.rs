@@ -84,7 +84,7 @@ impl Head {
         let start = bytes.len();
         let read = file.take(length as u64).read_to_end(&mut bytes);
         read.map_err(unread)?;
-        without_long_numbers(&mut bytes[start..]);
+        strip_python2_suffixes(&mut bytes[start..]);
         let npy = NpyFile::new(&bytes[..]).map_err(|error| no_npy(&error))?;
         let shape = npy.shape().iter().map(|axis| *axis as usize).collect();
         let (dtype, order) = (npy.dtype(), npy.order());
@@ -111,7 +111,7 @@ impl Head {
 }
 
 /// Removes the suffix `L` from the header's numbers: Python 2 wrote `(2L,)`.
-fn without_long_numbers(header: &mut [u8]) {
+fn strip_python2_suffixes(header: &mut [u8]) {
     for at in 1..header.len() {
         if header[at] == b'L' && header[at - 1].is_ascii_digit() {
             header[at] = b' ';

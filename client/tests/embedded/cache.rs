@@ -112,7 +112,7 @@ impl Place {
         counted(&self.counts)
     }
 
-    /// Files of long results.
+    /// The cache's files, which hold large results.
     fn blobs(&self) -> Vec<PathBuf> {
         let directory = std::fs::read_dir(self.directory.join("cache/blobs"));
         directory
@@ -509,8 +509,8 @@ fn results_are_cached_under_the_chosen_namespace() {
     assert_eq!(memory.functions().unwrap()[0].namespace, "fx");
 }
 
-/// Asks for long results in every way.
-fn ask_for_long(place: &Place) {
+/// Requests large results through every API.
+fn request_large_results(place: &Place) {
     let cluster = place.cluster();
     let whole = |n| (0..LONG).map(|at| n * at).collect::<Vec<u64>>();
     for _ in 0..2 {
@@ -531,12 +531,12 @@ fn ask_for_long(place: &Place) {
 #[allhands::test]
 fn large_cached_results_and_arrays_are_reused_by_a_later_program() {
     if let Some(place) = Place::of_another() {
-        return ask_for_long(&place);
+        return request_large_results(&place);
     }
     let place = Place::new();
-    ask_for_long(&place);
+    request_large_results(&place);
     assert_eq!(place.counted(), 3);
-    ask_for_long(&place);
+    request_large_results(&place);
     let mut another = std::process::Command::new(std::env::current_exe().unwrap());
     another
         .args(["--exact", "cache::large_cached_results_and_arrays_are_reused_by_a_later_program"]);

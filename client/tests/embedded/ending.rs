@@ -199,7 +199,7 @@ fn full_disk_fails_the_run_at_once_and_the_error_says_so() {
         return;
     }
     let begun = Instant::now();
-    // Long segments would stay in memory.
+    // Large segments would stay in memory.
     let call = |_| Parallel::new().map(["x".repeat(48 << 10)], |text| text.len()).err();
     let error = (0..512).find_map(call).unwrap();
     let text = error.to_string();

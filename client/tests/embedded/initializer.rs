@@ -41,7 +41,7 @@ fn calls_of_a_task_have_its_initializer_unless_they_name_another() {
 }
 
 #[allhands::test]
-fn initializer_may_call_and_have_long_arguments() {
+fn initializer_may_call_and_have_large_arguments() {
     let prepare = |text: String, array: Shared<[u64]>| {
         set(Parallel::new().map([text.len() as u64], |n| n + 1).unwrap()[0] + array[0]);
     };

@@ -72,7 +72,7 @@ fn threaded_calls_get_their_n_jobs() {
 }
 
 #[allhands::test]
-fn threaded_calls_with_long_arguments_get_their_n_jobs() {
+fn threaded_calls_with_large_arguments_get_their_n_jobs() {
     let calls = (0..40).map(|_| delayed(meet)(40, "x".repeat(600_000)));
     on(1).prefer(Prefer::Threads).n_jobs(40).run(calls).unwrap();
 }

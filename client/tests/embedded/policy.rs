@@ -214,7 +214,7 @@ fn per_task_options_also_apply_in_a_parallel_run() {
     }
 }
 
-/// Calls two that take long, says so, and waits for them.
+/// Calls two slow tasks, reports that it has, and waits for them.
 #[allhands::task]
 fn calls_two(begun: &Path, open: &Path) -> Result<u64, Failure> {
     let detached = holds::delayed(begun, open).detached().submit()?;

@@ -1,4 +1,4 @@
-//! `reduce` and `fold`: the tree, long results, failures and options.
+//! Tests of `reduce` and `fold`: the tree, large results, failures and options.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,15 +49,15 @@ fn every_function_of_a_reduction_gets_the_context() {
 
 /// Eighteen results of 1.5 MiB, each with another first letter.
 fn first_letters(parallel: &Parallel) -> String {
-    let long = (b'a'..b's')
+    let large = (b'a'..b's')
         .map(delayed(|letter: u8| (char::from(letter).to_string(), "x".repeat(3 << 19))));
-    let (letters, rest) = parallel.reduce(long, |a, b| (a.0 + &b.0, b.1)).unwrap().unwrap();
+    let (letters, rest) = parallel.reduce(large, |a, b| (a.0 + &b.0, b.1)).unwrap().unwrap();
     assert_eq!(rest.len(), 3 << 19);
     letters
 }
 
 #[allhands::test]
-fn long_results_are_combined_in_a_program_and_in_a_task() {
+fn large_results_are_combined_in_a_program_and_in_a_task() {
     assert_eq!(first_letters(&Parallel::new().max_nbytes(None)), "abcdefghijklmnopqr");
     let in_task = Parallel::new().map([()], |()| first_letters(&Parallel::new()));
     assert_eq!(in_task.unwrap(), ["abcdefghijklmnopqr"]);

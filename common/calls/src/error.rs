@@ -86,7 +86,7 @@ pub enum Kind {
     EmbeddedJob,
     /// The process left a detached job before all its calls were committed.
     Uncommitted { job: JobId, calls: usize },
-    /// The calls of a detached job name too many arrays and long arguments.
+    /// The calls of a detached job refer to too many arrays and large arguments.
     TooManyPersisted,
     /// The process left a detached job before workers had the blobs that its calls name.
     Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
@@ -163,7 +163,7 @@ impl Error {
         }
     }
 
-    /// The arrays and long arguments of a detached job that workers do not keep, each with its status.
+    /// The arrays and large arguments of a detached job that are not stored on workers, each with its status.
     pub fn unplaced(&self) -> Option<&[(BlobId, Placement)]> {
         match &*self.kind {
             Kind::Unplaced { blobs, .. } => Some(blobs),

@@ -28,7 +28,7 @@ pub struct Inbox {
     call: CallNumber,
     /// Outcomes have arrived since the caller last asked. It asks for each task, so this is outside the lock.
     has_news: AtomicBool,
-    leaves_long: AtomicBool,
+    leaves_large_on_workers: AtomicBool,
 }
 
 /// The number of the first batch that was opened for a call. All batches with this number share one `n_jobs`.
@@ -99,8 +99,8 @@ pub enum Wanted {
 
 impl Inbox {
     pub fn new(rules: Rules, call: CallNumber) -> Self {
-        let (has_news, leaves_long) = Default::default();
-        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call, has_news, leaves_long }
+        let (has_news, leaves_large_on_workers) = Default::default();
+        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call, has_news, leaves_large_on_workers }
     }
 
     /// Whether outcomes have arrived since the last call.
@@ -109,13 +109,13 @@ impl Inbox {
         self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::Relaxed)
     }
 
-    /// Sets whether long results stay with their workers, like arrays, for a caller that only passes them on.
-    pub fn leave_long(&self, leaves: bool) {
-        self.leaves_long.store(leaves, Ordering::Relaxed);
+    /// Sets whether large results stay on their workers, like arrays, for a caller that only passes them on.
+    pub fn leave_large_on_workers(&self, leaves: bool) {
+        self.leaves_large_on_workers.store(leaves, Ordering::Relaxed);
     }
 
-    pub fn leaves_long(&self) -> bool {
-        self.leaves_long.load(Ordering::Relaxed)
+    pub fn leaves_large_on_workers(&self) -> bool {
+        self.leaves_large_on_workers.load(Ordering::Relaxed)
     }
 
     /// What other calls need to count towards the same `n_jobs`.

@@ -1,4 +1,4 @@
-//! Outcomes as a caller receives them: a segment, and the long results that it refers to.
+//! Outcomes as a caller receives them: a segment, and the large results (above 1 MiB) that it refers to.
 
 use std::fmt::Debug;
 use std::ops::Deref;
@@ -15,19 +15,19 @@ use allhands_store::map::{FileRange, Map};
 use super::writer::STORED_SHARE;
 use crate::arrays::mapping::{self, Mapping};
 
-/// An outcome segment with its long results and arrays.
+/// An outcome segment with its large results and arrays.
 #[derive(Debug, Clone)]
 pub struct Outcomes {
     segment: Segment,
     /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
-    stored: Vec<LongResult>,
+    stored: Vec<LargeResult>,
     /// The arrays that its values refer to.
     named: Vec<Arc<Mapping>>,
 }
 
-/// A long result in a local store.
+/// A large result in a local store.
 #[derive(Debug, Clone)]
-pub enum LongResult {
+pub enum LargeResult {
     /// Taken over from the worker in this process.
     Claimed(Blob),
     /// Fetched from another machine.
@@ -40,7 +40,7 @@ pub trait Fetched: Debug + Send + Sync {
     fn blob(&self) -> Option<&Blob>;
 }
 
-impl LongResult {
+impl LargeResult {
     fn blob(&self) -> Option<&Blob> {
         match self {
             Self::Claimed(blob) => Some(blob),
@@ -53,7 +53,7 @@ impl LongResult {
     }
 }
 
-/// Why a long result is unavailable.
+/// Why a large result is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum StoredError {
     /// The string is not a reference, or its blob was not claimed.
@@ -65,7 +65,7 @@ pub enum StoredError {
 }
 
 impl Outcomes {
-    /// Wraps a segment without long results.
+    /// Wraps a segment without large results.
     pub const fn plain(segment: Segment) -> Self {
         Self { segment, stored: Vec::new(), named: Vec::new() }
     }
@@ -75,7 +75,7 @@ impl Outcomes {
         Self { named, ..self }
     }
 
-    /// The long result in `row` as an array, if it was left with its worker.
+    /// The large result in `row` as an array, if it has stayed on its worker.
     pub fn left(&self, row: u32) -> Option<&Arc<Mapping>> {
         let content = result_of(&self.segment, row)?.content();
         self.named.iter().find(|mapping| mapping.content() == content)
@@ -89,26 +89,26 @@ impl Outcomes {
 
     /// The length of the longest result. Results inside the segment count with their average length.
     pub fn longest(&self) -> u64 {
-        let stored = self.stored.iter().filter_map(LongResult::blob);
+        let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.tasks()).max(1))
     }
 
     /// The bytes held in memory, plus a fraction of those held in a store.
     pub fn weight(&self) -> usize {
-        let stored = self.stored.iter().filter_map(LongResult::blob);
+        let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
         self.segment.bytes().len() + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_SHARE
     }
 
-    /// Wraps a segment, and takes over its long results with `claim`.
+    /// Wraps a segment, and takes over its large results with `claim`.
     pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
         let claimed = named(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
-        let stored = claimed.map(LongResult::Claimed).collect();
+        let stored = claimed.map(LargeResult::Claimed).collect();
         Self { segment, stored, named: Vec::new() }
     }
 
-    /// The long results that a segment names, row by row.
+    /// The references to the large results of a segment, row by row.
     pub fn names(segment: &Segment) -> Vec<BlobRef> {
         named(segment).map(|(_, reference)| reference).collect()
     }
@@ -124,7 +124,7 @@ impl Outcomes {
         let (mut stored, mut lost) = (Vec::new(), Vec::new());
         for (id, result) in results {
             match result {
-                Ok(received) => stored.push(LongResult::Received(received)),
+                Ok(received) => stored.push(LargeResult::Received(received)),
                 Err(why) => lost.push((id, why)),
             }
         }
@@ -137,13 +137,13 @@ impl Outcomes {
         Ok(Self { segment, stored, named: Vec::new() })
     }
 
-    /// Maps the long result that `reference` names.
+    /// Maps the large result that `reference` names.
     pub fn stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
         let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
         Ok(blob.map(0..bytes)?)
     }
 
-    /// The file of the long result that `reference` names.
+    /// The file of the large result that `reference` names.
     pub fn stored_file(&self, reference: &[u8]) -> Result<FileRange, StoredError> {
         let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
         Ok(blob.file_range(0..bytes)?)
@@ -162,7 +162,7 @@ impl Outcomes {
         let segment = Segment::parse(self.segment.slice(TaskRange::new(row, row + 1))?)?;
         let named = segment.value(0).filter(|(tag, _)| *tag == STORED);
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
-        let is_named = |stored: &&LongResult| id.is_some_and(|id| stored.is(&id));
+        let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.is(&id));
         let stored = self.stored.iter().filter(is_named).cloned().collect();
         // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
         Ok(Self { segment, stored, named: self.named.clone() })
@@ -177,14 +177,14 @@ impl Deref for Outcomes {
     }
 }
 
-/// The rows with long results, and their references.
+/// The rows with large results, and their references.
 pub fn named(segment: &Segment) -> impl Iterator<Item = (u32, BlobRef)> + '_ {
     let stored = segment.runs().filter(|(tag, _)| *tag == STORED);
     let rows = stored.flat_map(|(_, rows)| rows.start..rows.end);
     rows.filter_map(|row| Some((row, result_of(segment, row)?)))
 }
 
-/// The reference of a row's result, if the result is long.
+/// The reference to a row's result, if the result is large.
 pub fn result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
     BlobRef::from_bytes(segment.value(row).filter(|(tag, _)| *tag == STORED)?.1)
 }

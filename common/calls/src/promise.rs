@@ -44,7 +44,7 @@ pub trait Home: fmt::Debug + Send + Sync {
     /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be sent.
     fn cancel(&self, promise: &Promise) -> bool;
 
-    /// Fetches the long result `reference` into `promise`.
+    /// Fetches the large result `reference` into `promise`.
     fn fetch(&self, promise: &Arc<Promise>, reference: Reference);
 }
 
@@ -81,7 +81,7 @@ pub struct Promise {
     /// Whether it was passed to a call. Its value is then not fetched before it is read.
     is_passed: AtomicBool,
     settled: Once<Settled>,
-    /// The long result that the outcome refers to. Set when its value is first requested.
+    /// The large result that the outcome refers to. Set when its value is first requested.
     fetched: OnceLock<Box<Once<Fetched>>>,
 }
 
@@ -92,19 +92,19 @@ enum Of {
     Unsent(Box<dyn Unsent>),
 }
 
-/// What an outcome has in place of a long result.
+/// What an outcome has in place of a large result.
 #[derive(Debug, Clone, Copy)]
 pub enum Reference {
     Blob(BlobRef),
     Resident(Resident),
 }
 
-/// A long result, or why it is unavailable.
-pub type Fetched = Result<Long, String>;
+/// A large result, or why it is unavailable.
+pub type Fetched = Result<FetchedValue, String>;
 
-/// A long result on this machine.
+/// A large result on this machine.
 #[derive(Debug, Clone)]
-pub enum Long {
+pub enum FetchedValue {
     /// In a store of this process, with the guard that keeps it there.
     Here(Blob, Option<KeepAlive>),
     /// Lent to this executor by its worker.
@@ -329,9 +329,8 @@ impl Promise {
 }
 
 impl Promise {
-    /// Returns the outcome's long result `reference`, or registers `waker` and returns `None`. The first call starts the
-    /// fetch.
-    pub fn poll_long(self: &Arc<Self>, reference: Reference, waker: &Waker) -> Option<&Fetched> {
+    /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The first call starts the fetch.
+    pub fn poll_large(self: &Arc<Self>, reference: Reference, waker: &Waker) -> Option<&Fetched> {
         let mut first = false;
         let fetched = self.fetched.get_or_init(|| {
             first = true;
@@ -346,9 +345,9 @@ impl Promise {
         fetched.get()
     }
 
-    /// Completes the fetch of the long result.
-    pub fn put_long(&self, long: Fetched) {
-        self.fetched.get_or_init(Box::default).put(long);
+    /// Completes the fetch of the large result.
+    pub fn put_large(&self, result: Fetched) {
+        self.fetched.get_or_init(Box::default).put(result);
     }
 }
 

@@ -1,7 +1,6 @@
 //! Brings a program's command line to its executors on other machines.
 //!
-//! A worker of any release starts the program without arguments. The executor finds them in a variable of its batch, and starts
-//! itself again with them. Every batch repeats its variables, so a long command line is appended to the executable instead.
+//! A worker of any release starts the program without arguments. The executor finds them in a variable of its batch, and executes itself again with them. Every batch repeats its variables, so a command line above 1 KiB is appended to the executable instead.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;

@@ -195,8 +195,7 @@ impl DiskFile for File {
     }
 }
 
-/// Space is allocated in steps. A signal undoes an interrupted `fallocate`, so under a profiler one call for a long
-/// file would never finish.
+/// Space is allocated in steps of this size. A signal undoes an interrupted `fallocate`, so under a profiler one call for a large file would never finish.
 const ALLOCATED_AT_ONCE: u64 = 16 << 20;
 
 fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Result<()> {

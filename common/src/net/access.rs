@@ -25,7 +25,7 @@ pub enum Purpose {
     Chunks,
     /// Renew the presented certificate.
     Renewal,
-    /// Exchange long segments with a worker, perhaps through the relay.
+    /// Exchange large segments with a worker, perhaps through the relay.
     Direct,
 }
 

@@ -20,8 +20,7 @@ const RARE_ONE_IN: u64 = 32;
 /// The longest burst of losses that is rare.
 const BURST_BYTES_MAX: u64 = 16 << 10;
 
-/// Slow start pauses while packets queue for this long. On a thin line it would otherwise go on until the queue overflows, and
-/// a third of a short upload would be sent twice.
+/// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go on until the queue overflows, and a third of a short upload would be sent twice.
 const START_QUEUE_MAX: Duration = Duration::from_millis(50);
 
 /// Makes the controller of each connection.
@@ -39,7 +38,7 @@ impl ControllerFactory for Factory {
 /// What acknowledgements and losses have shown of the path.
 #[derive(Debug, Clone, Copy)]
 struct Path {
-    /// Whether the round trip is half as long again as the shortest. Cubic then cuts its window to what just fills the line.
+    /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still fills the link.
     has_queue: bool,
     /// The bytes that may still be lost as rare.
     allowance_bytes: u64,

@@ -36,7 +36,7 @@ impl HmacKey for TokenKey {
     }
 }
 
-/// Long enough that ids never collide, short enough to be negligible in each packet.
+/// The length of a connection id: enough that ids never collide, yet negligible in each packet.
 const ID_BYTES: usize = 10;
 
 /// Generates purely random connection ids.

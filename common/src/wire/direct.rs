@@ -1,5 +1,4 @@
-//! Client ↔ worker: the *direct link*, on which long segments bypass the coordinators. The log has
-//! [stubs](crate::segment::stub) in their place. What tasks print takes the same way.
+//! Client ↔ worker: the *direct link*, on which large segments bypass the coordinators. The log has [stubs](crate::segment::stub) in their place. The link also carries the printed output of tasks.
 //!
 //! The client dials, because it accepts no connections. It responds to each request once, and a worker may have any number of requests in flight. If the client cannot reach the worker, the leader's relay forwards the link.
 //!

@@ -7,10 +7,7 @@
 //! load. Outcomes come back many to a frame. The cell tracks which task runs and which are retracted, so there is no
 //! message per task.
 //!
-//! The executor maps blobs and files itself. The welcome also passes the *blob socket*, a message-oriented socket on which
-//! any of the executor's threads can request descriptors to map, or hand over long results. Each request is one
-//! [`BlobRequest`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the
-//! codec.
+//! The executor maps blobs and files itself. The welcome also passes the *blob socket*, a message-oriented socket on which any of the executor's threads can request descriptors to map, or hand over large results. Each request is one [`BlobRequest`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the codec.
 //!
 //! ```text
 //! frame     head bytes u32 | bulk bytes u32 | head | bulk
@@ -279,7 +276,7 @@ pub const WRITERS_MAX: usize = 16;
 pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
-    /// Hands over an array or a long result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
+    /// Hands over an array or a large result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
     Deposit {
         /// The task that returned it.
         task: Begun,
@@ -291,7 +288,7 @@ pub enum BlobRequest {
         /// The task that writes it.
         task: Begun,
     },
-    /// A [`BlobRequest::Deposit`] of a long result. Unlike an array, it has no handle by which others could ask for it.
+    /// Like [`BlobRequest::Deposit`], for a large result. Unlike an array, a result has no handle by which others could request it.
     Result { task: Begun, bytes: u64 },
 }
 

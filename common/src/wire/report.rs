@@ -18,7 +18,7 @@ pub struct Report {
     pub exit: Option<Exit>,
     /// What its functions have used, under the latest leader.
     pub used: Vec<(String, Used)>,
-    /// For how long a task has been running that takes far longer than its peers; 0 if there is none.
+    /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such task.
     pub straggler_ms: u64,
 }
 

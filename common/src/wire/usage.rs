@@ -39,7 +39,7 @@ impl Used {
         self.peak_bytes = self.peak_bytes.max(more.peak_bytes);
     }
 
-    /// The mean share of one core, if they were seen for long enough: the kernel counts in hundredths of a second.
+    /// The mean CPU usage in percent of one core. `None` if the tasks ran too briefly to tell, since the kernel counts in hundredths of a second.
     pub fn cpu_percent(&self) -> Option<u64> {
         (self.run_us >= 200_000).then(|| self.cpu_us / (self.run_us / 100))
     }

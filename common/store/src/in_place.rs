@@ -208,7 +208,7 @@ impl FileInPlace {
         let mut hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
         hashed.sort_unstable_by_key(|(index, _)| *index);
         Manifest::new(bytes, hashed.into_iter().map(|(_, id)| id).collect())
-            .map_err(|source| InPlaceError::TooLong { path: self.path.clone(), source })
+            .map_err(|source| InPlaceError::TooLarge { path: self.path.clone(), source })
     }
 
     fn read(&self, range: &Range<u64>, buffer: &mut Buffer) -> Result<(), InPlaceError> {

@@ -136,12 +136,12 @@ mod tests {
 
     #[test]
     fn byte_stream_with_an_end_marker_is_read_back_unchanged() {
-        let long: Vec<u8> = (0..3 * PIECE_BYTES + 7).map(|at| (at / 11) as u8).collect();
-        for parts in [&[&long[..]][..], &[&long[..5], &long[5..]], &[], &[b""], &[b"x"]] {
+        let large: Vec<u8> = (0..3 * PIECE_BYTES + 7).map(|at| (at / 11) as u8).collect();
+        for parts in [&[&large[..]][..], &[&large[..5], &large[5..]], &[], &[b""], &[b"x"]] {
             assert_eq!(read(&written(parts, true)).unwrap(), parts.concat());
         }
         assert_eq!(written(&[b"abc"], true), [3, 0, 0, 0, b'a', b'b', b'c', 0, 0, 0, 0]);
-        assert_eq!(written(&[&long[..PIECE_BYTES]], true).len(), PIECE_BYTES + 8);
+        assert_eq!(written(&[&large[..PIECE_BYTES]], true).len(), PIECE_BYTES + 8);
     }
 
     #[test]

@@ -102,7 +102,7 @@ pub enum AssemblyError {
     Damaged { chunk: u32 },
     /// The program is longer than announced.
     #[error("the program's executable has {bytes} bytes, but its sender declared only {bytes_max}")]
-    TooLong { bytes: u64, bytes_max: u64 },
+    TooLarge { bytes: u64, bytes_max: u64 },
     /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -127,7 +127,7 @@ impl Assembly {
         let manifest = Arc::new(manifest.ok_or(AssemblyError::OtherManifest)?);
         let bytes = manifest.bytes();
         if bytes > bytes_max {
-            return Err(AssemblyError::TooLong { bytes, bytes_max });
+            return Err(AssemblyError::TooLarge { bytes, bytes_max });
         }
         let part = directory.join(format!("{program}.part"));
         let mut options = OpenOptions::new();

@@ -160,7 +160,7 @@ async fn flush_one_by_one(endpoint: &Endpoint, server: SocketAddr) -> Result<usi
 /// of any process. A machine that stalls for as long gets another try.
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_delivers_many_tiny_frames_that_are_flushed_one_by_one() {
-    // They take 400 round trips, which may be long ones.
+    // The frames take 400 round trips, which may be slow.
     const WITHIN: Duration = Duration::from_secs(600);
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c1"));

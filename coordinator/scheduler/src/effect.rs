@@ -167,6 +167,6 @@ pub enum Effect {
     },
     /// A task has ended with a resident value.
     Resident(Resident),
-    /// A long value is no longer needed at this place: it has no user left, or the coordinators have stored it.
+    /// A large value is no longer needed at this place: it has no user left, or the coordinators have stored it.
     ValueLeft { task: TaskId, place: Place },
 }

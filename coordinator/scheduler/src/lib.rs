@@ -30,6 +30,6 @@ pub use effect::Effect;
 pub use event::Event;
 pub use state::{
     ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, Exception, Fate, Fault,
-    FaultKind, Job, JobBlob, JobBlobs, Links, Located, LongValue, OutcomeSegment, Parent, Place,
+    FaultKind, Job, JobBlob, JobBlobs, Links, Located, LargeValue, OutcomeSegment, Parent, Place,
     Progress, Rare, Session, SnapshotError, Started, State, Stop, Trust, WorkerRecord,
 };

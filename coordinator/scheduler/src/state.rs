@@ -55,8 +55,8 @@ pub use rare::{Collection, Rare};
 pub use snapshot::SnapshotError;
 pub(crate) use summaries::error;
 pub use trust::Trust;
-pub(crate) use values::long_values;
-pub use values::{LongValue, Place};
+pub(crate) use values::large_values;
+pub use values::{LargeValue, Place};
 
 use self::values::Values;
 use crate::{Command, Effect, Entry};

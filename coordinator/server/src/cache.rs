@@ -18,7 +18,7 @@ mod count;
 mod entry;
 mod evict;
 mod files;
-mod long_results;
+mod large_results;
 mod lookup;
 mod outcomes;
 mod refresh;
@@ -80,7 +80,7 @@ pub struct Config {
     pub local_store: Option<LocalStore>,
 }
 
-/// The store of the worker in this process, where tasks leave long results. Opened on first use.
+/// The store of the worker in this process, where tasks leave large results. Opened on first use.
 #[derive(Clone)]
 pub struct LocalStore {
     open: Arc<dyn Fn() -> Option<Store> + Send + Sync>,
@@ -364,7 +364,7 @@ impl Cache {
             blobs_of(tag, &strings[..arity])
         });
         let needs: Vec<BlobRef> = needs.flatten().collect();
-        // Do not open the store unless there is a long result.
+        // Do not open the store unless there is a large result.
         let store = if needs.is_empty() { None } else { local_store.store() };
         let hold = |store: Store| needs.iter().filter_map(|blob| store.hold(&blob.id)).collect();
         store.map(hold).unwrap_or_default()

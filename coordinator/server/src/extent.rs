@@ -1,7 +1,6 @@
 //! Bytes that stay where the log has written them.
 //!
-//! A long segment or cached result is not written a second time. Its store keeps a hard link to the log's file, which outlasts the
-//! purge of the log (decision 37).
+//! A large segment or cached result, of at least `PART_BYTES_MIN` bytes, is not written a second time. Its store keeps a hard link to the log's file, which outlasts the purge of the log (decision 37).
 
 use std::fs::File;
 use std::io;
@@ -28,7 +27,7 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// The extent of `part`, if that is a long slice of `whole`, the bytes of this extent.
+    /// The extent of `part`, if that is a large enough slice of `whole`, which holds the bytes of this extent.
     pub fn part(&self, whole: &[u8], part: &[u8]) -> Option<Self> {
         let start = part.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;
         let counts = part.len() >= PART_BYTES_MIN && start + part.len() <= whole.len();
@@ -56,7 +55,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_a_long_slice_of_the_entry_has_an_extent() {
+    fn only_a_large_slice_of_the_entry_has_an_extent() {
         let dir = tempfile::tempdir().unwrap();
         let buffer: Vec<u8> = (0..40_000_u32).map(|at| (at % 251) as u8).collect();
         let entry = &buffer[100..30_000];

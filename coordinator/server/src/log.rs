@@ -76,7 +76,7 @@ pub struct Applied {
     pub leader: Leader,
     /// The proposed bytes; `None` for a leader's first entry and for membership changes.
     pub proposal: Option<Bytes>,
-    /// Where the log has written them, if they are long.
+    /// Where the log has written the proposed bytes, if they are large.
     pub extent: Option<Extent>,
 }
 

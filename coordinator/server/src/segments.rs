@@ -1,9 +1,6 @@
 //! Segment files: the bytes of argument and outcome segments, append-only, beside the log.
 //!
-//! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops.
-//! The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into
-//! snapshots, and moves live segments out of mostly dead files. An embedded cluster's store is
-//! [temporary](Segments::temporary). A coordinator's store [adopts](Segments::adopt) long segments where the log has them.
+//! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops. The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into snapshots, and moves live segments out of mostly dead files. An embedded cluster's store is [temporary](Segments::temporary). A coordinator's store [adopts](Segments::adopt) large segments where the log has written them.
 //!
 //! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file every time: the file's tail
 //! is in RAM, and recent pages are in the kernel's cache.
@@ -91,8 +88,7 @@ impl Segments {
         Self::open_on(Arc::new(RealDisk), dir, durability, cache_bytes, FILE_BYTES)
     }
 
-    /// A store that ends with its process. Most long segments are discarded at once, so they reach a file only when half of
-    /// `ram_bytes` is in use. That saves a hash and two copies of each.
+    /// A store that ends with its process. Most large segments are discarded at once, so they reach a file only when half of `ram_bytes` is in use. That saves a hash and two copies of each.
     pub fn temporary(
         dir: &Path,
         ram_bytes: usize,
@@ -195,7 +191,7 @@ impl Segments {
         Ok(())
     }
 
-    /// Keeps a stored segment in RAM, if it is long. `bytes` must be a buffer of its own.
+    /// Keeps a stored segment in RAM, if it is large enough. `bytes` must not be a slice of a larger buffer.
     pub(crate) fn remember(&self, id: SegmentId, bytes: &Bytes) {
         if Cache::keeps(bytes.len())
             && let Some(mut state) = self.lock()

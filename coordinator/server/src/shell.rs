@@ -228,7 +228,7 @@ impl Shell {
             let due = self.proposals.due().filter(|_| self.has_room());
             let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
             let wait = deadline.map(|at| at.since(self.now()));
-            // Set by the branches that may work for long.
+            // When the loop woke up. Only the branches that may do much work set it.
             let mut woken = None;
             tokio::select! {
                 biased;

@@ -50,7 +50,7 @@ pub fn embedded(
 ) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
 {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
-    // Long results may take all but this reserve, so that segments have a share of a small disk too.
+    // Large results may fill the disk except for this reserve, so that segments have space on a small disk too.
     let room = reserved_bytes(scratch).map_err(unusable)?;
     let segments = Segments::temporary(scratch, CACHE_BYTES, FILE_BYTES.min(room / 4))?;
     let programs = Programs::open(None, None).map_err(unusable)?;

@@ -12,8 +12,7 @@ pub use allhands_server::Durability;
 pub const HEARTBEAT_MS: u64 = 100;
 /// The heartbeat interval that openraft is configured with. It drops a response that takes more than three quarters of this, and without responses the lease ends. So this is as long as the election timeout allows, and `leadership::send_heartbeats` sends the actual heartbeats.
 const OPENRAFT_HEARTBEAT_MS: u64 = 240;
-/// An election starts between these two; the second is also the leader's lease. Measured: failover p99 1.2 s, max
-/// 1.5 s; twice as long comes too near the promised 2 s.
+/// The minimum and maximum election timeout. The maximum is also the leader's lease. Measured failover takes 1.2 s at p99 and 1.5 s at most; doubling the timeouts would come too close to the promised 2 s.
 pub const ELECTION_MS: (u64, u64) = (300, 600);
 /// A leader that hears no quorum for this long starts to probe: at least twice the lease. Without it a partition
 /// with a bridge, or a one-way loss, never heals.

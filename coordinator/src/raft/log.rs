@@ -87,7 +87,7 @@ impl LogStore {
         Self::open_with(dir, durability, Extents::default())
     }
 
-    /// Likewise, and tells `extents` where long entries are written.
+    /// Like [`Self::open`], and records in `extents` where large entries are written.
     pub(crate) fn open_with(
         dir: &Path,
         durability: Durability,

@@ -238,7 +238,7 @@ async fn a_leader_whose_log_cannot_be_written_stops_and_acknowledges_nothing() {
     assert_eq!(cluster.applied(1, last).await, expected);
 }
 
-/// Proposes 200 long lines at once: the indices of the first and the last. `None` if leadership has moved meanwhile.
+/// Proposes 200 large lines at once, and returns the indices of the first and the last. Returns `None` if leadership has moved meanwhile.
 async fn propose_many(cluster: &Cluster) -> Option<(u64, u64)> {
     let (id, fence) = cluster.leader().await;
     let mut outcomes = Vec::new();
@@ -393,7 +393,7 @@ async fn misaddressed_or_malformed_messages_are_refused() {
     let huge = ask(CLUSTER, 1, PeerCall::SnapshotBegin { transfer: 1, file_bytes: u64::MAX }).await;
     assert!(matches!(huge, PeerReply::Refused(Refusal::Malformed { .. })));
 
-    let long = Bytes::from(vec![0; ENTRY_BYTES_MAX + 1]);
-    let long = outcome(node, long, fence).await;
+    let large = Bytes::from(vec![0; ENTRY_BYTES_MAX + 1]);
+    let long = outcome(node, large, fence).await;
     assert!(matches!(long, Err(ProposeError::TooLarge { .. })));
 }

@@ -1,4 +1,4 @@
-//! Long segments that stay in the log's files.
+//! Tests large segments that stay in the log's files.
 
 use allhands_common::id::SegmentId;
 use allhands_coordinator::raft::config::Compaction;
@@ -6,7 +6,7 @@ use allhands_coordinator::raft::config::Compaction;
 use crate::support::Cluster;
 
 /// Fills two chunks of the log. Returns the index and the text of each segment.
-async fn write_long(cluster: &Cluster) -> Vec<(u64, String)> {
+async fn write_large(cluster: &Cluster) -> Vec<(u64, String)> {
     let mut written = Vec::new();
     for number in 0..8 {
         let text = format!("{number} of 8. ").repeat(1 << 17);
@@ -28,10 +28,10 @@ async fn assert_has(cluster: &Cluster, id: u64, written: &[(u64, String)]) {
 const OFTEN: Compaction = Compaction { snapshot_log_bytes: u64::MAX, snapshot_log_entries: 20 };
 
 #[tokio::test]
-async fn long_segments_outlast_a_purge_and_a_restart_without_a_copy() {
+async fn large_segments_outlast_a_purge_and_a_restart_without_a_copy() {
     // A lone node applies only what it has written, so every entry has its extent.
     let mut cluster = Cluster::start_with(1, OFTEN).await;
-    let written = write_long(&cluster).await;
+    let written = write_large(&cluster).await;
     cluster.outgrow(written[7].0).await;
     assert_has(&cluster, 1, &written).await;
     cluster.stop_node(1).await;
@@ -41,11 +41,11 @@ async fn long_segments_outlast_a_purge_and_a_restart_without_a_copy() {
 }
 
 #[tokio::test]
-async fn follower_gets_long_segments_with_a_snapshot() {
+async fn follower_gets_large_segments_with_a_snapshot() {
     let mut cluster = Cluster::start_with(3, OFTEN).await;
     cluster.write("begun").await;
     cluster.stop_node(3).await;
-    let written = write_long(&cluster).await;
+    let written = write_large(&cluster).await;
     cluster.outgrow(written[7].0).await;
     cluster.start_node(3).await;
     assert_has(&cluster, 3, &written).await;

@@ -189,7 +189,7 @@ impl World {
         };
         self.oracle.copied.0.iter().any(|(id, (_, replicas))| {
             let is_resident =
-                matches!(state.long_value(id.task).map(|it| it.place), Some(Place::Resident(_)));
+                matches!(state.large_value(id.task).map(|it| it.place), Some(Place::Resident(_)));
             replicas.contains(&own)
                 && replicas.iter().any(goes)
                 && (is_resident || state.fate(id.task) == Fate::Unfinished)

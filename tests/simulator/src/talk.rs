@@ -33,7 +33,7 @@ impl Talk {
         let mut head = Vec::new();
         let length =
             codec::encode(&message, &mut head).ok().and_then(|()| head.len().try_into().ok());
-        // Skip long messages: they exercise nothing that short ones do not.
+        // Skip large messages: they exercise nothing that small ones do not.
         let Some(length): Option<u16> = length else { return };
         self.0.push(who);
         self.0.extend(length.to_le_bytes());

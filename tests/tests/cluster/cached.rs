@@ -145,8 +145,7 @@ fn all_are_kept_twice(dev: &Dev, blobs: usize) {
     });
 }
 
-/// Workers keep what long results and arrays are, for programs that come later, through the loss of a leader and of a
-/// worker. When it is cleared, or all who had it are lost, it is computed again.
+/// Workers keep large results and arrays for later programs, through the loss of a leader and of a worker. A result is computed again if it was cleared, or if all its holders are lost.
 pub(crate) fn long_cached_results_are_served_by_workers() {
     let dev = cluster();
     let directory = tempfile::tempdir().unwrap();

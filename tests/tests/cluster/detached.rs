@@ -19,7 +19,7 @@ pub(crate) const AS_GIVER: &str = "giver";
 const NAPS: u64 = 600;
 const NAP: Duration = Duration::from_millis(10);
 
-/// Of one long result: 2 MiB.
+/// The length of one large result, which takes 2 MiB.
 const WORDS: usize = 1 << 18;
 
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]

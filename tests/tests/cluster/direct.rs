@@ -1,4 +1,4 @@
-//! Long arguments and results of a `Parallel` travel between this program and the workers, and not through the log.
+//! Large arguments and results of a `Parallel` travel between this program and the workers, and not through the log.
 
 use std::collections::BTreeSet;
 

@@ -130,6 +130,6 @@ pub(crate) fn embedded_cluster_reports_a_full_disk_at_once() {
 /// A caller whose cluster runs into the limit.
 pub(crate) fn be_embedded() {
     let cluster = Cluster::embedded().slots(1).start().unwrap();
-    // Few calls at a time, because an embedded cluster keeps long segments in memory.
+    // Make few calls at a time, because an embedded cluster keeps large segments in memory.
     println!("{}", heavy_call(&Parallel::new().on(&cluster).pre_dispatch(128)).unwrap_err());
 }

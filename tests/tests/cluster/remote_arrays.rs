@@ -165,9 +165,9 @@ pub(crate) fn lost_arrays_are_recomputed() {
     let arrays = parallel.run((0..3).map(delayed(made))).unwrap();
     let squared = parallel.run([delayed(squares)(arrays[0].clone())]).unwrap().remove(0);
     // The value of an execution, of which nobody here has read anything.
-    let long = cluster.submit(delayed(numbers)(7)).unwrap();
-    eventually("it has ended", || long.done().then_some(()));
-    eventually("it has ended", || long.done().then_some(()));
+    let large = cluster.submit(delayed(numbers)(7)).unwrap();
+    eventually("it has ended", || large.done().then_some(()));
+    eventually("it has ended", || large.done().then_some(()));
     assert_eq!(arrays[1].slice(3..4)[0], 9);
     kill_9(dev.pid("worker-1"));
     eventually("it is gone", || (dev.workers_ready() == 0).then_some(()));
@@ -177,7 +177,7 @@ pub(crate) fn lost_arrays_are_recomputed() {
     let expected = numbers(0).iter().fold(0u64, |sum, n| sum.wrapping_add(n.wrapping_mul(*n)));
     assert_eq!(sum_of_squares, expected);
     assert!(*arrays[1] == numbers(1)[..] && *arrays[2] == numbers(2)[..]);
-    assert!(long.result().unwrap() == numbers(7));
+    assert!(large.result().unwrap() == numbers(7));
 }
 
 /// Which process has run it: another one the next time.

@@ -1,4 +1,4 @@
-//! Long values of executions stay on workers. They are random here, so that one which is computed twice shows.
+//! Large values of executions stay on workers. They are random here, so that computing one twice is detected.
 
 use std::hash::BuildHasher;
 use std::process::Command;

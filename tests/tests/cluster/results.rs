@@ -1,5 +1,4 @@
-//! Long results on a cluster of real processes: they stay with the workers that made them, and this program fetches
-//! them.
+//! Large results on a cluster of real processes: they stay with the workers that made them, and this program fetches them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -87,8 +86,7 @@ fn json(dev: &Dev, words: &[&str]) -> Value {
     serde_json::from_str(&output(dev.ask(words).arg("--json"))).unwrap()
 }
 
-/// Runs a batch whose last result is long, and calls `meanwhile` with the worker that keeps it: when all tasks have
-/// ended, and before this program has fetched it.
+/// Runs a batch whose last result is large. Calls `meanwhile` with the worker that keeps that result, after all tasks have ended and before this program has fetched it.
 ///
 /// This program takes no outcome until then, so that the leader does not send the last one.
 fn with_a_result_held_back(

@@ -137,7 +137,7 @@ fn unknown_function_and_bad_argument_give_distinct_errors() {
         rig.load(executor, 1, &unknown);
         let outcomes = rig.finish(1).await;
         assert!(matches!(cause(&outcomes[&1]), Cause::Program { .. }));
-        // As a text it would be seven bytes long, and nothing follows.
+        // Decoded as a string, this announces seven bytes, but none follow.
         let mut short = calls((7..8).map(delayed(square)));
         short.shared = calls([delayed(variable)("x".into())]).shared;
         rig.load(executor, 2, &short);

@@ -1,4 +1,4 @@
-//! Direct links: the agent fetches arguments from clients, and delivers long outcomes to them.
+//! Direct links: the agent fetches arguments from clients, and delivers large outcomes to them.
 //!
 //! Outcomes are delivered first and reported afterwards, as a stub. So the client has the bytes of every committed stub,
 //! and a worker that is lost in between costs what any lost worker costs: its tasks run again.
@@ -191,12 +191,12 @@ impl Agent {
         )
     }
 
-    /// Queues the long runs of values in `owed` for their client, and reports the rest: the leader reads errors.
+    /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, owed: Owed) {
         // Others than the client may read the outcomes of a kept batch.
         let is_for_client = || self.batches.get(&owed.batch).is_some_and(|it| !it.shared.kept);
-        let is_long = owed.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
-        let Some(link) = is_long.then(|| self.link_of(owed.batch)).flatten() else {
+        let is_large = owed.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
+        let Some(link) = is_large.then(|| self.link_of(owed.batch)).flatten() else {
             return self.report(id, owed);
         };
         let Ok(segment) = Segment::parse(owed.segment.clone()) else {

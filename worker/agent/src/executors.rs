@@ -81,7 +81,7 @@ pub(crate) struct Loaded {
     pub(crate) piece: Piece,
     /// The piece's tasks that have no outcome yet.
     pub(crate) open: RangeSet,
-    /// Expected run time when it was loaded. At most [`LONG_NS`], so that sums are exact.
+    /// Expected run time when it was loaded. At most [`EXPECTED_NS_MAX`], so that sums are exact.
     expected_ns: u64,
 }
 
@@ -108,7 +108,7 @@ struct Death<'a> {
 }
 
 /// Stands for a long or unknown run time.
-const LONG_NS: u64 = 1 << 40;
+const EXPECTED_NS_MAX: u64 = 1 << 40;
 
 /// Executors of equal kind are interchangeable.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,7 +221,7 @@ impl Executor {
         self.kind.is_exclusive() && !self.suspended.is_empty() || self.reserved_by.is_some()
     }
 
-    /// When it is stopped, if it gets no work and may be `idle` for so long.
+    /// When the executor is stopped if it gets no work, given the timeout `idle`.
     fn stops_at(&self, idle: Duration) -> Option<Instant> {
         let may_stop = self.is_spare() && !self.keeps_state();
         may_stop.then(|| if self.has_lost_job { self.since } else { self.since + idle })
@@ -233,7 +233,7 @@ impl Executor {
 
     /// Queues a piece, with its expected run time if that is known.
     pub(crate) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
-        let expected_ns = expected_ns.map_or(LONG_NS, |ns| ns.min(LONG_NS));
+        let expected_ns = expected_ns.map_or(EXPECTED_NS_MAX, |ns| ns.min(EXPECTED_NS_MAX));
         self.expected_ns += expected_ns;
         self.loads.push_back(Loaded { piece, open: RangeSet::of(piece.range), expected_ns });
     }

@@ -170,8 +170,8 @@ fn worker_splits_a_large_backlog_of_reports_and_resends_it_to_the_next_leader() 
         reports(step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: Term(2) })));
     assert!(again.len() >= 40 * MIB / BUNDLE_BYTES_MAX, "{} reports", again.len());
     assert_eq!(attempts(&again), all, "each once");
-    let long = again.iter().find(|ended| ended.iter().any(|one| one.attempt == attempt(7)));
-    assert_eq!(long.map(Vec::len), Some(1), "it goes alone");
+    let large = again.iter().find(|ended| ended.iter().any(|one| one.attempt == attempt(7)));
+    assert_eq!(large.map(Vec::len), Some(1), "it goes alone");
 
     // What is committed is owed no more, the rest to whoever leads next.
     let orders = (0..30)

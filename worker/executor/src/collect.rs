@@ -262,8 +262,8 @@ impl Collector {
         };
         let last = state.loads.remove(at).take(true);
         state.put(last);
-        let long = state.since.is_some_and(|since| since.elapsed() >= HOLD);
-        if !may_wait || long || state.ended_bytes >= FLUSH_BYTES {
+        let is_overdue = state.since.is_some_and(|since| since.elapsed() >= HOLD);
+        if !may_wait || is_overdue || state.ended_bytes >= FLUSH_BYTES {
             state.send();
         } else if !state.loads.is_empty() {
             self.flush_later(&mut state, Urgency::Soon);

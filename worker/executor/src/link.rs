@@ -25,7 +25,7 @@ const READ_BYTES: usize = 16 << 10;
 /// Reads up to this size are copied. Otherwise each outcome that a task keeps would pin a whole buffer.
 const SHORT_BYTES: usize = 1 << 10;
 
-/// Room for a few flushes of long outcomes. The default is less than one, so each would stop the tasks until the worker reads it.
+/// The socket buffer holds a few flushes of large outcomes. The default holds less than one, so each flush would stop the tasks until the worker reads it.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
 
 /// A connection to the worker, after the handshake.

@@ -20,8 +20,7 @@ const RECOUNT_MS: i64 = 2000;
 /// The kernel's counters, as of the last check.
 pub(crate) struct Subprocesses {
     checked_ms: AtomicI64,
-    /// The kernel's search for children visits every thread, and each blocked task has one. After a slow search, the count
-    /// is read first for a hundred times as long.
+    /// Until this time, the kill count is read before searching for children. That search visits every thread, and each blocked task has one. A slow search sets this a hundred times its duration ahead.
     slow_until_ms: AtomicI64,
     counts: Mutex<Counts>,
 }

@@ -1,4 +1,4 @@
-//! Blobs that tasks have produced here: long results, and arrays that they have put or written.
+//! Blobs that tasks have produced here: large results, and arrays that they have put or written.
 //!
 //! A blob stays until the leader has decided on its task's outcome, because the task's calls may need it. By then the leader
 //! has said which blobs to [keep](super::kept) for those calls. A blob that the outcome refers to stays longer, whichever task
@@ -100,8 +100,7 @@ impl Results {
 }
 
 impl Blobs {
-    /// Stores a long result: the first `bytes` bytes of a file. It stays until it is claimed or no longer needed. The leader
-    /// learns that this worker holds it.
+    /// Stores a large result: the first `bytes` bytes of a file. It stays until it is claimed or no longer needed. The leader learns that this worker holds it.
     pub(crate) fn keep(&self, of: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
         // Without seals the executor could change the bytes after they are hashed. One that runs as this user could also

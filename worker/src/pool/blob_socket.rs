@@ -1,5 +1,4 @@
-//! An executor's blob socket. Over it the executor's threads borrow data to map,
-//! and hand in long results and arrays. The worker also uses it to ask the executor to drop cached maps.
+//! An executor's blob socket. Over it the executor's threads borrow data to map, and hand in large results and arrays. The worker also uses it to ask the executor to drop cached maps.
 //!
 //! Each request (`BlobRequest`) carries its own reply socket, so one that waits for the disk or the network delays no other.
 //! The serving task ends with the executor.

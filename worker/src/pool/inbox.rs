@@ -74,7 +74,7 @@ impl Inbox {
         };
         let (head, bulk) = read_header(*header)?;
         if let missing @ 1.. = (HEADER_BYTES + head + bulk).saturating_sub(self.buffer.len()) {
-            // Growing step by step would copy a long frame several times.
+            // Growing step by step would copy a large frame several times.
             self.buffer.reserve(missing + READ_BYTES / 2);
             return Ok(None);
         }

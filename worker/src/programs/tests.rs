@@ -66,14 +66,14 @@ fn store(directory: &Path) -> Programs {
 }
 
 /// Of ten chunks.
-fn long() -> Vec<u8> {
+fn large() -> Vec<u8> {
     (0..10).flat_map(|chunk| vec![chunk; CHUNK]).collect()
 }
 
 #[tokio::test]
 async fn worker_downloads_a_program_once_and_only_its_changed_chunks_after_a_rebuild() {
     let directory = tempfile::tempdir().unwrap();
-    let mut bytes = long();
+    let mut bytes = large();
     let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;
     assert!(matches!(step, Step::Ready(id) if id == program(&bytes).id));
     assert_eq!((asked[0], asked.len()), (Piece::Manifest, 11));
@@ -88,7 +88,7 @@ async fn worker_downloads_a_program_once_and_only_its_changed_chunks_after_a_reb
 #[tokio::test]
 async fn partial_download_resumes_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
-    let bytes = &long()[..3 * CHUNK];
+    let bytes = &large()[..3 * CHUNK];
     let wanted = program(bytes);
     let mut before = store(directory.path());
     before.fetch(wanted.clone());

@@ -86,12 +86,12 @@ fn large_arguments_go_through_the_leader_if_no_worker_connects_in_time() {
 #[test]
 fn client_refuses_results_sent_directly_by_workers_while_its_buffer_is_full() {
     let (mut bench, batch) = opened(Some(0));
-    let (long, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
-    let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &long)).count();
+    let (large, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
+    let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &large)).count();
     assert_eq!(kept, 128);
-    let delivered = Action::Deliver { batch, range: one(0), segment: long.clone() };
+    let delivered = Action::Deliver { batch, range: one(0), segment: large.clone() };
     assert!(commit(&mut bench, batch, one(0)) == [delivered]);
-    assert!(deliver(&mut bench, batch, one(200), &long));
+    assert!(deliver(&mut bench, batch, one(200), &large));
 }
 
 #[test]

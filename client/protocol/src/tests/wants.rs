@@ -10,9 +10,9 @@ use super::*;
 fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
-    let long = |number| BlobRef { id: blob(number), bytes: 9 };
-    let want = |number| FromClient::WantBlob { blob: long(number), pass_on: false };
-    let wants = |number, pass_on| Event::Want { blob: long(number), pass_on };
+    let large = |number| BlobRef { id: blob(number), bytes: 9 };
+    let want = |number| FromClient::WantBlob { blob: large(number), pass_on: false };
+    let wants = |number, pass_on| Event::Want { blob: large(number), pass_on };
     assert_eq!(bench.step(wants(1, false)), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
@@ -20,7 +20,7 @@ fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     assert!(actions.contains(&Action::AskedAnew));
     assert_eq!(sent_messages(&actions), [&want(1)]);
     assert_eq!(sent_messages(&bench.step(wants(2, false))), [&want(2)]);
-    let unreached = FromClient::WantBlob { blob: long(2), pass_on: true };
+    let unreached = FromClient::WantBlob { blob: large(2), pass_on: true };
     assert_eq!(sent_messages(&bench.step(wants(2, true))), [&unreached], "and once more");
     let holders = |number| ToClient::Holders { blob: blob(number), holders: Vec::new() };
     let heard = Action::Holders { blob: blob(2), holders: Vec::new() };

@@ -1,4 +1,4 @@
-//! Outcomes that wait for long results: order, ends, bounds.
+//! Outcomes that wait for large results: their order, the ends of batches, and the limits on fetches.
 
 use allhands_common::failure::Cause;
 use allhands_common::segment::SegmentBuilder;

@@ -1,4 +1,4 @@
-//! Hands the arrays and long arguments of a detached job over to workers. This process holds each blob until workers keep it.
+//! Hands the arrays and large arguments of a detached job over to workers. This process holds each blob until workers keep it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,15 +66,14 @@ impl Persistence {
 }
 
 impl Session {
-    /// In a detached job, asks workers to keep a call's arrays (`named`) and long arguments (`long`). `held` keeps the long
-    /// arguments alive until then.
+    /// In a detached job, asks workers to keep a call's arrays (`named`) and large arguments (`large`). `held` keeps the large arguments alive until then.
     ///
     /// # Errors
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
     pub fn persist(
         &self,
         named: &[NamedArray],
-        (long, held): (&[BlobRef], &[KeepAlive]),
+        (large, held): (&[BlobRef], &[KeepAlive]),
     ) -> Result<(), Error> {
         if !self.purpose().opens_detached() {
             return Ok(());
@@ -83,8 +82,8 @@ impl Session {
             let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
             Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
         });
-        let long = long.iter().map(|blob| (*blob, None, held.to_vec()));
-        for (blob, replicas, held) in arrays.chain(long) {
+        let large = large.iter().map(|blob| (*blob, None, held.to_vec()));
+        for (blob, replicas, held) in arrays.chain(large) {
             let mut table = self.detached.table();
             if table.persistence.blobs.contains_key(&blob.id) {
                 continue;

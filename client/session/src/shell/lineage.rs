@@ -1,8 +1,6 @@
 //! Reruns a task from its lineage when its output was lost with the worker that kept it.
 //!
-//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It must produce the same
-//! bytes, because others may have read the first ones. The exception is an undelivered long result of a `Parallel`: it has
-//! had no reader, so any new outcome replaces the old one.
+//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It must produce the same bytes, because others may have read the first ones. The exception is an undelivered large result of a `Parallel`: it has had no reader, so any new outcome replaces the old one.
 //!
 //! ```text
 //! a caller reads it ──────────► make_again ── batch of one task ──► leader
@@ -163,7 +161,7 @@ impl Shell {
         }
     }
 
-    /// Replaces the outcome of a task whose lost long result had no reader by the outcome of its rerun.
+    /// Replaces a task's outcome by that of its rerun. This is for a lost large result that had no reader.
     fn replace(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
         let replaced = self
             .keep_named(batch, TaskRange::new(0, 1), outcome)

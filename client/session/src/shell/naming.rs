@@ -41,12 +41,12 @@ impl Shell {
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
             let maker = Maker { worker: names.worker, batch, task: task.index };
-            // The long result of an execution passes between tasks like an array.
+            // The large result of an execution passes between tasks like an array.
             let is_kept = || self.data.data_plane().is_some() && self.session.has_submitted(batch);
             // A task that gets only the result could not find the arrays in it.
-            let is_left = || self.leaves_long(batch) && names.contents.is_empty();
-            let long = result_of(&segment, row).filter(|_| is_kept() || is_left());
-            let made_any = long.is_some() || names.contents.iter().any(|(_, made)| *made);
+            let is_left = || self.leaves_large_results(batch) && names.contents.is_empty();
+            let large = result_of(&segment, row).filter(|_| is_kept() || is_left());
+            let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);
             let lineage = match made_any && !names.has_called {
                 true => self.lineage_of(task).map(Arc::new),
                 false => None,
@@ -58,9 +58,9 @@ impl Shell {
                 }
             }
             // If the limit of handles is reached, the worker still keeps the result as long as the execution exists.
-            let long = long.map(|long| long.content());
+            let large = large.map(|large| large.content());
             let kept =
-                long.map(|long| self.keep_one(long, true, maker, lineage.as_ref(), &mut keeps));
+                large.map(|large| self.keep_one(large, true, maker, lineage.as_ref(), &mut keeps));
             named.extend(kept.and_then(Result::ok).flatten());
         }
         if !keeps.is_empty() {
@@ -124,10 +124,10 @@ impl Shell {
         )))))
     }
 
-    /// Whether the caller of `batch` takes its long results as arrays.
-    pub(super) fn leaves_long(&self, batch: BatchId) -> bool {
+    /// Whether the caller of `batch` leaves its large results on workers, and handles them as arrays.
+    pub(super) fn leaves_large_results(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
-        matches!(opened, Some(Opened::Call(call)) if call.outbox.inbox.leaves_long())
+        matches!(opened, Some(Opened::Call(call)) if call.outbox.inbox.leaves_large_on_workers())
     }
 
     /// How many workers keep the arrays that a task has left.

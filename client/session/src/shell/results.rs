@@ -1,4 +1,4 @@
-//! Delivers outcomes to callers. Outcomes with long results wait until those are fetched.
+//! Delivers outcomes to callers. Outcomes with large results wait until those are fetched.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -50,7 +50,7 @@ impl Shell {
         self.arrive(Arrival::Outcomes { batch, range, segment, named });
     }
 
-    /// Passes outcomes to whoever reads their batch, once their long results are here.
+    /// Passes outcomes to the reader of their batch, once their large results are fetched.
     pub(super) fn pass_on(
         &mut self,
         batch: BatchId,
@@ -67,8 +67,8 @@ impl Shell {
             return self.session.detached.came(batch, range, segment, named);
         }
         let mut names = Outcomes::names(&segment);
-        if self.leaves_long(batch) {
-            names.retain(|long| !named.iter().any(|left| left.content() == long.content()));
+        if self.leaves_large_results(batch) {
+            names.retain(|large| !named.iter().any(|left| left.content() == large.content()));
         }
         if !names.is_empty() {
             self.naming.insert(batch);
@@ -115,7 +115,7 @@ impl Shell {
         }
     }
 
-    /// Whether outcomes or promises wait for this long result.
+    /// Whether outcomes or promises wait for this large result.
     pub(super) fn is_awaited(&self, blob: &BlobId) -> bool {
         self.deliveries.awaits(blob) || self.session.submits_fetch(blob)
     }

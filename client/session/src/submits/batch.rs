@@ -24,8 +24,7 @@ use bytes::Bytes;
 
 use super::unobserved::{Unobserved, root_of};
 
-/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another
-/// would leave hundreds of long results in the cluster.
+/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another would leave hundreds of large results in the cluster.
 const RESULT_BYTES_MAX: u64 = 4 << 20;
 
 /// A longer outcome is not copied out of its segment, and keeps the segment alive.
@@ -60,7 +59,7 @@ pub(super) struct Submitted {
     /// The same for each task.
     alive_by_task: Vec<u32>,
     /// The bytes that each task has left on workers, until its last promise is dropped.
-    long: BTreeMap<u32, u64>,
+    bytes_on_workers: BTreeMap<u32, u64>,
     /// Calls may join it.
     pub(super) is_open: bool,
     /// The loop was told that no execution of the batch is left.
@@ -89,7 +88,7 @@ pub(super) struct Committed {
 #[derive(Debug, Default)]
 pub(super) struct Settlements {
     pub(super) settled: Vec<(Arc<Promise>, Settled)>,
-    /// An event for each long value that has no promise left.
+    /// An event for each large value that has no promise left.
     pub(super) dropped: Vec<Event>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     same: Vec<Arc<Promise>>,
@@ -157,15 +156,15 @@ impl Submitted {
             early: RangeSet::new(),
             alive: 0,
             alive_by_task: Vec::new(),
-            long: BTreeMap::new(),
+            bytes_on_workers: BTreeMap::new(),
             is_open: true,
             is_released: false,
             is_over: false,
         }
     }
 
-    /// Whether its results are so long that no call may join it.
-    pub(super) const fn has_long_results(&self) -> bool {
+    /// Whether the batch's results have reached [`RESULT_BYTES_MAX`], so that no more calls may join it.
+    pub(super) const fn has_large_results(&self) -> bool {
         self.result_bytes >= RESULT_BYTES_MAX
     }
 
@@ -194,7 +193,7 @@ impl Submitted {
         self.alive_by_task.get_mut(index as usize).into_iter().for_each(|alive| *alive += 1);
     }
 
-    /// Counts a promise as dropped. Returns the event that frees the task's long value, if that was the last one.
+    /// Counts a promise as dropped. Returns the event that frees the task's large value, if that was its last promise.
     pub(super) fn remove_promise(&mut self, task: TaskId) -> Option<Event> {
         self.alive -= 1;
         let alive = self.alive_by_task.get_mut(task.index as usize)?;
@@ -204,7 +203,7 @@ impl Submitted {
 
     fn drop_if_unheld(&mut self, task: TaskId) -> Option<Event> {
         self.alive_by_task.get(task.index as usize).filter(|alive| **alive == 0)?;
-        self.long.remove(&task.index).map(|bytes| Event::DropValue { task, bytes })
+        self.bytes_on_workers.remove(&task.index).map(|bytes| Event::DropValue { task, bytes })
     }
 
     /// Records that the first `tasks` tasks are committed.
@@ -272,9 +271,9 @@ impl Submitted {
     ) -> Settlements {
         self.ended += range.len();
         self.early.remove(range);
-        let long = named(segment).map(|(_, result)| result.bytes);
-        let long = long.chain(arrays.iter().map(|array| array.content().bytes()));
-        self.result_bytes += segment.bytes().len() as u64 + long.sum::<u64>();
+        let large = named(segment).map(|(_, result)| result.bytes);
+        let large = large.chain(arrays.iter().map(|array| array.content().bytes()));
+        self.result_bytes += segment.bytes().len() as u64 + large.sum::<u64>();
         self.settled.insert(range);
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
         let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
@@ -285,7 +284,7 @@ impl Submitted {
             came.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
             let (bytes, arrays) = left_on_workers(segment, row, &arrays);
             if bytes > 0 {
-                self.long.insert(task, bytes);
+                self.bytes_on_workers.insert(task, bytes);
                 came.dropped.extend(self.drop_if_unheld(TaskId { batch: id, index: task }));
             }
             let at = task.checked_sub(self.first).map(|at| at as usize);
@@ -340,8 +339,7 @@ impl Submitted {
     }
 }
 
-/// How many bytes the task of `row` has left on workers, and the `arrays` that its value needs. With those of the other rows, a
-/// short result would keep its neighbours' long ones alive.
+/// Returns how many bytes the task of `row` has left on workers, and which of the `arrays` its value needs. If it held all of them, a small result would keep its neighbours' large ones alive.
 fn left_on_workers(
     segment: &Segment,
     row: u32,
@@ -363,7 +361,7 @@ fn left_on_workers(
     }
 }
 
-/// Copies `string` out of `segment`. A long string shares the segment's buffer instead.
+/// Copies `string` out of `segment`. A string above [`COPIED_BYTES_MAX`] shares the segment's buffer instead.
 pub(crate) fn string_of(segment: &Segment, string: &[u8]) -> Bytes {
     match string.len() <= COPIED_BYTES_MAX {
         true => Bytes::copy_from_slice(string),

@@ -1,12 +1,11 @@
-//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks. Also long results, which
-//! are fetched when their value is needed. Each is requested once, however many promises wait for it.
+//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks. Also large results, which are fetched when their value is needed. Each is requested once, however many promises wait for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::Fetched;
-use allhands_calls::promise::{Long, Outcome, Promise, Settled, outcome_of};
+use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, outcome_of};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::end::End;
@@ -92,12 +91,12 @@ impl Session {
         }
     }
 
-    /// Fetches the long result `reference` into `promise`.
-    pub fn fetch_long(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
+    /// Fetches the large result `reference` into `promise`.
+    pub fn fetch_large(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
         let Some(data_plane) = data.data_plane() else {
             let gone = "the worker that ran the task no longer has its result";
-            let here = data.result(&reference.id).map(|blob| Long::Here(blob, None));
-            return promise.put_long(here.ok_or_else(|| gone.into()));
+            let here = data.result(&reference.id).map(|blob| FetchedValue::Here(blob, None));
+            return promise.put_large(here.ok_or_else(|| gone.into()));
         };
         let mut table = self.submits.table();
         let waiting = table.fetching.entry(reference.id).or_default();
@@ -110,7 +109,7 @@ impl Session {
         }
     }
 
-    /// Whether a promise waits for this long result.
+    /// Whether a promise waits for this large result.
     pub(crate) fn submits_fetch(&self, blob: &BlobId) -> bool {
         self.submits.table().fetching.contains_key(blob)
     }
@@ -119,8 +118,8 @@ impl Session {
     pub(crate) fn submits_fetched(&self, blob: BlobId, result: &FetchedResult) {
         let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {
-            promise.put_long(result.clone().and_then(|received| match received.blob().cloned() {
-                Some(blob) => Ok(Long::Here(blob, Some(received))),
+            promise.put_large(result.clone().and_then(|received| match received.blob().cloned() {
+                Some(blob) => Ok(FetchedValue::Here(blob, Some(received))),
                 None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
             }));
         }

@@ -102,7 +102,7 @@ impl Table {
         let OpenBatch { id, writer, appends, .. } = &self.open[at];
         let is_full = *appends >= APPENDS_MAX
             || writer.tasks() >= TASKS_MAX
-            || self.batches.get(id).is_some_and(Submitted::has_long_results);
+            || self.batches.get(id).is_some_and(Submitted::has_large_results);
         if is_full {
             self.seal(at);
         }

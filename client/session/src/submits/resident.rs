@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
-use allhands_calls::promise::{Long, Promise, Settled};
+use allhands_calls::promise::{FetchedValue, Promise, Settled};
 use allhands_common::id::TaskId;
 use allhands_common::resident::{Resident, ValueId};
 use allhands_protocol::Event;
@@ -92,7 +92,7 @@ impl Session {
         let missing = table.unfetched.0.remove(&id.task);
         drop(table);
         for promise in missing.iter().flat_map(|it| &it.promises).filter_map(Weak::upgrade) {
-            promise.put_long(value.clone().map(Long::Bytes));
+            promise.put_large(value.clone().map(FetchedValue::Bytes));
         }
         self.submits.ended.notify_all();
     }

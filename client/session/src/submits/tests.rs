@@ -177,12 +177,12 @@ fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cach
 #[test]
 fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
     let session = session();
-    let long = vec![0; 1 << 20];
+    let large = vec![0; 1 << 20];
     let theirs = Arc::clone(&session);
     let (sent, given) = std::sync::mpsc::channel();
     let caller = std::thread::spawn(move || {
         for _ in 0..40 {
-            let promise = submit_with(&theirs, "long", &long, &[]).unwrap();
+            let promise = submit_with(&theirs, "long", &large, &[]).unwrap();
             sent.send(promise).unwrap();
         }
     });

@@ -34,7 +34,7 @@ pub(super) struct Flow {
     stop_after: Option<u32>,
 }
 
-/// A result that was read: its index, its handle if it is long, and its weight in bytes.
+/// A result that was read: its index, its handle if it is large, and its weight in bytes.
 type Read = (usize, Option<Box<Long>>, usize);
 
 impl Flow {
@@ -47,7 +47,7 @@ impl Flow {
     ) -> Result<Self> {
         let plan = Plan { options, stop_after: None, errors_count: false, shared };
         let (cluster, calls) = (OnCluster::open(plan, false)?, Intake::new(source, false));
-        cluster.run.outcomes.run.inbox.leave_long(true);
+        cluster.run.outcomes.run.inbox.leave_large_on_workers(true);
         let display = options.display(calls.left(source));
         let merged = Merged::new(pass_on, &cluster.run.outcomes.run, options);
         Ok(Self { cluster: Some(cluster), calls, merged, display, stop_after })
@@ -65,21 +65,21 @@ impl Flow {
         decoder: Decoder<R>,
     ) -> Result<Option<(usize, Piece<R>, usize)>> {
         let (read, value) = decoder.lend(|decode| self.read(source, decode));
-        Ok(read?.map(|(index, long, bytes)| {
-            let piece = long.map(Piece::Long).or_else(|| value.map(Piece::Value));
+        Ok(read?.map(|(index, large, bytes)| {
+            let piece = large.map(Piece::Long).or_else(|| value.map(Piece::Value));
             (index, piece.expect("an outcome without an error has a value"), bytes)
         }))
     }
 
-    /// Gives the next result to `decode`, unless it is long. After a failure, it reads on until the limit of failures.
+    /// Gives the next result to `decode`, unless it is large. After a failure, reading continues until the limit of failures is reached.
     fn read(&mut self, source: &mut dyn Source, decode: Decode<'_>) -> Result<Option<Read>> {
         let Some(cluster) = &mut self.cluster else { return Ok(None) };
         let (mut first, mut failures) = (None, 0);
         loop {
-            let (mut long, mut weight) = (None, 0);
+            let (mut large, mut weight) = (None, 0);
             let read = &mut |run: &Run, arrived: &Arrived, row, index| {
-                long = left(arrived, row).map(Ok);
-                if long.is_some() {
+                large = left(arrived, row).map(Ok);
+                if large.is_some() {
                     return Ok(());
                 }
                 run.read(arrived, row, index, &mut |codec, bytes| {
@@ -88,7 +88,7 @@ impl Flow {
                         && run.backend.is_task()
                         && !has_arrays(arrived, row)
                     {
-                        long = Some(put(bytes).map(|bytes| Long { codec: codec.byte(), bytes }));
+                        large = Some(put(bytes).map(|bytes| Long { codec: codec.byte(), bytes }));
                         return Ok(());
                     }
                     decode(codec, bytes)
@@ -101,9 +101,9 @@ impl Flow {
                 }
                 Poll::Ready(Some((_, Ok(())))) if first.is_some() => {}
                 Poll::Ready(Some((index, Ok(())))) => {
-                    let long = long.transpose()?.map(Box::new);
-                    let weight = long.as_ref().map_or(weight, |it| it.bytes.len() / STORED_SHARE);
-                    return Ok(Some((index, long, weight)));
+                    let large = large.transpose()?.map(Box::new);
+                    let weight = large.as_ref().map_or(weight, |it| it.bytes.len() / STORED_SHARE);
+                    return Ok(Some((index, large, weight)));
                 }
                 Poll::Ready(Some((_, Err(error)))) => {
                     failures += 1;
@@ -159,7 +159,7 @@ impl Flow {
     }
 }
 
-/// The long result in `row`, if it was left with its worker.
+/// The handle of the large result in `row`, if that has stayed on its worker.
 fn left(arrived: &Arrived, row: u32) -> Option<Long> {
     let mapping = arrived.outcomes.left(row)?;
     let bytes = Shared::new(Arc::clone(mapping), 0, &[mapping.content().bytes()]).ok()?;

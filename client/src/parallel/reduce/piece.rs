@@ -1,4 +1,4 @@
-//! A result between two levels of a reduction: its value or, if that is long, a handle on its bytes.
+//! A result between two levels of a reduction: its value or, if that is large, a handle on its bytes.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ impl<R: Arg> Piece<R> {
     pub(super) fn into_value(self) -> Result<R> {
         match self {
             Self::Value(value) => Ok(value),
-            Self::Long(long) => long.read()?.map_err(undecodable),
+            Self::Long(stored) => stored.read()?.map_err(undecodable),
         }
     }
 }

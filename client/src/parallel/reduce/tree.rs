@@ -202,7 +202,7 @@ impl Tree {
         let flow =
             Flow::open(&self.options, self.shared.clone(), self.stop_after, source, pass_on)?;
         let options = &mut self.options;
-        // A named run has a session of its own, and its long results belong to that.
+        // A named run has its own session, which owns its large results.
         options.cluster = flow.cluster().cloned();
         options.resume = None;
         options.pre_dispatch = None;

@@ -170,7 +170,7 @@ fn parallel_calls_with_one_task_each_are_combined_into_shared_batches() {
     assert_eq!(tasks, 5004);
     let ends_with = |spec: &BatchSpec, what: &str| spec.functions[0].label.ends_with(what);
     let of = |what: &str| opened.iter().filter(|(spec, _)| ends_with(spec, what)).count();
-    // A batch that is long enough is followed by another.
+    // When a batch has reached its limit of tasks, another one is opened.
     assert!(of("square") < 50, "{} batches for 5001 calls", of("square"));
     assert!(of("cube") == 1 && of("fails_at_three") <= 1 + pauses);
 }

@@ -93,7 +93,7 @@ pub(super) fn of(
     Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
-/// Hashes an array that is given as little-endian bytes, in place. A long one is hashed by several threads.
+/// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several threads.
 pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
     let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK)];
     let threads = match chunks.len() {

@@ -127,7 +127,7 @@ struct Walk<'a> {
 #[derive(Debug, PartialEq)]
 enum Stop {
     NeedsNames,
-    /// Too deep, too long, or the type refuses the made-up values.
+    /// The walk has exceeded `DEPTH_MAX` or `STEPS_MAX`, or the type rejects the dummy values.
     GivenUp,
 }
 

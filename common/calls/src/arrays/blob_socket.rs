@@ -1,5 +1,4 @@
-//! The executor's side of its worker's blob socket. An executor borrows files to map through it, and stores long results and
-//! the arrays that tasks put or write.
+//! The executor's side of its worker's blob socket. Through it, an executor borrows files to map, and stores large results and the arrays that tasks put or write.
 //!
 //! Any thread may send a request. Each request carries its own socket for the reply.
 
@@ -110,7 +109,7 @@ pub fn deposit(task: Begun, array: &[u8]) -> Result<BlobRef, Cause> {
     hand_over(task, &[array], false)
 }
 
-/// Hands a task's long result, which consists of `pieces`, to the worker.
+/// Hands a task's large result, which consists of `pieces`, to the worker.
 ///
 /// # Errors
 /// As [`deposit`].

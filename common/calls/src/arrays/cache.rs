@@ -37,7 +37,7 @@ impl Used {
 /// Caches `mapping`, and evicts others if necessary.
 pub fn keep(mapping: &Arc<Mapping>) {
     let mut cached = CACHED.lock().unwrap_or_else(PoisonError::into_inner);
-    // The map of a removed file keeps its disk space. Only long ones are worth a system call.
+    // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system call, so only large mappings are checked.
     let is_stale =
         |cached: &mut Arc<Mapping>| cached.length() >= 1 << 20 && cached.check().is_err();
     let mut gone: Vec<_> = cached.extract_if(.., is_stale).collect();

@@ -453,7 +453,7 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
     mapping
 }
 
-/// Like [`lend`], for the encoded reference that stands for a long result.
+/// Like [`map_blob`], for the encoded reference that stands for a large result.
 pub fn lend_string(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
     let Some(reference) = BlobRef::from_bytes(reference) else {
         let message = "the reference to a stored result is malformed: this is a bug in allhands";

@@ -1,4 +1,4 @@
-//! Outcomes that name long results.
+//! Tests of outcomes that refer to large results.
 
 use allhands_common::segment::DONE;
 

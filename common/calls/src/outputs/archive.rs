@@ -14,7 +14,7 @@ use allhands_store::tree::within;
 
 use crate::arrays::mapping::Mapping;
 
-/// So much of a long archive is fetched at a time.
+/// How many bytes of a large archive are fetched at a time.
 const WINDOW_BYTES: u64 = 32 << 20;
 
 /// The longest list of entries.

@@ -190,7 +190,7 @@ pub enum PutError {
     Changed,
     /// There are more bytes than a blob may have. Trying again cannot help.
     #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
-    TooLong,
+    TooLarge,
     /// The source of the bytes failed.
     #[error("cannot read the data to be stored")]
     Source(#[source] io::Error),

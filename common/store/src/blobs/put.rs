@@ -1,8 +1,6 @@
 //! Stores whole arrays and streams. Hashing and writing are CPU-bound, so several threads do both, chunk by chunk.
 //!
-//! Bytes in memory are hashed first, because they are often here already. A stream cannot be read twice, so it is
-//! written to a temporary file while it is hashed, and renamed at the end. Each thread holds two chunks at a time, so a
-//! put takes two mebibytes of memory per thread, however long the stream is.
+//! Bytes in memory are hashed first, because the store often has them already. A stream cannot be read twice, so it is written to a temporary file while it is hashed, and renamed at the end. Each thread holds two chunks at a time, so a put takes two mebibytes of memory per thread, whatever the stream's size.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -176,7 +174,7 @@ pub(super) fn hash_chunks<T: Clone + Send>(
     })?;
     let hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
     let (ids, made) = hashed.into_iter().unzip();
-    let manifest = Manifest::new(bytes.len() as u64, ids).map_err(|_| PutError::TooLong)?;
+    let manifest = Manifest::new(bytes.len() as u64, ids).map_err(|_| PutError::TooLarge)?;
     Ok((manifest, made))
 }
 
@@ -240,7 +238,7 @@ fn take(
     let first = cursor.next;
     let end = u64::from(first) * CHUNK + (one.len() + two.len()) as u64;
     if end > BLOB_BYTES_MAX {
-        return Err(PutError::TooLong);
+        return Err(PutError::TooLarge);
     }
     incoming.reach(end)?;
     cursor.next += 2;
@@ -329,7 +327,7 @@ impl<'s> Incoming<'s> {
     /// Turns the file into a blob. If the blob exists already, completes it from the file.
     fn finish(self, chunks: Vec<ChunkId>) -> Result<Blob, PutError> {
         let bytes = self.lock().bytes;
-        let manifest = Manifest::new(bytes, chunks).map_err(|_| PutError::TooLong)?;
+        let manifest = Manifest::new(bytes, chunks).map_err(|_| PutError::TooLarge)?;
         let id = manifest.id();
         self.store.check_external(&id);
         let existing = self.store.get(&id);

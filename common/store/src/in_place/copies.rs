@@ -105,15 +105,15 @@ mod tests {
     fn temporary_array_files_are_limited_in_number_and_deleted_when_dropped() {
         let parent = tempfile::tempdir().unwrap();
         let copies = Copies::within(parent.path()).unwrap();
-        let long: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();
-        let kept = copies.put(&long).unwrap();
+        let large: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();
+        let kept = copies.put(&large).unwrap();
         let mut others: Vec<_> = (1..open_max()).map(|_| copies.put(b"abc").unwrap()).collect();
         assert!(copies.put(b"one too many").is_err());
         let gone = others.pop().unwrap().path().to_owned();
         assert!(!gone.exists());
         assert_eq!(copies.put(b"").unwrap().identity().bytes, 0);
         drop((copies, others));
-        assert!(*kept.map(0..long.len() as u64).unwrap() == *long);
+        assert!(*kept.map(0..large.len() as u64).unwrap() == *large);
         drop(kept);
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
     }

@@ -48,7 +48,7 @@ pub enum InPlaceError {
     },
     /// It is longer than a blob may be. Trying again cannot help.
     #[error("{path} is too large to transfer")]
-    TooLong {
+    TooLarge {
         path: PathBuf,
         #[source]
         source: ManifestError,

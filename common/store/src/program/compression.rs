@@ -127,9 +127,9 @@ mod tests {
     #[test]
     fn only_what_a_rebuild_has_added_is_sent_however_far_it_moves_the_rest() {
         let short = noise(1, 5 * CHUNK + 17);
-        let long = [&short[..1000], &noise(2, 3 * CHUNK), &short[1000..]].concat();
-        assert!(sent(&long, Some(&short)) < 3 * CHUNK + 10_000);
-        assert!(sent(&short, Some(&long)) < 10_000);
+        let large = [&short[..1000], &noise(2, 3 * CHUNK), &short[1000..]].concat();
+        assert!(sent(&large, Some(&short)) < 3 * CHUNK + 10_000);
+        assert!(sent(&short, Some(&large)) < 10_000);
     }
 
     #[test]

@@ -67,7 +67,7 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
     assert!(matches!(begin(b"?", u64::MAX), Err(AssemblyError::OtherManifest)));
     list.clear();
     codec::encode(&manifest, &mut list).unwrap();
-    assert!(matches!(begin(&list, 9), Err(AssemblyError::TooLong { bytes_max: 9, .. })));
+    assert!(matches!(begin(&list, 9), Err(AssemblyError::TooLarge { bytes_max: 9, .. })));
     let assembly = begin(&list, u64::MAX).unwrap();
     let second = Bytes::copy_from_slice(&bytes[CHUNK..2 * CHUNK]);
     for chunk in [0, 3] {

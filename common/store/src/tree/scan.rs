@@ -79,7 +79,7 @@ impl Entry {
         XxHash3_64::oneshot(self.file.path.as_encoded_bytes()) % (PACK_BYTES / 2) < self.file.bytes
     }
 
-    /// How long another write could leave the file's times as they are. Some file systems count whole seconds.
+    /// The time during which another write could still leave the file's timestamps unchanged. Some file systems count whole seconds.
     fn unsettled(&self, now: Duration) -> Duration {
         let tick = Duration::from_millis(if self.changed.1 == 0 { 1020 } else { 20 });
         let changed = Duration::new(self.changed.0.max(0) as u64, self.changed.1 as u32);

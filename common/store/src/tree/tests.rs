@@ -86,8 +86,8 @@ fn new_packs(before: &Scan, after: &Scan) -> usize {
 #[test]
 fn copied_directory_tree_has_all_files_and_symlinks_and_is_read_only() {
     let rig = Rig::new(1 << 30);
-    let long: Vec<u8> = (0..3u32 << 19).map(|number| (number % 251) as u8).collect();
-    rig.write("data/long", &long);
+    let large: Vec<u8> = (0..3u32 << 19).map(|number| (number % 251) as u8).collect();
+    rig.write("data/long", &large);
     rig.write("data/deep/empty", "");
     rig.write("elsewhere/tool", "#!/bin/sh");
     fs::set_permissions(rig.own.join("elsewhere/tool"), fs::Permissions::from_mode(0o700)).unwrap();
@@ -95,7 +95,7 @@ fn copied_directory_tree_has_all_files_and_symlinks_and_is_read_only() {
     symlink("loop", rig.own.join("data/loop")).unwrap();
     let tree = rig.bring(&rig.scan(&["data"], Kind::Own)).unwrap();
     fs::remove_dir_all(&rig.own).unwrap();
-    assert_eq!(fs::read(rig.path_in(&tree, "data/long")).unwrap(), long);
+    assert_eq!(fs::read(rig.path_in(&tree, "data/long")).unwrap(), large);
     assert_eq!(fs::read(rig.path_in(&tree, "data/tool")).unwrap(), b"#!/bin/sh");
     let modes = ["data", "data/deep/empty", "data/tool"].map(|one| mode(&rig.path_in(&tree, one)));
     assert_eq!(modes, [0o555, 0o444, 0o555]);

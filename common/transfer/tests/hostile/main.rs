@@ -37,16 +37,16 @@ fn huge() -> Vec<u8> {
 
 /// What is hostile whatever the kind is.
 fn attacks(kind: Kind, wrong: Kind) -> Vec<Attack> {
-    let mut long_head = frame(kind, &[], 0);
-    long_head[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
-    let mut long_bulk = frame(kind, &[], 0);
-    long_bulk[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
+    let mut large_head = frame(kind, &[], 0);
+    large_head[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
+    let mut large_bulk = frame(kind, &[], 0);
+    large_bulk[12..16].copy_from_slice(&u32::MAX.to_le_bytes());
     vec![
         Attack { name: "noise", bytes: noise(1).take(4_000).collect(), told: "" },
         Attack { name: "noise in a frame", bytes: frame(kind, &[0xff; 99], 0), told: "" },
         Attack { name: "no message", bytes: frame(kind, &[], 0), told: "" },
-        Attack { name: "a head of 4 GiB", bytes: long_head, told: "4294967295 bytes long" },
-        Attack { name: "a bulk of 4 GiB", bytes: long_bulk, told: "4294967295 bytes long" },
+        Attack { name: "a head of 4 GiB", bytes: large_head, told: "4294967295 bytes long" },
+        Attack { name: "a bulk of 4 GiB", bytes: large_bulk, told: "4294967295 bytes long" },
         Attack { name: "another role's", bytes: frame(wrong, &[], 0), told: "a frame of kind" },
     ]
 }

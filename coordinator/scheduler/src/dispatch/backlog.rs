@@ -55,7 +55,7 @@ pub(super) struct Backlog {
 pub(super) struct ActiveBatch {
     /// Tasks that may be assigned now.
     pub(super) pending: RangeSet,
-    /// Unassigned tasks that use long values. They go first, so that those values can go before new ones are made.
+    /// Unassigned tasks that use large values. They run first, so that those values can be freed before new ones are made.
     pub(super) consumers: RangeSet,
     /// Since when tasks have waited for a worker with their data, although another worker could take them.
     pub(super) waits_since: Option<Instant>,
@@ -85,7 +85,7 @@ pub(super) struct ActiveBatch {
     pub(super) tries: Tries,
     /// Its position in the queue, while it is queued.
     position: Option<QueuePosition>,
-    /// Its long results that are still on workers.
+    /// The batch's large results that are still on workers.
     pub(super) unfetched: Unfetched,
 }
 

@@ -1,8 +1,6 @@
 //! The leader's directory of blobs, through which workers find chunks.
 //!
-//! The directory is soft state. Workers report their stores when they register and on each change. Clients repeat their
-//! offers after each attach. Nodes that lack chunks ask each new leader again. Sessions ask too, for long results, which
-//! stay on the worker that computed them.
+//! The directory is soft state. Workers report their stores when they register and on each change. Clients repeat their offers after each attach. Nodes that lack chunks ask each new leader again. Sessions ask too, for large results, which stay on the worker that computed them.
 //!
 //! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that has asked is listed for later requesters, because it will have chunks soon. If a complete holder exists, one is always listed: all partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
 

@@ -210,7 +210,7 @@ impl Clients {
         let lease = self.lease_of(state, &session);
         let next = match Silence::of(client.last_heard + lease, at, now, lease) {
             Silence::Until(then) => then,
-            Silence::TooLong => {
+            Silence::TimedOut => {
                 out.push(Action::Propose(Command::CloseSession { session }));
                 now + lease
             }

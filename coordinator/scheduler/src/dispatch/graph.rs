@@ -410,10 +410,10 @@ impl TaskHandler<'_> {
         }
     }
 
-    /// Lets a task whose dependencies are met go first, if it uses long values.
+    /// Gives priority to a task whose dependencies are met, if it uses large values.
     fn note_consumer(&mut self, TaskId { batch: id, index }: TaskId) {
         if let Some(batch) = self.state.batches.get(&id)
-            && self.state.long_inputs(batch, index).next().is_some()
+            && self.state.large_inputs(batch, index).next().is_some()
             && let Some(active) = self.backlog.activate(self.workers, self.state, id)
             && active.pending.contains(index)
         {

@@ -31,7 +31,7 @@ pub(super) enum Timer {
     Job(JobId),
     /// A batch has a deadline, a queue timeout, or a task to be tried again.
     Batch(BatchId),
-    /// Work may have waited long enough for a worker that can hold it.
+    /// The grace period of a class that no worker can run may be over.
     Class(ClassId),
     /// A worker is idle while others may have too much.
     Balance,
@@ -114,7 +114,7 @@ impl Timers {
 pub(super) enum Silence {
     /// Check again at this time.
     Until(Instant),
-    TooLong,
+    TimedOut,
 }
 
 impl Silence {
@@ -126,7 +126,7 @@ impl Silence {
         } else if at <= ends && now > at + PUNCTUAL {
             Self::Until(now + allowed)
         } else {
-            Self::TooLong
+            Self::TimedOut
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The leader's care of long values. It passes none of their bytes while all is well.
+//! The leader's tracking of large values. Their bytes pass through it only when something has gone wrong.
 //!
 //! There is one remedy for everything that can go wrong with a [resident](allhands_common::resident) value: a replica sends it to
 //! the leader, and the log stores it. That happens when the other replica is gone, when either drains, and when a reader
@@ -21,7 +21,7 @@ use super::timers::{Timer, Timers};
 use super::workers::Workers;
 use crate::action::{Action, Requester};
 use crate::command::Command;
-use crate::state::{LongValue, Place, State};
+use crate::state::{LargeValue, Place, State};
 
 /// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight can hold.
 const STORING_BYTES_MAX: usize = 16 << 20;
@@ -39,7 +39,7 @@ pub(super) struct Values {
     lacking: BTreeSet<(TaskId, Replica)>,
     /// Who waits for a value to be stored.
     readers: BTreeMap<ValueId, SortedSet<Requester>>,
-    /// The workers that have fetched a long value for their tasks.
+    /// The workers that have fetched a large value for their tasks.
     fetched_by: BTreeMap<TaskId, SortedSet<WorkerId>>,
     /// Whether [`Self::tend`] may find something to do.
     is_due: bool,
@@ -96,22 +96,22 @@ impl Values {
         }
     }
 
-    /// The workers that have the long value of `task`, or soon will.
+    /// The workers that have the large value of `task`, or soon will.
     pub(super) fn holders(
         &self,
         task: TaskId,
-        value: &LongValue,
+        value: &LargeValue,
     ) -> impl Iterator<Item = WorkerId> {
         value.place.workers().chain(self.fetched_by.get(&task).into_iter().flatten().copied())
     }
 
-    pub(super) fn has(&self, worker: WorkerId, task: TaskId, value: &LongValue) -> bool {
+    pub(super) fn has(&self, worker: WorkerId, task: TaskId, value: &LargeValue) -> bool {
         value.place.workers().any(|it| it == worker)
             || self.fetched_by.get(&task).is_some_and(|all| all.contains(&worker))
     }
 
     /// Notes that a worker is given a task that needs this value.
-    pub(super) fn note_use(&mut self, worker: WorkerId, task: TaskId, value: &LongValue) {
+    pub(super) fn note_use(&mut self, worker: WorkerId, task: TaskId, value: &LargeValue) {
         if !self.has(worker, task, value) {
             self.fetched_by.entry(task).or_default().insert(worker);
         }
@@ -218,7 +218,7 @@ impl Values {
             })
         };
         self.readers.retain(|&id, readers| {
-            let segment = match state.long_value(id.task).map(|value| value.place) {
+            let segment = match state.large_value(id.task).map(|value| value.place) {
                 Some(Place::Resident(it)) if it.id == id && may_come(it) => return true,
                 Some(Place::Stored(stored, segment)) if stored == id => Some(segment),
                 Some(_) | None => None,

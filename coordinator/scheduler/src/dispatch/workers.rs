@@ -161,7 +161,7 @@ impl Worker {
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
     }
 
-    /// The load at which a worker takes no more short, or no more long ranges.
+    /// The load at which a worker takes no more ranges. It is higher for `short` ones.
     pub(super) const fn full_load(short: bool) -> u32 {
         ALL_SLOTS * if short { SHORT_PREFILL } else { PREFILL }
     }

@@ -1,4 +1,4 @@
-//! Blobs that a detached job needs: the inputs of its calls, its long results, and arrays that results hold handles on.
+//! Blobs that a detached job needs: the inputs of its calls, its large results, and arrays that results hold handles on.
 //!
 //! No program keeps these blobs, so workers do. The list is in the replicated state because a new leader must know it. Inputs
 //! are needed as long as calls can still run, and results as long as their batch exists.

@@ -1,4 +1,4 @@
-//! The long values of executions: where each is, and who still uses it.
+//! The large values of executions: where each is, and who still uses it.
 //!
 //! A batch stays as long as any of its tasks is named, but a long value goes with its own last user: the program's handle, or an
 //! unfinished task. So a pipeline needs room only for the values that are under way.
@@ -26,8 +26,8 @@ use crate::Effect;
 pub(super) struct Values {
     /// When it began. Outcomes may name the tasks of older batches without its knowledge.
     since: ClusterTime,
-    long: BTreeMap<TaskId, LongValue>,
-    /// How often unfinished tasks and [`LongValue::inputs`] name each task.
+    by_task: BTreeMap<TaskId, LargeValue>,
+    /// The number of references to each task, from unfinished tasks and from [`LargeValue::inputs`].
     users: BTreeMap<TaskId, u32>,
     /// The tasks that outcomes name. Their values stay as long as their batch.
     returned: BTreeSet<TaskId>,
@@ -35,7 +35,7 @@ pub(super) struct Values {
 
 /// An outcome whose bytes are not in its segment.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LongValue {
+pub struct LargeValue {
     pub bytes: u64,
     pub place: Place,
     /// Whether the program has dropped its handles.
@@ -44,7 +44,7 @@ pub struct LongValue {
     inputs: Vec<TaskId>,
 }
 
-/// Where the bytes of a [`LongValue`] are.
+/// Where the bytes of a [`LargeValue`] are.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Place {
     Resident(Resident),
@@ -73,8 +73,8 @@ impl Place {
     }
 }
 
-/// The rows of a segment whose outcomes have long values, with the length and the place of each.
-pub(crate) fn long_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, Place)> {
+/// The rows of a segment whose outcomes are large values, with the length and the location of each.
+pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, Place)> {
     let residents = outcomes.runs().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
     let rows = residents.chain(outcomes.naming()).flat_map(|rows| rows.start..rows.end);
     rows.filter_map(|row| {
@@ -109,7 +109,7 @@ impl Values {
     }
 
     fn remove_if_unused(&mut self, task: TaskId, out: &mut Vec<Effect>) {
-        let is_dropped = self.long.get(&task).is_some_and(|value| value.is_dropped);
+        let is_dropped = self.by_task.get(&task).is_some_and(|value| value.is_dropped);
         let is_used =
             self.users.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
         if is_dropped && !is_used && !self.returned.contains(&task) {
@@ -119,7 +119,7 @@ impl Values {
 
     /// Recurses only once, because a dropped value has no inputs.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
-        let Some(LongValue { place, inputs, .. }) = self.long.remove(&task) else { return };
+        let Some(LargeValue { place, inputs, .. }) = self.by_task.remove(&task) else { return };
         if let Place::Stored(_, segment) = place {
             out.push(Effect::Drop { segment });
         }
@@ -128,7 +128,7 @@ impl Values {
     }
 
     fn among(&self, batch: BatchId, tasks: TaskRange) -> Vec<TaskId> {
-        self.long.range(ids(batch, tasks)).map(|(task, _)| *task).collect()
+        self.by_task.range(ids(batch, tasks)).map(|(task, _)| *task).collect()
     }
 
     /// Removes the values of a batch that leaves the state.
@@ -145,53 +145,53 @@ impl State {
         self.values.is_some()
     }
 
-    fn has_long_values(&self) -> bool {
-        self.values.as_ref().is_some_and(|values| !values.long.is_empty())
+    fn has_large_values(&self) -> bool {
+        self.values.as_ref().is_some_and(|values| !values.by_task.is_empty())
     }
 
-    pub fn long_value(&self, task: TaskId) -> Option<&LongValue> {
-        self.values.as_ref()?.long.get(&task)
+    pub fn large_value(&self, task: TaskId) -> Option<&LargeValue> {
+        self.values.as_ref()?.by_task.get(&task)
     }
 
-    /// Where all long values are.
+    /// The locations of all large values.
     pub fn places(&self) -> impl Iterator<Item = &Place> {
-        self.values.iter().flat_map(|values| values.long.values()).map(|value| &value.place)
+        self.values.iter().flat_map(|values| values.by_task.values()).map(|value| &value.place)
     }
 
-    /// The long values of the tasks that a task waits for, with those tasks.
-    pub fn long_inputs<'a>(
+    /// The large values that a task depends on, each with the task that produced it.
+    pub fn large_inputs<'a>(
         &'a self,
         batch: &'a Batch,
         index: u32,
-    ) -> impl Iterator<Item = (TaskId, &'a LongValue)> {
-        let links = batch.links().filter(|_| self.has_long_values());
+    ) -> impl Iterator<Item = (TaskId, &'a LargeValue)> {
+        let links = batch.links().filter(|_| self.has_large_values());
         let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
         let inputs = named.filter(|(_, need)| need.waits()).map(|(on, _)| self.follow(*on).0);
-        inputs.filter_map(|task| Some((task, self.long_value(task)?)))
+        inputs.filter_map(|task| Some((task, self.large_value(task)?)))
     }
 
-    fn long_values_of(&self, batch: BatchId, tasks: TaskRange) -> impl Iterator<Item = &LongValue> {
+    fn large_values_of(&self, batch: BatchId, tasks: TaskRange) -> impl Iterator<Item = &LargeValue> {
         self.values
             .iter()
-            .flat_map(move |values| values.long.range(ids(batch, tasks)))
+            .flat_map(move |values| values.by_task.range(ids(batch, tasks)))
             .map(|(_, value)| value)
     }
 
     /// The bytes for which the `RESIDENT` outcomes of these tasks stand.
     pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
         let residents =
-            self.long_values_of(batch, tasks).filter(|it| !matches!(it.place, Place::Blobs(_)));
+            self.large_values_of(batch, tasks).filter(|it| !matches!(it.place, Place::Blobs(_)));
         residents.map(|value| value.bytes as usize).sum()
     }
 
     /// The value of a task, while it is resident.
     pub(crate) fn resident(&self, task: TaskId) -> Option<Resident> {
-        self.long_value(task)?.place.resident()
+        self.large_value(task)?.place.resident()
     }
 
     /// The resident values that readers of a batch get: its own, and those of the executions that it has returned.
     pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = Resident> {
-        let own = self.long_values_of(batch, TaskRange::new(0, u32::MAX));
+        let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
         let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
         // A shrunk call has one task, and no links.
         let forwarding = links.flat_map(|links| links.forwards.keys().copied()).chain([0]);
@@ -218,7 +218,7 @@ impl State {
         self.values = Some(values);
     }
 
-    /// Records the long values of the tasks `accepted`, and the executions that they have returned. `first` is the task of row 0.
+    /// Records the large values of the `accepted` tasks, and the executions that they have returned. `first` is the task of row 0.
     pub(super) fn note_values(
         &mut self,
         first: TaskId,
@@ -233,7 +233,7 @@ impl State {
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
         values.returned.extend(returned.map(|it| it.on).filter(is_of_program));
         let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.kept) else { return };
-        for (row, bytes, place) in long_values(outcomes) {
+        for (row, bytes, place) in large_values(outcomes) {
             let task = TaskId { index: first.index + row, ..first };
             let mut inputs = Vec::new();
             match place {
@@ -246,7 +246,7 @@ impl State {
                 }
             }
             inputs.iter().for_each(|input| values.add_user(*input));
-            values.long.insert(task, LongValue { bytes, place, is_dropped: false, inputs });
+            values.by_task.insert(task, LargeValue { bytes, place, is_dropped: false, inputs });
         }
     }
 
@@ -259,7 +259,7 @@ impl State {
             return;
         }
         for task in tasks.iter().flat_map(|tasks| values.among(id, *tasks)).collect::<Vec<_>>() {
-            let Some(value) = values.long.get_mut(&task) else { continue };
+            let Some(value) = values.by_task.get_mut(&task) else { continue };
             value.is_dropped = true;
             core::mem::take(&mut value.inputs)
                 .into_iter()
@@ -271,11 +271,11 @@ impl State {
     /// Stores a resident value, which then needs no replica.
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
         let (task, segment) = (value.id.task, self.next_segment);
-        if let Some(long) = self.values.as_mut().and_then(|values| values.long.get_mut(&task))
-            && matches!(long.place, Place::Resident(resident) if resident.id == value.id)
+        if let Some(large) = self.values.as_mut().and_then(|values| values.by_task.get_mut(&task))
+            && matches!(large.place, Place::Resident(resident) if resident.id == value.id)
             && let Some(bytes) = value.bytes()
         {
-            let place = core::mem::replace(&mut long.place, Place::Stored(value.id, segment));
+            let place = core::mem::replace(&mut large.place, Place::Stored(value.id, segment));
             self.next_segment.0 += 1;
             out.extend([Effect::Keep { segment, bytes }, Effect::ValueLeft { task, place }]);
         }

@@ -41,7 +41,7 @@ pub(super) struct Outcome<'a> {
     pub(super) tag: u16,
     pub(super) codec: u8,
     pub(super) value: &'a [u8],
-    /// The blobs that the value refers to, if any. A long result, stored as a blob, has names too.
+    /// The encoded list of the blobs that the value refers to, if any. A large result, stored as a blob, has such a list too.
     pub(super) names: &'a [u8],
 }
 

@@ -1,5 +1,4 @@
-//! Blobs of an embedded cluster's cache: long results, and arrays that results refer to. They are files next to the table,
-//! mapped by all programs that share it.
+//! Blobs of an embedded cluster's cache: large results, and arrays that results refer to. They are files next to the table, mapped by all programs that share it.
 //!
 //! ```text
 //! results/         the table: which blobs there are, and of which chunks

@@ -39,7 +39,7 @@ pub struct Found {
     pub codec: u8,
     /// The value, or a reference to its blob.
     pub value: Bytes,
-    /// The blobs that it needs, held in the embedded worker's store. Includes the value itself, if that is long.
+    /// The blobs that it needs, held in the embedded worker's store. Includes the value itself, if that is large.
     pub blobs: Vec<Blob>,
 }
 

@@ -30,7 +30,7 @@ use allhands_store::spool::Spool;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::entry::{self, Head, Outcome, hour_of};
-use super::long_results::{LongResults, PendingResult};
+use super::large_results::{LargeResults, PendingResult};
 use super::outcomes::Outcomes;
 use super::refresh::PendingRefresh;
 use super::stale::Stale;
@@ -74,8 +74,8 @@ pub(super) struct Service {
     names: BTreeMap<u64, CachedFunction>,
     /// Calls whose results are not kept.
     stale: Stale,
-    /// Long results of an embedded cluster.
-    long_results: LongResults,
+    /// Large results of an embedded cluster.
+    large_results: LargeResults,
     spools: BTreeMap<BatchId, Spool>,
     links: logged::Links,
     unpublished: Arc<AtomicUsize>,
@@ -120,7 +120,7 @@ impl Service {
             counted_since: None,
             names: BTreeMap::new(),
             stale: Stale::default(),
-            long_results: LongResults::default(),
+            large_results: LargeResults::default(),
             spools: BTreeMap::new(),
             links: logged::Links::default(),
             unpublished,
@@ -320,7 +320,7 @@ impl Service {
                 let whose = Owner::of(&owner);
                 let table = self.table();
                 let reader = table.as_ref().and_then(|table| table.read().ok());
-                let pending = self.long_results.pending();
+                let pending = self.large_results.pending();
                 let find = |key| {
                     let mut buffer = Vec::new();
                     let found = self.find(reader.as_ref(), &pending, &whose.key(key), &mut buffer);
@@ -388,11 +388,11 @@ impl Service {
         id
     }
 
-    /// Looks up the tasks in `range`. Results that need blobs are hits only if `long` is set.
+    /// Looks up the tasks in `range`. Results that need blobs are hits only if `allow_blobs` is set.
     fn look_up(
         &mut self,
         range: TaskRange,
-        long: bool,
+        allow_blobs: bool,
         arguments: &[Rows],
         owner: &str,
         caching: &Caching,
@@ -401,7 +401,7 @@ impl Service {
         let id = self.name(owner, caching);
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
-        let pending = self.long_results.pending();
+        let pending = self.large_results.pending();
         let whose = Owner::of(owner);
         let mut keys = vec![None; range.len() as usize];
         let (mut found, mut used, mut buffer) = (Outcomes::default(), Vec::new(), Vec::new());
@@ -420,7 +420,7 @@ impl Service {
                 .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
-                needs.is_empty() || long && self.provide(reader.as_ref(), needs, index, &mut found)
+                needs.is_empty() || allow_blobs && self.provide(reader.as_ref(), needs, index, &mut found)
             });
             let Some((head, outcome)) = result.filter(|_| is_there) else {
                 misses += u64::from(!caching.refresh);
@@ -526,16 +526,16 @@ impl Service {
 
     /// Queues a result for writing. `None` removes the old result, which is outdated if the new one cannot be stored.
     fn add(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
-        if self.long_results.pending().contains_key(&key) {
-            // An older long result is pending, and would overwrite this one.
-            self.long_results.finish();
+        if self.large_results.pending().contains_key(&key) {
+            // An older large result is pending, and would overwrite this one.
+            self.large_results.finish();
         }
         self.fresh_bytes += bytes.as_ref().map_or(0, Vec::len);
         self.fresh.results.insert(key, bytes);
         self.since.get_or_insert_with(Instant::now);
     }
 
-    /// Queues a long result of an embedded cluster for import. Returns `false` if it cannot be stored.
+    /// Queues a large result of an embedded cluster for import. Returns `false` if it cannot be stored.
     fn import(
         &mut self,
         key: CacheKey,
@@ -555,7 +555,7 @@ impl Service {
             self.fresh.results.remove(&key);
         }
         let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
-        self.long_results.import(&table, &self.config, key, result, function)
+        self.large_results.import(&table, &self.config, key, result, function)
     }
 
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
@@ -566,10 +566,10 @@ impl Service {
         }
     }
 
-    /// Writes everything, including pending long results.
+    /// Writes everything, including pending large results.
     fn finish(&mut self) {
         self.write();
-        self.long_results.finish();
+        self.large_results.finish();
     }
 
     /// Writes `fresh`, then evicts if the cache is over its limits.

@@ -176,7 +176,7 @@ impl std::fmt::Debug for Reader<'_> {
 }
 
 impl Reader<'_> {
-    /// A result, if it exists and passes its check. A long value may be read into `buffer`.
+    /// A result, if it exists and its checksum matches. A large value may be read into `buffer`.
     pub(super) fn get<'a>(
         &'a self,
         key: &CacheKey,

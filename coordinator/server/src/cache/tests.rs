@@ -1,4 +1,4 @@
-//! The cache as the loop has it: what is published is found, by whom it is for, and for as long as there is room.
+//! Tests of the cache through the loop's handle: a published result is found by its owner only, until it is evicted.
 
 use std::path::Path;
 use std::process::Command;
@@ -219,7 +219,7 @@ fn only_successful_results_are_cached() {
 }
 
 /// The name of a blob, and an outcome that is one.
-fn long(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
+fn large(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
     let blob = BlobRef { id: BlobId([number; 32]), bytes };
     let mut names = Vec::new();
     let worker = Some(WorkerId(9));
@@ -245,7 +245,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), 800 << 20));
     let publish = |cache: &mut Cache, key: u32, blob: u8, at_ms: u64| {
-        let (_, strings) = long(blob, 300 << 20);
+        let (_, strings) = large(blob, 300 << 20);
         let mut builder = SegmentBuilder::new(1);
         builder.push(STORED, strings.iter().map(Vec::as_slice));
         let (arguments, outcomes) = (arguments(&[key]), rows(&mut builder));
@@ -279,7 +279,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let needs = [(10, vec![BlobId([2; 32])]), (12, vec![BlobId([3; 32])])];
     assert_eq!((response.found.len(), response.needs), (2, needs.to_vec()));
     let segment = Segment::parse(response.outcomes[0].1.clone()).unwrap();
-    assert_eq!(segment.value(0), Some((STORED, &long(2, 300 << 20).1[0][..])));
+    assert_eq!(segment.value(0), Some((STORED, &large(2, 300 << 20).1[0][..])));
     assert_eq!(Names::read(segment.names(0).unwrap()).unwrap().worker, None);
     drop(cache);
     // Whoever leads next tells them again.
@@ -392,7 +392,7 @@ fn lookup_never_returns_a_result_that_is_being_replaced() {
 
 #[test]
 fn old_cached_result_is_removed_if_its_replacement_cannot_be_stored() {
-    let (_, too_long) = long(1, 790 << 20);
+    let (_, too_long) = large(1, 790 << 20);
     for lost in ["by the disk", "by the disk, which goes on refusing", "too long", "too much"] {
         let dir = tempfile::tempdir().unwrap();
         let mut cache = Cache::new(config(dir.path(), 800 << 20));

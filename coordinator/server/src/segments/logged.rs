@@ -1,4 +1,4 @@
-//! Long segments that stay in the [log's files](crate::extent), and are in no segment file.
+//! Large segments that stay in the [log's files](crate::extent), and are in no segment file.
 //!
 //! Nothing here is on disk. After a restart the snapshot says where they are, and the replayed log appends the later ones again.
 

@@ -247,13 +247,13 @@ fn memory_cache_stays_within_its_budget_and_skips_small_segments() {
     fill(&segments, 0..20);
     whole(&segments, 0..20);
     assert_eq!(segments.cached_bytes(), 0);
-    let long = |id: u64| Bytes::from(vec![id as u8; 5000]);
+    let large = |id: u64| Bytes::from(vec![id as u8; 5000]);
     for id in 20..40 {
-        segments.append(SegmentId(id), &long(id)).unwrap();
+        segments.append(SegmentId(id), &large(id)).unwrap();
     }
     assert_eq!(segments.cached_bytes(), 10_000);
     for id in 20..40 {
-        assert_eq!(segments.read(SegmentId(id)).unwrap(), long(id));
+        assert_eq!(segments.read(SegmentId(id)).unwrap(), large(id));
     }
     assert!(segments.cached_bytes() <= 12_000);
 }

@@ -1,11 +1,11 @@
-//! Long segments of a temporary store that are in RAM and in no file.
+//! Large segments of a temporary store that are only in RAM.
 
 use std::collections::BTreeMap;
 
 use allhands_common::id::SegmentId;
 use bytes::Bytes;
 
-/// Shorter segments go to a file: each may be a small part of a long message, which it would keep alive.
+/// Smaller segments go to a file: each may be a small part of a large message, which it would keep alive.
 const HELD_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ impl Unwritten {
         Self { budget_bytes, held_bytes: 0, segments: BTreeMap::new() }
     }
 
-    /// Holds a new segment if it is long and fits the budget. Returns the bytes that are now held under `id`.
+    /// Holds a new segment if it has at least [`HELD_BYTES_MIN`] bytes and fits the budget. Returns the bytes that are now held under `id`.
     pub(super) fn hold(&mut self, id: SegmentId, bytes: &Bytes) -> Option<&Bytes> {
         let lengths = HELD_BYTES_MIN..=self.budget_bytes - self.held_bytes;
         if lengths.contains(&bytes.len()) && !self.segments.contains_key(&id) {

@@ -166,7 +166,7 @@ impl Shell {
         }
     }
 
-    /// Refuses a command that is too long for a log entry, and tells its sender.
+    /// Refuses a command that is too large for a log entry, and tells its sender.
     fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
         let reason = |what: &str, advice: &str| {
             format!("{what} take {bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")

@@ -69,7 +69,7 @@ const SLOW_COMMIT: Duration = Duration::from_millis(3);
 pub(crate) enum Urgency {
     /// Somebody waits for its commit.
     Awaited,
-    /// Likewise, but more of its batch is about to come. It waits at most as long as a commit takes.
+    /// Somebody waits for its commit, but more of its batch is about to arrive. The command is delayed by at most the time of one commit.
     Partial,
     /// It is one of a stream of calls or outcomes, and the slots have other work meanwhile.
     Streamed,

@@ -249,7 +249,7 @@ impl Shell {
             DONE | STORED => Vec::new(),
             _ => with.extract_if(.., tries).collect(),
         };
-        // If many tasks wait for a long result, the rest get it from the cache, a few at a time.
+        // If many tasks wait for a large result, those beyond the byte limit get it from the cache, a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
         let most = (RECALLED_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(with.drain(most.min(with.len())..));

@@ -32,7 +32,7 @@ use crate::shell::{Shell, proposals};
 /// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks are off too.
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// How long the certificates for the standing token last. Pods come and go, and the cluster remembers each for so long.
+/// How many days a certificate issued for the standing token is valid. It is short because pods come and go, and the cluster remembers each until it expires.
 const STANDING_DAYS: u32 = 7;
 
 /// The identity and issuer with which this coordinator admits and rejects peers.

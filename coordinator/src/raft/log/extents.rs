@@ -1,4 +1,4 @@
-//! Says where the log has written long entries, so that the core loop [need not write them again](allhands_server::extent).
+//! Tracks where the log has written large entries, so that the core loop [need not write them again](allhands_server::extent).
 //!
 //! Each chunk file gets a second name when it is created. That name stays while the file is open or an extent refers to it. Wherever
 //! an entry has no extent, the core loop copies its bytes. So nothing here can fail the log.
@@ -36,7 +36,7 @@ pub(crate) struct Extents {
 struct Known {
     /// The chunk that takes the next entry.
     open: Option<Arc<LogFile>>,
-    /// The long entries that are not applied yet, by index.
+    /// The large entries that are not applied yet, by index.
     unapplied: BTreeMap<u64, Appended>,
 }
 
@@ -81,7 +81,7 @@ impl Extents {
             .retain(|_, file| Arc::strong_count(file) > 1 || fs::remove_file(&file.path).is_err());
     }
 
-    /// Notes that a long entry is the next record of `log`.
+    /// Records the extent of a large entry that is about to be appended to `log`.
     pub(super) fn note(
         &self,
         log: &RaftLog<Records>,

@@ -46,7 +46,7 @@ pub(crate) struct Nothing;
 
 /// The party to notify when a write has reached the disk, or has failed.
 pub(crate) enum Waiting {
-    /// With the signal for the extents of long entries.
+    /// openraft's callback, and a signal for the extents of any large entries in the write.
     Raft(IOFlushed<TypeConfig>, Option<watch::Sender<bool>>),
     Waiter(oneshot::Sender<io::Result<()>>),
 }

@@ -187,7 +187,7 @@ fn resubmitting_a_batch_is_idempotent() {
 }
 
 #[test]
-fn long_segment_is_confirmed_at_once_although_a_short_one_ends_its_entry() {
+fn large_segment_is_confirmed_at_once_although_a_small_one_ends_its_entry() {
     let mut leader = Leader::with_workers(0, 0);
     leader.open(JobId(0), 0, single());
     leader.slow = true;

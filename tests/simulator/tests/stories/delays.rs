@@ -1,4 +1,4 @@
-//! When tasks may start, and from when they have waited too long.
+//! When delayed tasks may start, and when waiting tasks time out.
 
 use allhands_common::failure::Cause;
 use allhands_common::id::JobId;

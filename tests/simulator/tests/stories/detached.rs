@@ -163,10 +163,10 @@ fn unread_results_do_not_block_a_detached_job() {
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit_in(JOB, 0, 300, policy));
     leaves(&mut leader);
-    let (mut made, long) = (0u64, vec![0; 1 << 20]);
+    let (mut made, large) = (0u64, vec![0; 1 << 20]);
     while let Some((worker, attempt, range)) = given.pop() {
         let how = RangeEnd::Ran {
-            segment: value_of(range, &long).into(),
+            segment: value_of(range, &large).into(),
             run_us: 1_000_000,
             dependencies: Vec::new(),
         };

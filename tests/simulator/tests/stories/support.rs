@@ -1,5 +1,4 @@
-//! What all stories use: a leader with its log, a worker with executors that run when told to, and
-//! short words for long messages.
+//! What all stories use: a leader with its log, a worker whose executors run on command, and shorthand constructors of messages.
 
 mod fleet;
 mod graph;

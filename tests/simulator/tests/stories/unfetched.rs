@@ -1,4 +1,4 @@
-//! Results that wait for their client: long ones lie with workers, the others with the coordinators.
+//! Results that their client has not fetched yet. Large ones stay on workers, and the others on the coordinators.
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::limit::{UNFETCHED_BYTES_MAX, UNREAD_BYTES_MAX};
@@ -110,9 +110,9 @@ fn batch_pauses_until_its_client_reads_results() {
     let mut leader = Leader::with_workers(1, 1);
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit(0, 300, policy));
-    let (mut made, mut sent, long) = (0, 0, vec![0; 1 << 20]);
+    let (mut made, mut sent, large) = (0, 0, vec![0; 1 << 20]);
     while let Some((worker, attempt, range)) = given.pop() {
-        let segment = value_of(range, &long).into();
+        let segment = value_of(range, &large).into();
         let how = RangeEnd::Ran { segment, run_us: 1_000_000, dependencies: Vec::new() };
         let actions = leader.end(worker, attempt, 0, range, how);
         given.extend(runs(&actions));

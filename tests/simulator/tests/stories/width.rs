@@ -4,7 +4,7 @@ use allhands_common::policy::Policy;
 
 use crate::support::*;
 
-/// The ranges with which 32 workers start a long batch.
+/// The ranges with which 32 workers start a large batch.
 fn first_ranges(slots: u32, policy: Policy) -> usize {
     runs(&Leader::with_workers(32, slots).submit(0, 20_000, policy)).len()
 }

@@ -1,4 +1,4 @@
-//! Copies the long values of executions to another worker, the *partner*, and then reports where they are.
+//! Copies the large values of executions to another worker, the *partner*, and then reports where they are.
 //!
 //! A value that gets no second replica, for whatever reason, is reported whole and goes through the log.
 
@@ -115,7 +115,7 @@ impl Agent {
             return Some(owed);
         };
         let may_copy = self.residents.is_allowed && owed.segment.len() >= DIRECT_BYTES_MIN;
-        let values = if may_copy { long_values(attempt, &owed) } else { SortedMap::new() };
+        let values = if may_copy { large_values(attempt, &owed) } else { SortedMap::new() };
         let copies = &mut self.residents.copies;
         if values.is_empty() && copies.waiting().all(|(earlier, _)| earlier != attempt) {
             return Some(owed);
@@ -232,14 +232,14 @@ const fn id_of(attempt: AttemptId, owed: &Owed, row: u32) -> ValueId {
     ValueId { task: TaskId { batch: owed.batch, index: owed.range.start + row }, attempt }
 }
 
-/// The long values among outcomes. Those that name arrays or files stay in the log, where others find these names.
-fn long_values(attempt: AttemptId, owed: &Owed) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
+/// The values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or files stay in the log, where others find those references.
+fn large_values(attempt: AttemptId, owed: &Owed) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
     let Ok(segment) = Segment::parse(owed.segment.clone()) else { return SortedMap::new() };
-    let long = (0..segment.tasks()).filter_map(|row| {
+    let large = (0..segment.tasks()).filter_map(|row| {
         let mut value = [&[][..]];
-        let is_long =
+        let is_large =
             segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;
-        is_long.then(|| (id_of(attempt, owed, row), (owed.segment.slice_ref(value[0]), None)))
+        is_large.then(|| (id_of(attempt, owed, row), (owed.segment.slice_ref(value[0]), None)))
     });
-    long.collect()
+    large.collect()
 }

@@ -10,7 +10,7 @@ use std::time::Instant;
 use allhands_calls::arrays::mapping;
 use allhands_calls::promise::once::Waiter;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Home, Long, Promise, Reference, Settled, outcome_of};
+use allhands_calls::promise::{Home, FetchedValue, Promise, Reference, Settled, outcome_of};
 
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::id::TaskId;
@@ -44,10 +44,10 @@ impl Home for Worker {
         // The worker puts resident values into the outcomes that it gives.
         let reference = match reference {
             Reference::Blob(blob) => blob,
-            Reference::Resident(resident) => return promise.put_long(Err(resident.lost())),
+            Reference::Resident(resident) => return promise.put_large(Err(resident.lost())),
         };
-        let lent = mapping::lend(reference).map(Long::Lent);
-        promise.put_long(lent.map_err(|cause| cause.to_string()));
+        let lent = mapping::lend(reference).map(FetchedValue::Lent);
+        promise.put_large(lent.map_err(|cause| cause.to_string()));
     }
 }
 

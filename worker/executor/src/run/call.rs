@@ -332,7 +332,7 @@ pub(super) fn add_outputs(identity: Identity, collected: &Collected, names: &mut
     outputs.write(names);
 }
 
-/// Stores a long result with the worker and replaces it with a reference.
+/// Stores a large result with the worker and replaces it with a reference.
 #[cold]
 fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
     match deposit(&[out]) {
@@ -345,7 +345,7 @@ fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u
     }
 }
 
-/// Writes the result of this thread's task, which consists of `pieces`. A long one goes to the worker without a copy in `out`.
+/// Writes the result of this thread's task, which consists of `pieces`. A large result goes to the worker without a copy in `out`.
 pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let bytes = pieces.iter().map(|piece| piece.len()).sum();
     if bytes > RESULT_BYTES_SENT

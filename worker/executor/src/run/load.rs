@@ -37,7 +37,7 @@ const ERROR_TEXTS_MAX: u32 = 256;
 /// Longer arguments are not decoded a second time for the history, unless their task fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
 
-/// The tasks of so long a load are short.
+/// A load with at least this many tasks is assumed to consist of short ones.
 const MANY_TASKS: u32 = 256;
 
 /// The common parts of the batches whose loads may come.

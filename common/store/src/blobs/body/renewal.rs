@@ -1,6 +1,6 @@
 //! Replaces a file that has a damaged chunk. The old file may be mapped, so it is never overwritten.
 //!
-//! Copying a long blob takes a while. Meanwhile intact chunks are read from the old file, and queries do not wait.
+//! Copying a large blob takes a while. Meanwhile intact chunks are read from the old file, and queries do not wait.
 
 use std::io;
 use std::path::Path;

@@ -156,30 +156,30 @@ fn partial_blob_uses_only_the_space_of_its_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let chunk = CHUNK as u64;
     let store = Store::open(dir.path(), CLUSTER, 4 * chunk).unwrap();
-    let long = content(1, 64 * CHUNK);
-    let blob = store.reserve_part(&manifest(&long), 5 * chunk + 1..7 * chunk).unwrap();
+    let large = content(1, 64 * CHUNK);
+    let blob = store.reserve_part(&manifest(&large), 5 * chunk + 1..7 * chunk).unwrap();
     // In chunks; the file system has some blocks of its own.
     let on_disk = |id: &BlobId| {
         let bytes = Layout::new(dir.path()).blob(id).bytes;
         std::fs::metadata(bytes).unwrap().blocks() * 512 / chunk
     };
-    write(&blob, &long, [5, 6]);
+    write(&blob, &large, [5, 6]);
     assert_eq!((store.usage().held_bytes, on_disk(&blob.id())), (2 * chunk + 4096, 2));
     // Another that is wanted later, and the next one when it comes.
     blob.reserve(9 * chunk..10 * chunk).unwrap();
     assert_eq!((store.usage().held_bytes, on_disk(&blob.id())), (3 * chunk + 4096, 3));
-    assert!(matches!(store.reserve(&manifest(&long)), Err(ReserveError::Full(_))));
-    assert_eq!(*blob.map(5 * chunk..7 * chunk).unwrap(), long[5 * CHUNK..7 * CHUNK]);
+    assert!(matches!(store.reserve(&manifest(&large)), Err(ReserveError::Full(_))));
+    assert_eq!(*blob.map(5 * chunk..7 * chunk).unwrap(), large[5 * CHUNK..7 * CHUNK]);
 
     // What was reserved and did not come is not counted, and takes no space, after a start.
     drop(blob);
     drop(store);
     let store = Store::open(dir.path(), CLUSTER, 4 * chunk).unwrap();
-    let blob = store.get(&id(&long)).unwrap();
+    let blob = store.get(&id(&large)).unwrap();
     assert_eq!((store.usage().held_bytes, blob.present()), (2 * chunk + 4096, run(5, 7)));
     assert_eq!(on_disk(&blob.id()), 2);
-    write(&blob, &long, [40]);
-    assert_eq!(*blob.map(40 * chunk..41 * chunk).unwrap(), long[40 * CHUNK..41 * CHUNK]);
+    write(&blob, &large, [40]);
+    assert_eq!(*blob.map(40 * chunk..41 * chunk).unwrap(), large[40 * CHUNK..41 * CHUNK]);
 }
 
 #[test]

@@ -407,19 +407,19 @@ fn store_marks_evicted_chunks_as_missing_even_if_erasing_them_from_disk_fails() 
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(SpyDisk::new(Arc::new(Halfway)));
     let store = Store::open_on(disk, dir.path(), CLUSTER, taken(8 * CHUNK)).unwrap();
-    let long = content(1, 8 * CHUNK);
-    let map = stored(&store, &long).map(2 * CHUNK as u64..3 * CHUNK as u64).unwrap();
+    let large = content(1, 8 * CHUNK);
+    let map = stored(&store, &large).map(2 * CHUNK as u64..3 * CHUNK as u64).unwrap();
     let other = content(2, CHUNK);
     whole(&store.put_bytes(&other).unwrap(), &other);
-    let blob = store.get(&id(&long)).unwrap();
+    let blob = store.get(&id(&large)).unwrap();
     assert_eq!(blob.present(), run(2, 3));
     let unmapped = blob.map(4 * CHUNK as u64..5 * CHUNK as u64);
     assert!(matches!(unmapped, Err(ReadError::Missing { index: 4, .. })), "{unmapped:?}");
-    assert!(*map == *chunk(&long, 2));
+    assert!(*map == *chunk(&large, 2));
     let held: u64 = store.list().iter().map(|info| info.disk_bytes).sum();
     assert_eq!(store.usage().held_bytes, held);
-    write(&blob, &long, 0..8);
-    whole(&blob, &long);
+    write(&blob, &large, 0..8);
+    whole(&blob, &large);
 }
 
 /// Freeing gibibytes takes a while, and a worker must stay responsive meanwhile.

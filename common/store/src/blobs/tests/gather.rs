@@ -42,10 +42,10 @@ fn verified_chunks_are_written_at_their_offsets() {
 fn chunk_with_the_right_hash_but_the_wrong_length_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let long = content(1, CHUNK + 1);
-    let forged = Manifest::new(2 * CHUNK as u64, vec![ChunkId::of(&long); 2]).unwrap();
+    let large = content(1, CHUNK + 1);
+    let forged = Manifest::new(2 * CHUNK as u64, vec![ChunkId::of(&large); 2]).unwrap();
     let blob = store.reserve(&forged).unwrap();
-    let refused = blob.write_verified(0, &verified(&long));
+    let refused = blob.write_verified(0, &verified(&large));
     assert!(matches!(refused, Err(WriteError::Mismatch { index: 0, .. })), "{refused:?}");
 }
 

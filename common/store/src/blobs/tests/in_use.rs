@@ -97,12 +97,12 @@ fn write_to_a_full_store_waits_for_blob_handles_that_will_soon_be_dropped() {
 fn blob_larger_than_the_store_can_be_read_slice_by_slice() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), CLUSTER, 3 * CHUNK_U64 + 4096).unwrap();
-    let long = content(1, 12 * CHUNK);
-    let blob = store.reserve_part(&manifest(&long), 0..0).unwrap();
+    let large = content(1, 12 * CHUNK);
+    let blob = store.reserve_part(&manifest(&large), 0..0).unwrap();
     let mut maps = VecDeque::new();
     for at in 0..12_u32 {
-        maps.push_back((at, fetch(&blob, &long, at..at + 1)));
-        assert!(maps.iter().all(|(at, map)| **map == *chunk(&long, *at)));
+        maps.push_back((at, fetch(&blob, &large, at..at + 1)));
+        assert!(maps.iter().all(|(at, map)| **map == *chunk(&large, *at)));
         maps.drain(..maps.len().saturating_sub(2));
         assert!(store.usage().held_bytes <= 3 * CHUNK_U64 + 4096);
         assert_eq!(store.usage().held_bytes, store.list()[0].disk_bytes);
@@ -115,7 +115,7 @@ fn blob_larger_than_the_store_can_be_read_slice_by_slice() {
     assert_eq!(blob.present(), run(9, 12));
     drop((refused, blob, maps, store));
     let store = Store::open(dir.path(), CLUSTER, 3 * CHUNK_U64 + 4096).unwrap();
-    assert_eq!(store.get(&id(&long)).unwrap().present(), run(9, 12));
+    assert_eq!(store.get(&id(&large)).unwrap().present(), run(9, 12));
 }
 
 #[test]

@@ -73,26 +73,26 @@ fn recovery_from_damaged_metadata_leaves_a_file_shared_with_another_store_unchan
 fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_store() {
     let dir = tempfile::tempdir().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
-    let (long, other) = (content(1, SIZE), content(2, SIZE));
+    let (large, other) = (content(1, SIZE), content(2, SIZE));
     let (tell, full) = mpsc::channel();
     let lender = Store::open(&ours, CLUSTER, taken(SIZE) + taken(CHUNK)).unwrap();
     lender.when_full(move || _ = tell.send(()));
-    drop(stored(&lender, &long));
-    let lent = lender.get_part(&id(&long)).unwrap().lend().unwrap().unwrap();
-    let map = lender.get_part(&id(&long)).unwrap().map(0..5).unwrap();
+    drop(stored(&lender, &large));
+    let lent = lender.get_part(&id(&large)).unwrap().lend().unwrap().unwrap();
+    let map = lender.get_part(&id(&large)).unwrap().map(0..5).unwrap();
     let store = open(&theirs);
     // A handle would keep it here.
     let here = || {
         let blobs = lender.list();
-        blobs.into_iter().find(|info| info.id == id(&long)).unwrap().present
+        blobs.into_iter().find(|info| info.id == id(&large)).unwrap().present
     };
     thread::scope(|scope| {
-        // There is room for it as soon as one of the long one's idle chunks goes.
+        // The new blob fits as soon as one idle chunk of the large blob is evicted.
         let waits = scope.spawn(|| lender.reserve_part(&manifest(&other), 0..2 * CHUNK as u64));
         full.recv().unwrap();
         // It is on its way.
         assert_eq!(here(), run(0, 4));
-        let shared = store.share(&manifest(&long), lent.as_fd()).unwrap().unwrap();
+        let shared = store.share(&manifest(&large), lent.as_fd()).unwrap().unwrap();
         drop(lent);
         full.try_iter().for_each(drop);
         (0..2).for_each(|_| full.recv().unwrap());
@@ -100,8 +100,8 @@ fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_stor
         assert_eq!(here(), run(0, 4));
         drop(map);
         waits.join().unwrap().unwrap();
-        assert!(lender.get(&id(&long)).is_none(), "it has gone from here as a whole");
-        whole(&shared, &long);
+        assert!(lender.get(&id(&large)).is_none(), "it has gone from here as a whole");
+        whole(&shared, &large);
     });
 }
 

@@ -144,7 +144,7 @@ impl Asks {
     }
 }
 
-/// A task needs a slice while a long array comes to be kept.
+/// A task needs a slice of a large array while the whole array is being fetched.
 #[test]
 fn small_fetch_does_not_wait_behind_a_large_one() {
     const OTHER: BlobId = BlobId([2; 32]);

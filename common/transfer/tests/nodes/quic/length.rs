@@ -1,4 +1,4 @@
-//! The handle says how long a blob is: nobody else may say otherwise, and a handle that is wrong is told so.
+//! A blob's handle determines its length. Peers cannot override it, and a wrong handle gives an error.
 #![expect(clippy::unwrap_used, reason = "a test that cannot make its manifest fails")]
 
 use std::sync::Arc;

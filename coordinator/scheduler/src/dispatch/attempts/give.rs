@@ -88,7 +88,7 @@ impl AttemptHandler<'_> {
         active.pending.remove(range);
         for index in active.consumers.intersection(range).flat_map(|it| it.start..it.end) {
             self.state
-                .long_inputs(batch, index)
+                .large_inputs(batch, index)
                 .for_each(|(task, value)| self.values.note_use(worker, task, value));
         }
         active.consumers.remove(range);
@@ -298,13 +298,13 @@ fn given_to<'a>(
 
 /// The end of `range` that keeps the outcomes that go with it within their limit.
 fn end_within_given(state: &State, batch: &Batch, range: TaskRange) -> u32 {
-    let (mut bytes, mut long) = (0, SortedSet::new());
+    let (mut bytes, mut large) = (0, SortedSet::new());
     for index in range.start..range.end {
         for of in given_to(state, batch, TaskRange::new(index, index + 1)) {
-            // Only long ones are worth the search for repeats.
+            // Only large outcomes are worth deduplicating.
             let more = outcome_bytes(state, of.task);
             bytes +=
-                if more < DIRECT_BYTES_MIN || long.insert(of) { GIVEN_BYTES + more } else { 0 };
+                if more < DIRECT_BYTES_MIN || large.insert(of) { GIVEN_BYTES + more } else { 0 };
         }
         if bytes > GIVEN_BYTES_MAX && index > range.start {
             return index;
@@ -406,7 +406,7 @@ fn cut(
     Some(Cut { range, chained })
 }
 
-/// The end of `range` that keeps its arguments within `most` bytes. Tasks of one segment count as equally long.
+/// The index at which `range` must end so that its arguments stay within `bytes_max`. The tasks of one segment are assumed to be of equal size.
 fn end_within_bytes(batch: &Batch, range: TaskRange, most: u64) -> u32 {
     let mut bytes = 0u64;
     for argument in batch.arguments_of(range) {

@@ -25,7 +25,7 @@ use super::outcomes::values;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::retries::PROOF_PATIENCE;
-use crate::state::{Batch, long_values};
+use crate::state::{Batch, large_values};
 use crate::{Action, Charge, Command};
 
 /// The most deaths that do not count. The log counts a task's deaths in a byte.
@@ -130,11 +130,11 @@ impl AttemptHandler<'_> {
         self.withdraw(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, dependencies } => {
-                // Consumers get their turn only between ranges, so the long values of executions count too.
+                // Consumers are scheduled only between ranges, so the large values of executions count toward a range's size too.
                 let kept =
                     batch_state.kept.then(|| Segment::parse(segment.bytes.clone()).ok()).flatten();
-                let long = kept.iter().flat_map(long_values).map(|(_, bytes, _)| bytes as usize);
-                let bytes = long.fold(Stub::real_bytes(&segment.bytes), usize::saturating_add);
+                let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
+                let bytes = large.fold(Stub::real_bytes(&segment.bytes), usize::saturating_add);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
                 self.blobs.needs_there(worker, batch, range);
                 if let Some(CacheStep::Upload { .. }) = batch_state.spec.cache_step() {

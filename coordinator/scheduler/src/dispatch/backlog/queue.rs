@@ -18,8 +18,7 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
-    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a batch that `consumes` long
-    /// values, then to the one with fewer ranges `running`, then to the lower `sequence`.
+    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a batch that `has_consumers` of large values, then to the one with fewer ranges `running`, then to the lower `sequence`.
     pub(in crate::dispatch) depth: Reverse<u32>,
     pub(in crate::dispatch) consumes: Reverse<bool>,
     pub(in crate::dispatch) running: u32,

@@ -1,5 +1,4 @@
-//! Long results that stay on workers until the client fetches them. Their bytes are counted, so that a batch pauses before
-//! the stores fill up. Workers are told when results have been fetched.
+//! Large results that stay on workers until the client fetches them. Their bytes are counted, so that a batch pauses before the stores fill up. Workers are told when results have been fetched.
 //!
 //! The count is soft state. It starts with the first fetch, restarts under a new leader, and is dropped with the batch.
 
@@ -34,7 +33,7 @@ impl Unfetched {
         self.bytes
     }
 
-    /// Adds the long results of the tasks `range`.
+    /// Adds the large results of the tasks in `range`.
     pub(in crate::dispatch) fn note(&mut self, range: TaskRange, outcomes: &Segment) {
         if !self.counts {
             return;

@@ -1,4 +1,4 @@
-//! Ranks by data: tasks that map blobs or use long values go to a worker that has the bytes, unless waiting for it costs more than moving them.
+//! Ranks by data: tasks that map blobs or use large values go to a worker that has the bytes, unless waiting for it costs more than moving them.
 //!
 //! The least loaded worker with room (`roomy`) gets a task unless another worker, the *holder*, has more of its data. In
 //! that case the task goes to:
@@ -33,7 +33,7 @@ use crate::dispatch::blobs::needs::MappedChunks;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::workers::Worker;
 use crate::dispatch::workers::classes::Class;
-use crate::state::LongValue;
+use crate::state::LargeValue;
 
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
@@ -50,13 +50,13 @@ const HOLDERS_EXAMINED_MAX: usize = 8;
 /// Maximum number of attempts from which a worker's remaining run time is estimated.
 const ATTEMPTS_EXAMINED_MAX: usize = 64;
 
-/// Maximum number of long values that count for one task.
+/// Maximum number of large values that are considered for one task.
 const VALUES_EXAMINED_MAX: usize = 32;
 
 /// What the tasks of one piece need.
 struct Data<'a> {
     chunks: &'a [MappedChunks],
-    values: Vec<(TaskId, &'a LongValue)>,
+    values: Vec<(TaskId, &'a LargeValue)>,
 }
 
 impl Dispatcher {
@@ -95,7 +95,7 @@ impl Dispatcher {
 }
 
 impl Placer<'_> {
-    /// Splits `range` into pieces whose tasks need the same data. Each consumer of long values is a piece.
+    /// Splits `range` into pieces whose tasks need the same data. Each consumer of large values is a piece of its own.
     fn pieces(&self, id: BatchId, range: TaskRange) -> impl Iterator<Item = (TaskRange, Data<'_>)> {
         let (active, mut rest) = (self.backlog.get(&id), range);
         core::iter::from_fn(move || {
@@ -103,7 +103,7 @@ impl Placer<'_> {
             let consumer = active.and_then(|active| active.consumers.intersection(piece).next());
             piece.end = consumer.map_or(piece.end, |it| it.start.max(piece.start + 1));
             rest.start = piece.end;
-            let inputs = self.state.long_inputs(self.state.batches.get(&id)?, piece.start);
+            let inputs = self.state.large_inputs(self.state.batches.get(&id)?, piece.start);
             Some((piece, Data { chunks, values: inputs.take(VALUES_EXAMINED_MAX).collect() }))
         })
     }
@@ -301,7 +301,7 @@ fn whole_range(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
     (is_whole && start < piece.end).then_some(start)
 }
 
-/// How long bytes are expected to travel.
+/// The expected time to transfer `bytes` to a worker.
 fn travel_time(bytes: u64) -> Duration {
     let ns = u128::from(bytes) * 1_000_000_000 / u128::from(MOVED_BYTES_PER_S);
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))

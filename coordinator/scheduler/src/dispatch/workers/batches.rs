@@ -1,5 +1,4 @@
-//! Which workers hold something of a batch: its shared part (`Order::Batch`), or long results. A worker holds both until it is
-//! told to forget the batch, so it stays listed until then, or until it registers again.
+//! Which workers hold something of a batch: its shared part (`Order::Batch`), or large results. A worker holds both until it is told to forget the batch, so it stays listed until then, or until it registers again.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::WORKER_RESULTS_MAX;

@@ -80,8 +80,8 @@ impl Dispatcher {
         let last_heard = worker.map_or_else(|| self.timers.began(), |worker| worker.last_heard);
         match Silence::of(last_heard + allowed, at, now, allowed) {
             Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
-            Silence::TooLong if worker.is_some() => self.lose_worker(now, state, id, out),
-            Silence::TooLong => {
+            Silence::TimedOut if worker.is_some() => self.lose_worker(now, state, id, out),
+            Silence::TimedOut => {
                 let Some(record) = state.workers.get(&id) else { return };
                 let (name, resources) = (record.name.clone(), record.resources.clone());
                 self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });

@@ -6,7 +6,7 @@ use super::Service;
 use crate::cache::entry::Place;
 use crate::extent::Extent;
 
-/// How long requests wait for trimming at a time.
+/// The longest time for which trimming blocks requests.
 const TRIMMING_MAX: Duration = Duration::from_millis(20);
 /// How often files are checked again that cannot be trimmed yet, because others still have a link to them.
 const TRIM_EVERY: Duration = Duration::from_secs(1);

@@ -355,7 +355,7 @@ async fn uploader_is_notified_when_its_program_is_on_disk() {
 }
 
 /// A rig that has stored a program of ten chunks.
-async fn with_long_program() -> (Rig, ProgramId) {
+async fn with_large_program() -> (Rig, ProgramId) {
     let (mut rig, bytes) = (rig(), ten_chunks());
     rig.shell.want_program(FIRST, program(&bytes));
     rig.give(&bytes).await;
@@ -417,7 +417,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
 
 #[tokio::test]
 async fn worker_is_told_to_fetch_the_program_from_a_peer() {
-    let (mut rig, id) = with_long_program().await;
+    let (mut rig, id) = with_large_program().await;
     let first_response = |rig: &mut Rig, worker| {
         let mut heard = register(&mut rig.shell, WorkerId(worker));
         rig.shell.serve_program(WorkerId(worker), id, Piece::Manifest);
@@ -436,7 +436,7 @@ async fn worker_is_told_to_fetch_the_program_from_a_peer() {
 
 #[tokio::test]
 async fn program_chunks_in_flight_to_workers_are_limited() {
-    let (mut rig, id) = with_long_program().await;
+    let (mut rig, id) = with_large_program().await;
     (0..10).for_each(|chunk| rig.shell.serve_program(WORKER, id, Piece::Chunk(chunk)));
     let mut under_way = Vec::new();
     for _ in 0..CHUNKS_UNDER_WAY_MAX {

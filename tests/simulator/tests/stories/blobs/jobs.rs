@@ -185,17 +185,17 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
         builder.push(tag, [value, names].into_iter());
         leader.end(worker, attempt, 0, range, ran(builder.finish(), range))
     };
-    // One returns the array that it was given, one a long result.
-    let long = BlobRef { id: blob(1), bytes: 2 << 20 };
+    // One task returns the array that it was given, and another a large result.
+    let large = BlobRef { id: blob(1), bytes: 2 << 20 };
     end(&mut leader, 0, DONE, b"handle", &names(vec![(REFERENCE, false)]));
-    end(&mut leader, 1, STORED, &long.to_bytes(), &names(Vec::new()));
+    end(&mut leader, 1, STORED, &large.to_bytes(), &names(Vec::new()));
     assert_eq!(needed(&leader).len(), 2);
     assert!(needed(&leader).iter().all(|(_, replicas)| *replicas == 2));
     assert_eq!(kept_by(&leader), 2, "the array is needed as ever");
-    let come = vec![(long, true)];
+    let come = vec![(large, true)];
     let told = leader.worker(1, FromWorker::HaveBlobs { come, gone: Vec::new() });
     let keeps =
-        |(_, order): &(u64, Order)| matches!(order, Order::Keep { blobs, .. } if *blobs == [long]);
+        |(_, order): &(u64, Order)| matches!(order, Order::Keep { blobs, .. } if *blobs == [large]);
     let keeping = orders(&told).into_iter().filter(keeps).map(|(worker, _)| worker);
     assert_eq!(keeping.collect::<Vec<_>>(), [1, 3], "the worker that has it, and another");
     let mut leader = leader.succeed();

@@ -1,4 +1,4 @@
-//! Sessions that ask where long results are, and workers that are told when nobody will.
+//! Sessions ask where large results are, and workers are told when nobody will ask any more.
 
 use allhands_common::id::{AttemptId, BatchId, WorkerId};
 use allhands_common::limit::{SESSION_WANTS_MAX, WORKER_LOST_MS};

@@ -14,11 +14,14 @@ use super::refresh::PendingRefresh;
 use super::table::{Changes, Table};
 use super::{Config, evict};
 
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_server::cache::long_results";
+
 /// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot keep up, further results are
 /// not cached.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
 
-/// A long result waiting to be written.
+/// A large result waiting to be written.
 #[derive(Debug, Clone)]
 pub(super) struct PendingResult {
     /// The encoded result.
@@ -31,9 +34,9 @@ pub(super) struct PendingResult {
 
 type ByKey = HashMap<CacheKey, PendingResult>;
 
-/// The pending long results, and the thread that writes them.
+/// The pending large results, and the thread that writes them.
 #[derive(Debug, Default)]
-pub(super) struct LongResults {
+pub(super) struct LargeResults {
     pending: Arc<Mutex<ByKey>>,
     running: Option<(Sender<Import>, JoinHandle<()>)>,
 }
@@ -45,7 +48,7 @@ struct Import {
     function: (u64, CachedFunction),
 }
 
-impl LongResults {
+impl LargeResults {
     /// Locks the pending results.
     pub(super) fn pending(&self) -> MutexGuard<'_, ByKey> {
         lock(&self.pending)
@@ -65,7 +68,7 @@ impl LongResults {
         };
         let pending: u64 = self.pending().values().map(bytes).sum();
         if pending > 0 && pending + bytes(&result) > PENDING_BYTES_MAX {
-            tracing::warn!(
+            tracing::warn!(target: LOG_TARGET, 
                 function = function.1.function,
                 bytes = bytes(&result),
                 "the result cache's disk is too slow; a large result was not cached"
@@ -79,14 +82,14 @@ impl LongResults {
                 (Arc::clone(table), config.clone(), Arc::clone(&self.pending));
             let work = move || {
                 if let Err(error) = table.tidy() {
-                    tracing::debug!(%error, "cannot clean up leftover files in the result cache");
+                    tracing::debug!(target: LOG_TARGET, %error, "cannot clean up leftover files in the result cache");
                 }
                 taken.iter().for_each(|job| archive(&table, &config, &pending, job));
             };
             match thread::Builder::new().name("allhands-archive".into()).spawn(work) {
                 Ok(thread) => self.running = Some((jobs, thread)),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot start the result cache's thread; a large result was not cached");
+                    tracing::warn!(target: LOG_TARGET, %error, "cannot start the result cache's thread; a large result was not cached");
                     drop(self.pending().remove(&key));
                     return false;
                 }
@@ -123,7 +126,7 @@ fn keep(
         Ok(imported) => imported,
         Err(error) => {
             let error = chain(&error);
-            tracing::warn!(
+            tracing::warn!(target: LOG_TARGET, 
                 error,
                 "cannot copy a large result into the cache; it will be computed again"
             );
@@ -135,11 +138,11 @@ fn keep(
     let kept = table.keep(&changes, &BTreeMap::from([function]), imported);
     match &kept {
         Ok(true) => {}
-        Ok(false) => tracing::debug!(
+        Ok(false) => tracing::debug!(target: LOG_TARGET, 
             "a large result was not cached: it was evicted while it was being stored"
         ),
         Err(error) => {
-            tracing::warn!(%error, "cannot write a large result to the cache; it will be computed again");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot write a large result to the cache; it will be computed again");
         }
     }
     kept.unwrap_or(false)
@@ -151,7 +154,7 @@ fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, job: Import) 
         // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])
     {
-        tracing::warn!(%error, "cannot remove stale results from the cache");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot remove stale results from the cache");
     }
     // Remove the pending result, unless a newer one has replaced it.
     let is_it =
@@ -159,6 +162,6 @@ fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, job: Import) 
     lock(pending).extract_if(is_it).for_each(drop);
     drop(result);
     if let Err(error) = evict::make_room(table, config, &mut || {}) {
-        tracing::warn!(%error, "cannot shrink the result cache");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot shrink the result cache");
     }
 }
