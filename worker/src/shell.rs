@@ -1,8 +1,7 @@
 //! The worker's loop. Events from links, executors, the program store and the clock go into the agent. The resulting actions
 //! are carried out, in order, before the next events.
 //!
-//! Nothing here needs to survive a crash: running tasks die with the worker, and owed outcomes are recomputed elsewhere. Only
-//! programs and their trees stay.
+//! Nothing here needs to survive a crash: running tasks die with the worker, and unacknowledged outcomes are recomputed elsewhere. Only programs and their trees stay.
 
 use std::fmt;
 use std::io;
@@ -357,9 +356,9 @@ impl Shell {
         self.alone_until = until.filter(|_| self.drains && !self.session.has_leader());
         let is_over = self.alone_until.is_some_and(|until| until <= now);
         if is_over {
-            let (owed, open) = self.agent.left();
+            let (unacknowledged, open) = self.agent.left();
             tracing::warn!(
-                "exiting: no leader was found in {} s (undelivered results: {owed}, unfinished \
+                "exiting: no leader was found in {} s (undelivered results: {unacknowledged}, unfinished \
                  tasks: {open}); tasks that can be retried will run elsewhere",
                 self.alone_max.as_secs()
             );

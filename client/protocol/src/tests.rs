@@ -617,8 +617,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Links that fall, leaders that change, messages that come twice: every task's outcome is handed
-    /// on once, every batch ends once, and in the end nobody owes anything.
+    /// With dropped links, leader changes and duplicated messages, every outcome is delivered once, every batch ends once, and nothing is left unacknowledged.
     #[test]
     #[ignore = "slow"]
     fn every_outcome_is_delivered_once_despite_faults(steps in prop::collection::vec(any::<Do>(), 1..250)) {

@@ -73,7 +73,7 @@ impl Fetch {
 #[derive(Debug, Clone, Copy)]
 enum Link {
     Dialling,
-    Up { owed: usize },
+    Up { outstanding: usize },
     Down { redial: Instant },
 }
 
@@ -179,7 +179,7 @@ impl Fetcher {
 
     pub fn link_up(&mut self, worker: WorkerId) {
         if !self.is_up(worker) {
-            self.links.insert(worker, Link::Up { owed: 0 });
+            self.links.insert(worker, Link::Up { outstanding: 0 });
             self.deadlines.remove(&worker);
         }
     }
@@ -188,7 +188,7 @@ impl Fetcher {
     pub fn link_down(&mut self, now: Instant, worker: WorkerId) {
         match self.links.get(&worker) {
             // Idle links are closed, which says nothing about the worker.
-            Some(Link::Up { owed: 0 }) | None => self.links.remove(&worker),
+            Some(Link::Up { outstanding: 0 }) | None => self.links.remove(&worker),
             Some(_) => self.links.insert(worker, Link::Down { redial: now + REDIAL_EVERY }),
         };
         self.deadlines.remove(&worker);
@@ -210,17 +210,17 @@ impl Fetcher {
 
     /// Records that this many more responses are expected from a worker.
     pub fn expect_responses(&mut self, now: Instant, worker: WorkerId, responses: usize) {
-        if let Some(Link::Up { owed }) = self.links.get_mut(&worker) {
-            *owed += responses;
+        if let Some(Link::Up { outstanding }) = self.links.get_mut(&worker) {
+            *outstanding += responses;
             self.deadlines.entry(worker).or_insert(now + SILENCE_MAX);
         }
     }
 
     /// Records that one expected response has arrived from a worker.
     pub fn heard(&mut self, now: Instant, worker: WorkerId) {
-        if let Some(Link::Up { owed }) = self.links.get_mut(&worker) {
-            *owed = owed.saturating_sub(1);
-            match owed {
+        if let Some(Link::Up { outstanding }) = self.links.get_mut(&worker) {
+            *outstanding = outstanding.saturating_sub(1);
+            match outstanding {
                 0 => self.deadlines.remove(&worker),
                 _ => self.deadlines.insert(worker, now + SILENCE_MAX),
             };

@@ -226,10 +226,10 @@ pub struct Held {
     /// Whether an executor has any of the open tasks.
     pub running: bool,
     /// Tasks whose outcomes were reported but are not yet known to be committed.
-    pub owed: Vec<TaskRange>,
+    pub unacknowledged: Vec<TaskRange>,
     /// The open tasks that wait for other tasks' outcomes.
     pub blocked: Vec<Blocked>,
-    /// How long the worker has held the attempt; 0 if only `owed` tasks are left.
+    /// How long the worker has held the attempt; 0 if only `unacknowledged` tasks are left.
     pub since_us: u64,
 }
 
@@ -317,7 +317,7 @@ impl Held {
     /// An upper bound of its encoded size.
     pub fn bytes(&self) -> usize {
         let on: usize = self.blocked.iter().map(|blocked| blocked.on.len()).sum();
-        let ranges = self.open.len() + self.owed.len() + 2 * self.blocked.len();
+        let ranges = self.open.len() + self.unacknowledged.len() + 2 * self.blocked.len();
         64 + 10 * ranges + Awaited::BYTES * on
     }
 }

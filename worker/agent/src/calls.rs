@@ -16,7 +16,7 @@ use allhands_common::wire::worker::{Blocked, ChildCall, Ended, FromWorker, Range
 use bytes::Bytes;
 
 use super::executors::{Executor, TaskKey};
-use super::holdings::Owed;
+use super::holdings::UnacknowledgedOutcomes;
 use super::suspended::Wait;
 use super::{Agent, AgentAction};
 
@@ -259,13 +259,13 @@ impl Agent {
             self.abandoned.push((attempt, one));
         }
         let waits = self.deferred.range(..=(attempt, index)).next_back();
-        let of_it = |(id, owed): (AttemptId, &Owed)| id == attempt && owed.range.contains(index);
-        let Some((key, _)) = waits.filter(|(key, owed)| of_it((key.0, owed))) else { return };
+        let of_it = |(id, outcomes): (AttemptId, &UnacknowledgedOutcomes)| id == attempt && outcomes.range.contains(index);
+        let Some((key, _)) = waits.filter(|(key, outcomes)| of_it((key.0, outcomes))) else { return };
         let mut next = Some(*key);
         while let Some(key) = next
-            && let Some(owed) = self.deferred.remove(&key)
+            && let Some(outcomes) = self.deferred.remove(&key)
         {
-            self.owe_or_defer(key.0, owed.range, owed.segment, owed.run_us, owed.dependencies);
+            self.complete_or_defer(key.0, outcomes.range, outcomes.segment, outcomes.run_us, outcomes.dependencies);
             // Also release the later outcomes of a chain that waited only for this one.
             let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
@@ -285,7 +285,7 @@ impl Agent {
     }
 
     /// Reports the outcomes of `range`, or defers them while they are [held back](Self::is_held_back).
-    pub(crate) fn owe_or_defer(
+    pub(crate) fn complete_or_defer(
         &mut self,
         id: AttemptId,
         range: TaskRange,
@@ -294,11 +294,11 @@ impl Agent {
         dependencies: Vec<Dependency>,
     ) {
         let Some(attempt) = self.attempts.get(&id) else { return };
-        let owed = Owed { batch: attempt.batch, range, segment, run_us, dependencies };
+        let outcomes = UnacknowledgedOutcomes { batch: attempt.batch, range, segment, run_us, dependencies };
         if self.is_held_back(id, range) {
-            self.deferred.insert((id, range.start), owed);
+            self.deferred.insert((id, range.start), outcomes);
         } else {
-            self.owe(id, owed);
+            self.complete_range(id, outcomes);
         }
     }
 

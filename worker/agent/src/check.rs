@@ -57,22 +57,22 @@ impl Agent {
         self.check_pieces()
     }
 
-    /// Deferred outcomes are really held back, and owed tasks are not open.
+    /// Checks that deferred outcomes are really held back, and that tasks with an unacknowledged outcome are not open.
     fn check_calls(&self) -> Result<(), Violation> {
         if !self.calls.is_counted_right() {
             return broken("calls are counted by who made them", format!("{:?}", self.calls));
         }
-        for ((id, _), owed) in &self.deferred {
-            if !self.is_held_back(*id, owed.range) {
-                let what = format!("{} of attempt {id}", owed.range);
+        for ((id, _), outcomes) in &self.deferred {
+            if !self.is_held_back(*id, outcomes.range) {
+                let what = format!("{} of attempt {id}", outcomes.range);
                 return broken("an outcome is held back for a call", what);
             }
         }
         self.reports.check()?;
-        for (id, owed) in self.all_owed() {
+        for (id, outcomes) in self.all_unacknowledged() {
             let open = self.attempts.get(&id).map(|attempt| &attempt.open);
-            if open.is_some_and(|open| open.intersection(owed.range).next().is_some()) {
-                let what = format!("{} of attempt {id}", owed.range);
+            if open.is_some_and(|open| open.intersection(outcomes.range).next().is_some()) {
+                let what = format!("{} of attempt {id}", outcomes.range);
                 return broken("what is owed is not open", what);
             }
         }
@@ -94,7 +94,7 @@ impl Agent {
                 theirs.map(|(_, index)| TaskRange::new(*index, *index + 1))
             });
             let deferred =
-                self.deferred.range((*id, 0)..=(*id, u32::MAX)).map(|(_, owed)| owed.range);
+                self.deferred.range((*id, 0)..=(*id, u32::MAX)).map(|(_, outcomes)| outcomes.range);
             let placed = placed.chain(begun).chain(deferred);
             for range in waiting.map(|piece| piece.range).chain(placed) {
                 if seen.intersection(range).next().is_some() {

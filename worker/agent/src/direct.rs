@@ -19,7 +19,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
 use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
 
-use super::holdings::{Attempt, Owed};
+use super::holdings::{Attempt, UnacknowledgedOutcomes};
 use super::{Agent, AgentAction};
 
 /// How often a client that has not dialled is asked again.
@@ -86,7 +86,7 @@ enum Asked {
 /// Outcomes that the client has not confirmed yet.
 #[derive(Debug)]
 struct Delivery {
-    owed: Owed,
+    outcomes: UnacknowledgedOutcomes,
     is_sent: bool,
     /// Whether the leader was told that the tasks have run.
     is_announced: bool,
@@ -94,9 +94,9 @@ struct Delivery {
 
 impl Direct {
     /// The outcomes that are not reported yet, with their attempts.
-    pub(crate) fn delivering(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+    pub(crate) fn delivering(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         let all = self.links.values().flat_map(|link| &link.outcomes);
-        all.map(|((attempt, _), delivery)| (*attempt, &delivery.owed))
+        all.map(|((attempt, _), delivery)| (*attempt, &delivery.outcomes))
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
@@ -106,7 +106,7 @@ impl Direct {
     /// Drops outcomes that the leader does not want.
     pub(crate) fn settle(&mut self, attempt: AttemptId, range: TaskRange) {
         for link in self.links.values_mut() {
-            link.outcomes.retain(|(of, _), one| *of != attempt || !range.covers(one.owed.range));
+            link.outcomes.retain(|(of, _), one| *of != attempt || !range.covers(one.outcomes.range));
         }
     }
 
@@ -192,29 +192,29 @@ impl Agent {
     }
 
     /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The rest is reported to the leader, which must read the errors.
-    pub(crate) fn deliver_or_report(&mut self, id: AttemptId, owed: Owed) {
+    pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         // Others than the client may read the outcomes of a kept batch.
-        let is_for_client = || self.batches.get(&owed.batch).is_some_and(|it| !it.shared.kept);
-        let is_large = owed.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
-        let Some(link) = is_large.then(|| self.link_of(owed.batch)).flatten() else {
-            return self.report(id, owed);
+        let is_for_client = || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.kept);
+        let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
+        let Some(link) = is_large.then(|| self.link_of(outcomes.batch)).flatten() else {
+            return self.report(id, outcomes);
         };
-        let Ok(segment) = Segment::parse(owed.segment.clone()) else {
-            return self.report(id, owed);
+        let Ok(segment) = Segment::parse(outcomes.segment.clone()) else {
+            return self.report(id, outcomes);
         };
-        let start = owed.range.start;
-        let mut rest = RangeSet::of(owed.range);
+        let start = outcomes.range.start;
+        let mut rest = RangeSet::of(outcomes.range);
         for (_, rows) in segment.runs().filter(|(tag, _)| *tag == DONE) {
             let values = TaskRange::new(start + rows.start, start + rows.end);
-            if let Some(owed) = owed.part(&segment, values)
-                && owed.segment.len() >= DIRECT_BYTES_MIN
+            if let Some(outcomes) = outcomes.part(&segment, values)
+                && outcomes.segment.len() >= DIRECT_BYTES_MIN
             {
                 rest.remove(values);
-                let delivery = Delivery { owed, is_sent: false, is_announced: false };
+                let delivery = Delivery { outcomes, is_sent: false, is_announced: false };
                 link.outcomes.insert((id, values.start), delivery);
             }
         }
-        for part in rest.iter().filter_map(|range| owed.part(&segment, range)) {
+        for part in rest.iter().filter_map(|range| outcomes.part(&segment, range)) {
             self.report(id, part);
         }
     }
@@ -244,15 +244,15 @@ impl Agent {
                 | ClientToWorker::Printed { .. },
             ) => {}
             ClientEvent::Received(ClientToWorker::Received { attempt, first, is_kept }) => {
-                let Some(Delivery { mut owed, .. }) = link.outcomes.remove(&(attempt, first))
+                let Some(Delivery { mut outcomes, .. }) = link.outcomes.remove(&(attempt, first))
                 else {
                     return;
                 };
                 if is_kept {
                     let origin = Origin::Outcomes(attempt);
-                    owed.segment = Stub::segment(origin, owed.range, owed.segment.len());
+                    outcomes.segment = Stub::segment(origin, outcomes.range, outcomes.segment.len());
                 }
-                self.report(attempt, owed);
+                self.report(attempt, outcomes);
             }
             ClientEvent::Received(ClientToWorker::Arguments(arguments)) => {
                 // A client supplies only the attempts of its own job.
@@ -290,7 +290,7 @@ impl Agent {
         }
         for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
             delivery.is_sent = true;
-            let Owed { batch, range, ref segment, .. } = delivery.owed;
+            let UnacknowledgedOutcomes { batch, range, ref segment, .. } = delivery.outcomes;
             let (attempt, segment) = (*attempt, segment.clone().into());
             send(WorkerToClient::Outcomes { attempt, batch, range, segment });
         }
@@ -312,9 +312,9 @@ impl Agent {
     fn do_without(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
         let is_awaited = link.awaited_until.is_some();
         link.outcomes.retain(|(attempt, _), delivery| {
-            let waits = is_awaited && delivery.owed.segment.len() >= LINK_WAIT_BYTES_MIN;
+            let waits = is_awaited && delivery.outcomes.segment.len() >= LINK_WAIT_BYTES_MIN;
             if !waits {
-                self.report(*attempt, delivery.owed.clone());
+                self.report(*attempt, delivery.outcomes.clone());
             }
             waits
         });
@@ -336,14 +336,14 @@ impl Agent {
 
     /// Frees the slots of attempts that have only their delivery left, so that no slot waits for a round trip.
     fn announce(&mut self, link: &mut Link) {
-        let bytes: usize = link.outcomes.values().map(|one| one.owed.segment.len()).sum();
+        let bytes: usize = link.outcomes.values().map(|one| one.outcomes.segment.len()).sum();
         if bytes > DELIVERING_BYTES_MAX {
             return;
         }
         for ((attempt, _), delivery) in link.outcomes.iter_mut() {
             if !delivery.is_announced && !self.attempts.contains_key(attempt) {
                 delivery.is_announced = true;
-                let (attempt, Owed { batch, range, .. }) = (*attempt, &delivery.owed);
+                let (attempt, UnacknowledgedOutcomes { batch, range, .. }) = (*attempt, &delivery.outcomes);
                 let how = RangeEnd::Delivering;
                 self.reports.push(Ended { attempt, batch: *batch, range: *range, how });
             }

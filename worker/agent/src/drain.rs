@@ -83,9 +83,9 @@ impl Agent {
 
     /// The number of tasks with an uncommitted outcome, and the number of unfinished tasks.
     pub fn left(&self) -> (u64, u64) {
-        let owed = self.all_owed().map(|(_, owed)| u64::from(owed.range.len())).sum();
+        let unacknowledged = self.all_unacknowledged().map(|(_, unacknowledged)| u64::from(unacknowledged.range.len())).sum();
         let open = self.attempts.values().map(|attempt| u64::from(attempt.open.len())).sum();
-        (owed, open)
+        (unacknowledged, open)
     }
 
     /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too long.

@@ -299,7 +299,7 @@ impl Agent {
                 if let Some(attempt_state) = self.attempts.get(&attempt) {
                     dependencies.extend(attempt_state.chain_dependencies(range));
                 }
-                self.owe_or_defer(attempt, range, segment, run_us, dependencies);
+                self.complete_or_defer(attempt, range, segment, run_us, dependencies);
             }
             ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
@@ -505,7 +505,7 @@ impl Agent {
                 && !cancelled
                 && let Some(outcome) = self.timed_out_at(watched, (id, *index), cause)
             {
-                self.owe_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
+                self.complete_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
                 continue;
             }
             let how = match is_culprit {

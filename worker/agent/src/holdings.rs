@@ -1,4 +1,4 @@
-//! What a worker holds: attempts, their pieces, and outcomes that are owed.
+//! What a worker holds: attempts, their pieces, and unacknowledged outcomes.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -85,7 +85,7 @@ pub(crate) struct Piece {
 
 /// An outcome that is not known to be committed.
 #[derive(Debug, Clone)]
-pub(crate) struct Owed {
+pub(crate) struct UnacknowledgedOutcomes {
     pub(crate) batch: BatchId,
     pub(crate) range: TaskRange,
     pub(crate) segment: Bytes,
@@ -93,7 +93,7 @@ pub(crate) struct Owed {
     pub(crate) dependencies: Vec<Dependency>,
 }
 
-impl Owed {
+impl UnacknowledgedOutcomes {
     /// The outcomes of the tasks `range` alone. `segment` is its own, parsed.
     pub(crate) fn part(&self, segment: &Segment, range: TaskRange) -> Option<Self> {
         let rows = TaskRange::new(range.start - self.range.start, range.end - self.range.start);
@@ -129,7 +129,7 @@ impl Agent {
         part
     }
 
-    /// All attempts and owed outcomes, as the leader is told of them.
+    /// All attempts and unacknowledged outcomes, in the form that the leader gets.
     fn inventory(&self, now: Instant) -> Vec<Held> {
         let mut held: Vec<Held> = Vec::new();
         for (id, attempt) in &self.attempts {
@@ -139,21 +139,21 @@ impl Agent {
                 batch: attempt.batch,
                 open: attempt.open.iter().collect(),
                 running,
-                owed: Vec::new(),
+                unacknowledged: Vec::new(),
                 blocked: self.blocked_of(now, *id),
                 since_us: now.since(attempt.since).as_micros() as u64,
             });
         }
-        for (id, owed) in self.all_owed() {
+        for (id, outcomes) in self.all_unacknowledged() {
             let at = match held.binary_search_by_key(&id, |held| held.attempt) {
                 Ok(at) => at,
                 Err(at) => {
                     let entry = Held {
                         attempt: id,
-                        batch: owed.batch,
+                        batch: outcomes.batch,
                         open: Vec::new(),
                         running: false,
-                        owed: Vec::new(),
+                        unacknowledged: Vec::new(),
                         blocked: Vec::new(),
                         since_us: 0,
                     };
@@ -161,13 +161,13 @@ impl Agent {
                     at
                 }
             };
-            held[at].owed.push(owed.range);
+            held[at].unacknowledged.push(outcomes.range);
         }
         held
     }
 
     /// All uncommitted outcomes with their attempts, whether they were reported, or are being gathered, delivered or copied.
-    pub(crate) fn all_owed(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+    pub(crate) fn all_unacknowledged(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         self.reports
             .outcomes()
             .chain(self.direct.delivering())
@@ -188,16 +188,16 @@ impl Agent {
     }
 
     /// Closes tasks that have an outcome, and keeps it until it is committed.
-    pub(crate) fn owe(&mut self, id: AttemptId, owed: Owed) {
+    pub(crate) fn complete_range(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
-        attempt.open.remove(owed.range);
-        if let Some(owed) = self.copy_first(id, owed) {
-            self.deliver_or_report(id, owed);
+        attempt.open.remove(outcomes.range);
+        if let Some(outcomes) = self.copy_first(id, outcomes) {
+            self.deliver_or_report(id, outcomes);
         }
         self.forget_if_over(id);
     }
 
-    /// Drops owed outcomes on which the leader has decided.
+    /// Drops the outcomes that the leader has acknowledged.
     pub(crate) fn settle(&mut self, id: AttemptId, range: TaskRange) {
         self.direct.settle(id, range);
         self.reports.acknowledge(id, range);

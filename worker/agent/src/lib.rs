@@ -1,8 +1,6 @@
-//! The worker's half of the protocol: the tasks that it holds and runs, and the outcomes that it owes.
+//! The worker's half of the protocol: the tasks that it holds and runs, and their unacknowledged outcomes.
 //!
-//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts
-//! executors as needed, and reports. It keeps (*owes*) every outcome until the leader confirms the commit, across any number of
-//! leaders and connections.
+//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts executors as needed, and reports. It keeps every outcome until the leader acknowledges the commit, across any number of leaders and connections.
 //!
 //! An executor has a current piece and a next one, so that it never waits; very short pieces queue up to [`PIECES_MAX`](allhands_common::limit::PIECES_MAX). Idle
 //! executors steal from busy ones: queued pieces first, then half of the unstarted tasks of a current piece.
@@ -64,7 +62,7 @@ use direct::Direct;
 use drain::Draining;
 use executors::Executor;
 use heartbeat::Heartbeats;
-use holdings::{Attempt, Batch, Owed, Piece};
+use holdings::{Attempt, Batch, UnacknowledgedOutcomes, Piece};
 use memory::Memory;
 use programs::Programs;
 use registration::RegistrationState;
@@ -333,7 +331,7 @@ pub struct Agent {
     /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
     cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
-    deferred: SortedMap<(AttemptId, u32), Owed>,
+    deferred: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,
     /// When idle executors next try to steal work.
     next_balance: Option<Instant>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
@@ -398,7 +396,7 @@ impl Agent {
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
         let has_drained =
-            self.draining.is_active() && self.attempts.is_empty() && self.owes_nothing();
+            self.draining.is_active() && self.attempts.is_empty() && self.is_all_acknowledged();
         if has_drained && !self.residents.are_needed() {
             out.push(AgentAction::Exit);
         }
@@ -440,19 +438,19 @@ impl Agent {
         moments.into_iter().flatten().chain(self.residents.fetcher.next_deadline()).min()
     }
 
-    /// Whether the worker holds no task and owes no outcome.
+    /// Whether the worker holds no task and no unacknowledged outcome.
     pub fn is_idle(&self) -> bool {
         let begun =
             |executor: &Executor| !executor.suspended.is_empty() || !executor.resumed.is_empty();
         self.attempts.is_empty()
-            && self.owes_nothing()
+            && self.is_all_acknowledged()
             && self.calls.is_empty()
             && self.deferred.is_empty()
             && !self.executors.values().any(begun)
     }
 
-    fn owes_nothing(&self) -> bool {
-        self.all_owed().next().is_none()
+    fn is_all_acknowledged(&self) -> bool {
+        self.all_unacknowledged().next().is_none()
     }
 
     fn connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {

@@ -15,17 +15,17 @@ use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::FromWorker;
 
-use super::holdings::{Attempt, Owed};
+use super::holdings::{Attempt, UnacknowledgedOutcomes};
 use super::{Agent, AgentAction};
 
 impl Agent {
     /// Queues the report of outcomes.
-    pub(crate) fn report(&mut self, id: AttemptId, owed: Owed) {
+    pub(crate) fn report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         let waits = |attempt: &&Attempt| self.reports.is_gathering(id) || self.may_wait(attempt);
-        let attempt = self.attempts.get(&id).filter(|it| waits(it) && has_only_short_values(&owed));
+        let attempt = self.attempts.get(&id).filter(|it| waits(it) && has_only_short_values(&outcomes));
         match attempt {
-            Some(attempt) => self.reports.gather(id, attempt, self.heartbeats.count(), owed),
-            None => self.reports.push_outcomes(id, owed),
+            Some(attempt) => self.reports.gather(id, attempt, self.heartbeats.count(), outcomes),
+            None => self.reports.push_outcomes(id, outcomes),
         }
     }
 
@@ -79,8 +79,8 @@ impl Agent {
     }
 }
 
-fn has_only_short_values(owed: &Owed) -> bool {
+fn has_only_short_values(outcomes: &UnacknowledgedOutcomes) -> bool {
     let has_only_values = |segment: Segment| segment.runs().all(|(tag, _)| tag == DONE);
-    owed.segment.len() < DIRECT_BYTES_MIN
-        && Segment::parse(owed.segment.clone()).is_ok_and(has_only_values)
+    outcomes.segment.len() < DIRECT_BYTES_MIN
+        && Segment::parse(outcomes.segment.clone()).is_ok_and(has_only_values)
 }

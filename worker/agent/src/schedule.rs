@@ -23,7 +23,7 @@ pub(crate) const SPARE_EXECUTORS: usize = 4;
 
 /// No piece is given to an executor while more bytes of outcomes than this wait for their commit. Otherwise a slow log would
 /// fill the worker's memory.
-const OWED_BYTES_MAX: usize = 32 << 20;
+const UNACKNOWLEDGED_BYTES_MAX: usize = 32 << 20;
 
 impl Agent {
     /// Gives waiting pieces to executors.
@@ -62,7 +62,7 @@ impl Agent {
             || self.residents.inputs.are_missing(piece.attempt);
         if !self.has_program(piece, out)
             || is_fetching
-            || self.reports.unacknowledged_bytes() > OWED_BYTES_MAX
+            || self.reports.unacknowledged_bytes() > UNACKNOWLEDGED_BYTES_MAX
         {
             return false;
         }

@@ -1,4 +1,4 @@
-//! What a worker says fits a frame, however much it owes, and all of it is said.
+//! Each message of a worker fits a frame however many outcomes are unacknowledged, and all of them are sent.
 
 use alloc::vec;
 
@@ -173,7 +173,7 @@ fn worker_splits_a_large_backlog_of_reports_and_resends_it_to_the_next_leader() 
     let large = again.iter().find(|ended| ended.iter().any(|one| one.attempt == attempt(7)));
     assert_eq!(large.map(Vec::len), Some(1), "it goes alone");
 
-    // What is committed is owed no more, the rest to whoever leads next.
+    // Committed outcomes are dropped, and the rest is resent to the next leader.
     let orders = (0..30)
         .map(|number| {
             let index = u32::try_from(number).unwrap();

@@ -152,7 +152,7 @@ fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
     let (transfer, fetch) = (to.transfer.clone(), blob.fetch(&[&victim]));
     let fetching = runtime.spawn(async move { transfer.fetch(fetch).await });
     runtime.block_on(async {
-        // The sixth read hangs, so the victim owes something when it dies.
+        // The sixth read hangs, so the victim has an outstanding request when it dies.
         eventually_async("six chunks are read", async || dying.reads.load(Ordering::SeqCst) >= 6)
             .await;
         to.transfer.holders(blob.blob, vec![(from.holder.clone(), true)]).await;

@@ -112,7 +112,7 @@ proptest! {
         assert_all_done(&world, &[]);
         for worker in (1..=WORKERS).filter(|worker| *worker != 5) {
             let received = ratio(world.received(worker));
-            // What it owed when the first wrong chunk came is wasted, and no more.
+            // Only the requests that were outstanding when the first corrupt chunk arrived are wasted.
             let wasted = f64::from(Config::default().peer_chunks_max) / f64::from(CHUNKS);
             prop_assert!(received <= 1.02 + wasted, "{worker}: {received:.3}, seed {seed}");
             prop_assert!(world.reports(worker).iter().all(|peer| *peer == 5));

@@ -127,7 +127,7 @@ impl Attempts {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
             if !listed
-                && [&attempt.open, &attempt.copied, &attempt.owed].iter().any(|set| !set.is_empty())
+                && [&attempt.open, &attempt.copied, &attempt.unreported].iter().any(|set| !set.is_empty())
             {
                 return broken(
                     "an unfinished attempt must be in its worker's list of attempts",
@@ -154,8 +154,7 @@ impl Attempts {
     }
 }
 
-/// Tasks assigned to a worker. Each task is in at most one of `open`, `copied`, `owed` and `settling`. The attempt is removed
-/// when all are empty.
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `copied`, `unreported` and `committing`. The attempt is removed when all are empty.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) batch: BatchId,
@@ -171,7 +170,7 @@ pub(super) struct Attempt {
     /// The resources that the attempt currently holds on its worker.
     pub(super) hold: Hold,
     /// Tasks that the worker has finished, and whose outcomes have not arrived yet.
-    pub(super) owed: RangeSet,
+    pub(super) unreported: RangeSet,
     /// Tasks whose outcomes have arrived and are being committed.
     pub(super) settling: RangeSet,
     /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is committed.
@@ -256,7 +255,7 @@ impl Attempt {
     }
 
     fn is_over(&self) -> bool {
-        [&self.open, &self.copied, &self.owed, &self.settling].iter().all(|set| set.is_empty())
+        [&self.open, &self.copied, &self.unreported, &self.settling].iter().all(|set| set.is_empty())
     }
 }
 

@@ -25,7 +25,7 @@ use crate::state::Batch;
 use crate::{Action, Requester, Command, State};
 use deliver::Delivery;
 
-/// The clients, and what each of them is owed.
+/// The clients, with the outcomes and notices that are still to be sent to each.
 #[derive(Debug)]
 pub(super) struct Clients {
     term: Term,

@@ -7,7 +7,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 use allhands_common::sorted::SortedMap;
 
-use crate::holdings::{Attempt, Owed};
+use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 
 /// The slots of a spread range leave gaps between their outcomes until it ends. So those wait for up to this many heartbeats.
 const SPREAD_HEARTBEATS: u64 = 5;
@@ -16,7 +16,7 @@ const SPREAD_HEARTBEATS: u64 = 5;
 #[derive(Debug)]
 pub(super) struct Gathered {
     /// By first task.
-    parts: SortedMap<u32, Owed>,
+    parts: SortedMap<u32, UnacknowledgedOutcomes>,
     /// From this heartbeat on they go with any message.
     due: u64,
     /// The slots of the attempt.
@@ -42,17 +42,17 @@ impl Gathered {
         self.due
     }
 
-    pub(super) fn insert(&mut self, outcomes: Owed) {
+    pub(super) fn insert(&mut self, outcomes: UnacknowledgedOutcomes) {
         self.parts.insert(outcomes.range.start, outcomes);
     }
 
-    pub(super) fn parts(&self) -> impl Iterator<Item = &Owed> {
+    pub(super) fn parts(&self) -> impl Iterator<Item = &UnacknowledgedOutcomes> {
         self.parts.values()
     }
 
     /// Its outcomes, with neighbours joined.
-    pub(super) fn joined(self) -> Vec<Owed> {
-        let parts: Vec<Owed> = self.parts.into_iter().map(|(_, owed)| owed).collect();
+    pub(super) fn joined(self) -> Vec<UnacknowledgedOutcomes> {
+        let parts: Vec<UnacknowledgedOutcomes> = self.parts.into_iter().map(|(_, unacknowledged)| unacknowledged).collect();
         let bytes_max = (DIRECT_BYTES_MIN * self.width as usize).min(SEGMENT_BYTES_TARGET);
         let mut bytes = 0;
         let neighbours = parts.chunk_by(|earlier, later| {
@@ -69,13 +69,13 @@ impl Gathered {
     }
 }
 
-fn join(neighbours: &[Owed]) -> Option<Owed> {
+fn join(neighbours: &[UnacknowledgedOutcomes]) -> Option<UnacknowledgedOutcomes> {
     let [first, .., last] = neighbours else { return None };
-    Some(Owed {
+    Some(UnacknowledgedOutcomes {
         batch: first.batch,
         range: TaskRange::new(first.range.start, last.range.end),
-        segment: Segment::concat(neighbours.iter().map(|owed| &owed.segment))?,
-        run_us: neighbours.iter().map(|owed| owed.run_us).sum(),
-        dependencies: neighbours.iter().flat_map(|owed| &owed.dependencies).copied().collect(),
+        segment: Segment::concat(neighbours.iter().map(|unacknowledged| &unacknowledged.segment))?,
+        run_us: neighbours.iter().map(|unacknowledged| unacknowledged.run_us).sum(),
+        dependencies: neighbours.iter().flat_map(|unacknowledged| &unacknowledged.dependencies).copied().collect(),
     })
 }

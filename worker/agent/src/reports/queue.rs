@@ -16,7 +16,7 @@ use allhands_common::wire::worker::{Ended, FromWorker};
 
 use super::gathered::Gathered;
 use crate::AgentAction;
-use crate::holdings::{Attempt, Owed};
+use crate::holdings::{Attempt, UnacknowledgedOutcomes};
 use crate::registration::RegistrationState;
 
 /// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an executor's stderr tail.
@@ -29,7 +29,7 @@ pub(crate) struct Reports {
     /// Outcomes that wait to be joined before they are reported.
     gathered: SortedMap<AttemptId, Gathered>,
     /// Outcomes that were reported, by attempt and first task.
-    unacknowledged: SortedMap<(AttemptId, u32), Owed>,
+    unacknowledged: SortedMap<(AttemptId, u32), UnacknowledgedOutcomes>,
     unacknowledged_bytes: usize,
     /// Descriptions of calls that wait for the next report.
     observations: Vec<(AttemptId, Observation)>,
@@ -42,7 +42,7 @@ impl Reports {
         self.unsent.push(report);
     }
 
-    pub(super) fn push_outcomes(&mut self, id: AttemptId, outcomes: Owed) {
+    pub(super) fn push_outcomes(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         self.unsent.push(outcomes.report(id));
         self.keep_until_acknowledged(id, outcomes);
     }
@@ -71,7 +71,7 @@ impl Reports {
         id: AttemptId,
         attempt: &Attempt,
         heartbeat: u64,
-        outcomes: Owed,
+        outcomes: UnacknowledgedOutcomes,
     ) {
         self.gathered
             .entry(id)
@@ -148,7 +148,7 @@ impl Reports {
         }
     }
 
-    fn keep_until_acknowledged(&mut self, id: AttemptId, outcomes: Owed) {
+    fn keep_until_acknowledged(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         self.unacknowledged_bytes += outcomes.segment.len();
         let replaced = self.unacknowledged.insert((id, outcomes.range.start), outcomes);
         self.unacknowledged_bytes -= replaced.map_or(0, |outcomes| outcomes.segment.len());
@@ -176,7 +176,7 @@ impl Reports {
     }
 
     /// The reported and the gathered outcomes, with their attempts.
-    pub(crate) fn outcomes(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         let reported = self.unacknowledged.iter().map(|((id, _), outcomes)| (*id, outcomes));
         let gathered = self
             .gathered

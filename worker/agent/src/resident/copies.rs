@@ -17,7 +17,7 @@ use allhands_common::wire::resident::{ToReplica, Value};
 use allhands_common::wire::worker::FromWorker;
 use bytes::Bytes;
 
-use crate::holdings::Owed;
+use crate::holdings::UnacknowledgedOutcomes;
 use crate::{Agent, AgentAction, JobClient};
 
 /// How long values go through the log before the leader is asked for a partner again.
@@ -46,7 +46,7 @@ enum Partner {
 #[derive(Debug)]
 struct Waiting {
     attempt: AttemptId,
-    owed: Owed,
+    outcomes: UnacknowledgedOutcomes,
     /// The large values, each with the replica that has its copy, once there is one.
     values: SortedMap<ValueId, (Bytes, Option<Replica>)>,
     sent_to: Option<WorkerId>,
@@ -55,8 +55,8 @@ struct Waiting {
 
 impl Copies {
     /// The outcomes that are not reported yet, with their attempts.
-    pub(crate) fn waiting(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
-        self.0.values().flat_map(|queue| &queue.waiting).map(|one| (one.attempt, &one.owed))
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
+        self.0.values().flat_map(|queue| &queue.waiting).map(|one| (one.attempt, &one.outcomes))
     }
 
     pub(crate) fn clear(&mut self) {
@@ -109,19 +109,19 @@ impl Copies {
 
 impl Agent {
     /// Queues outcomes that have values to copy, or that must not overtake such. Returns any others.
-    pub(crate) fn copy_first(&mut self, attempt: AttemptId, owed: Owed) -> Option<Owed> {
-        let shared = self.batches.get(&owed.batch).map(|batch| &batch.shared);
+    pub(crate) fn copy_first(&mut self, attempt: AttemptId, outcomes: UnacknowledgedOutcomes) -> Option<UnacknowledgedOutcomes> {
+        let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.shared);
         let Some(shared) = shared.filter(|it| it.kept && it.spec.policy.may_bypass_log()) else {
-            return Some(owed);
+            return Some(outcomes);
         };
-        let may_copy = self.residents.is_allowed && owed.segment.len() >= DIRECT_BYTES_MIN;
-        let values = if may_copy { large_values(attempt, &owed) } else { SortedMap::new() };
+        let may_copy = self.residents.is_allowed && outcomes.segment.len() >= DIRECT_BYTES_MIN;
+        let values = if may_copy { large_values(attempt, &outcomes) } else { SortedMap::new() };
         let copies = &mut self.residents.copies;
         if values.is_empty() && copies.waiting().all(|(earlier, _)| earlier != attempt) {
-            return Some(owed);
+            return Some(outcomes);
         }
         let of = JobClient { job: shared.job, owner: shared.owner.clone() };
-        let waiting = Waiting { attempt, owed, unanswered: values.len(), values, sent_to: None };
+        let waiting = Waiting { attempt, outcomes, unanswered: values.len(), values, sent_to: None };
         copies.0.entry(of).or_default().waiting.push_back(waiting);
         None
     }
@@ -137,7 +137,7 @@ impl Agent {
         for (of, Queue { partner, waiting }) in all.0.iter_mut() {
             let mut ahead_bytes = 0;
             for one in waiting.iter_mut().filter(|one| one.unanswered > 0) {
-                ahead_bytes += one.owed.segment.len();
+                ahead_bytes += one.outcomes.segment.len();
                 let has_room =
                     !self.draining.is_active() && self.residents.shelf.has_room(ahead_bytes);
                 let reach = match one.sent_to {
@@ -208,13 +208,13 @@ impl Agent {
     fn report_copied(
         &mut self,
         owner: &str,
-        Waiting { attempt, mut owed, mut values, .. }: Waiting,
+        Waiting { attempt, mut outcomes, mut values, .. }: Waiting,
     ) {
         values.retain(|_, (_, partner)| partner.is_some());
         if !values.is_empty() {
             let own = Replica { worker: self.config.worker, boot: self.config.boot };
-            owed.segment = rewrite(&owed.segment, |row, _, string| {
-                let id = id_of(attempt, &owed, row);
+            outcomes.segment = rewrite(&outcomes.segment, |row, _, string| {
+                let id = id_of(attempt, &outcomes, row);
                 let (bytes, replicas) =
                     (u32::try_from(string.len()).ok()?, [own, values.get(&id)?.1?]);
                 Some((RESIDENT, Resident { id, bytes, replicas }.to_bytes().into()))
@@ -224,22 +224,22 @@ impl Agent {
             // A part of the executor's message would keep all of it in memory.
             self.residents.shelf.keep(id, owner, Bytes::copy_from_slice(&bytes));
         }
-        self.report(attempt, owed);
+        self.report(attempt, outcomes);
     }
 }
 
-const fn id_of(attempt: AttemptId, owed: &Owed, row: u32) -> ValueId {
-    ValueId { task: TaskId { batch: owed.batch, index: owed.range.start + row }, attempt }
+const fn id_of(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes, row: u32) -> ValueId {
+    ValueId { task: TaskId { batch: outcomes.batch, index: outcomes.range.start + row }, attempt }
 }
 
 /// The values of at least [`DIRECT_BYTES_MIN`] among the outcomes. Values that refer to arrays or files stay in the log, where others find those references.
-fn large_values(attempt: AttemptId, owed: &Owed) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
-    let Ok(segment) = Segment::parse(owed.segment.clone()) else { return SortedMap::new() };
+fn large_values(attempt: AttemptId, outcomes: &UnacknowledgedOutcomes) -> SortedMap<ValueId, (Bytes, Option<Replica>)> {
+    let Ok(segment) = Segment::parse(outcomes.segment.clone()) else { return SortedMap::new() };
     let large = (0..segment.tasks()).filter_map(|row| {
         let mut value = [&[][..]];
         let is_large =
             segment.row(row, &mut value)? == (DONE, 1) && value[0].len() >= DIRECT_BYTES_MIN;
-        is_large.then(|| (id_of(attempt, owed, row), (owed.segment.slice_ref(value[0]), None)))
+        is_large.then(|| (id_of(attempt, outcomes, row), (outcomes.segment.slice_ref(value[0]), None)))
     });
     large.collect()
 }

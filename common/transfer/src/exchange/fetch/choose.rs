@@ -204,7 +204,7 @@ impl Fetcher {
         let load = || PeerLoad { requests: 0, came: 0, heard: now, last_response_at: now };
         let load = self.loads.entry(peer).or_insert_with(load);
         if load.requests == load.came {
-            // The peer owed nothing until now, so its timeouts start here.
+            // No response from the peer was outstanding until now, so its timeouts start here.
             (load.heard, load.last_response_at) = (now, now);
         }
         load.requests += 1;

@@ -199,11 +199,11 @@ impl Fetcher {
             }
         }
         // Answers that have arrived are stored even though their sender is gone.
-        let owed = |request: &Request| {
+        let is_outstanding = |request: &Request| {
             self.requests.get(request).is_some_and(|asked| asked.came.is_none())
         };
-        let owed: Vec<Request> = self.requests_of(peer, None).into_iter().filter(owed).collect();
-        owed.into_iter().for_each(|request| self.fail(request));
+        let outstanding: Vec<Request> = self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
+        outstanding.into_iter().for_each(|request| self.fail(request));
     }
 
     /// Handles all deadlines that have passed by `now`.

@@ -1,4 +1,4 @@
-//! Tracks the followers of each blob, and batches the adverts that they are owed.
+//! Tracks the followers of each blob, and batches the adverts to be sent to them.
 
 use std::collections::BTreeMap;
 

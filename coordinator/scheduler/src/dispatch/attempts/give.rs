@@ -118,7 +118,7 @@ impl AttemptHandler<'_> {
                 blocked: RangeSet::new(),
                 copied: RangeSet::new(),
                 hold: Hold::All,
-                owed: RangeSet::new(),
+                unreported: RangeSet::new(),
                 settling: RangeSet::new(),
                 sent: UNSENT,
                 running: false,

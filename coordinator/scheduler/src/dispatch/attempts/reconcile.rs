@@ -42,7 +42,7 @@ impl AttemptHandler<'_> {
                 continue;
             };
             let there = listed.get(attempt);
-            for range in attempt_state.open.iter().chain(attempt_state.owed.iter()) {
+            for range in attempt_state.open.iter().chain(attempt_state.unreported.iter()) {
                 match there {
                     None => missing.push((*attempt, range)),
                     Some(there) => missing.extend(there.gaps(range).map(|gap| (*attempt, gap))),
@@ -133,13 +133,12 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Tells a worker to drop an unwanted attempt. Its owed outcomes were already reported and decided, unless the worker
-    /// has just registered (`just_come`), in which case the report follows.
+    /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already reported and decided, unless the worker has `just_registered`, in which case the report follows.
     fn disown(&mut self, worker: WorkerId, held: &Held, just_come: bool) {
         if !held.open.is_empty() {
             self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
-        for range in &held.owed {
+        for range in &held.unacknowledged {
             let batch = self.state.batches.get(&held.batch).filter(|_| just_come);
             let wanted = batch.is_some_and(|batch| {
                 batch.stopped().is_none() && !batch.unfinished(*range).is_empty()
@@ -201,8 +200,8 @@ impl AttemptHandler<'_> {
                 free.iter().for_each(|part| active.hold(part));
                 free
             };
-            let (open, owed) = (take(&held.open), take(&held.owed));
-            if open.is_empty() && owed.is_empty() {
+            let (open, unreported) = (take(&held.open), take(&held.unacknowledged));
+            if open.is_empty() && unreported.is_empty() {
                 continue;
             }
             let listed: u32 = held.open.iter().map(|range| range.len()).sum();
@@ -224,7 +223,7 @@ impl AttemptHandler<'_> {
                 blocked,
                 copied: RangeSet::new(),
                 hold: Hold::Nothing,
-                owed,
+                unreported,
                 settling: RangeSet::new(),
                 sent: 0,
                 running: held.running,
@@ -240,7 +239,7 @@ impl AttemptHandler<'_> {
                 need,
             };
             let placement = SpanPlacement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };
-            let parts = attempt.open.iter().chain(attempt.owed.iter());
+            let parts = attempt.open.iter().chain(attempt.unreported.iter());
             for range in parts {
                 let origin = Origin { batch: held.batch, attempt: held.attempt, worker };
                 self.records.assigned(origin, batch, range, placement, held.since_us);
@@ -298,7 +297,7 @@ fn list(inventory: &[Held]) -> HashMap<AttemptId, RangeSet> {
     listed.reserve(inventory.len());
     for held in inventory {
         let set = listed.entry(held.attempt).or_default();
-        held.open.iter().chain(&held.owed).for_each(|range| set.insert(*range));
+        held.open.iter().chain(&held.unacknowledged).for_each(|range| set.insert(*range));
     }
     listed
 }

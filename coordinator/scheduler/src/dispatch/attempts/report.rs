@@ -81,7 +81,7 @@ impl AttemptHandler<'_> {
         let (is_held, mut news, mut duplicates) =
             (mine.is_some(), RangeSet::new(), RangeSet::new());
         if let Some(mine) = mine {
-            let here = mine.open.intersection(range).chain(mine.owed.intersection(range));
+            let here = mine.open.intersection(range).chain(mine.unreported.intersection(range));
             here.for_each(|part| news.insert(part));
             let known_here = news.iter().chain(mine.settling.intersection(range));
             known_here.for_each(|part| duplicates.insert(part));
@@ -196,13 +196,13 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Removes `range` from an attempt's open and owed tasks. If their outcomes have `come`, they move to `settling`.
+    /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they move to `committing`.
     pub(in crate::dispatch) fn withdraw(&mut self, id: AttemptId, range: TaskRange, come: bool) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
         attempt.blocked.remove(range);
-        attempt.owed.remove(range);
+        attempt.unreported.remove(range);
         attempt.retract_sent = None;
         self.messages.ended(attempt.job, batch, range);
         if come {
@@ -282,7 +282,7 @@ impl AttemptHandler<'_> {
         for part in attempt_state.open.intersection(range).collect::<Vec<_>>() {
             attempt_state.open.remove(part);
             attempt_state.blocked.remove(part);
-            attempt_state.owed.insert(part);
+            attempt_state.unreported.insert(part);
             self.graph.unblock(batch, part);
         }
         attempt_state.retract_sent = None;

@@ -23,7 +23,7 @@ impl Backlog {
         for (id, attempt) in attempts.all() {
             let set = held.entry(attempt.batch).or_default();
             for range in
-                attempt.open.iter().chain(attempt.owed.iter()).chain(attempt.settling.iter())
+                attempt.open.iter().chain(attempt.unreported.iter()).chain(attempt.settling.iter())
             {
                 if set.intersection(range).next().is_some() {
                     let what = format!("{range} of {}, also in attempt {id}", attempt.batch);

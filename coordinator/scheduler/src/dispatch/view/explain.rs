@@ -188,7 +188,7 @@ impl Dispatcher {
         }
         let holder = self.attempts.all().iter().find(|(_, attempt)| {
             attempt.batch == task.batch
-                && [&attempt.open, &attempt.owed].iter().any(|set| set.contains(task.index))
+                && [&attempt.open, &attempt.unreported].iter().any(|set| set.contains(task.index))
         });
         if let Some((_, attempt)) = holder
             && let Some(on) = self.graph.is_blocked(task)

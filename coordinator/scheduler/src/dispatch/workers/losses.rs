@@ -136,9 +136,9 @@ impl Dispatcher {
         self.workers.change(id, |worker| worker.present = true);
         self.workers.orders_due(id);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
-        // It has already reported the outcomes that it owes, and will not repeat them.
+        // The worker has already reported its unacknowledged outcomes, and will not repeat them.
         let open: Vec<Held> =
-            held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
+            held.iter().map(|held| Held { unacknowledged: Vec::new(), ..held.clone() }).collect();
         self.attempt_handler(now, state).adopt(id, &open);
         self.blob_handler().store_is_back(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
@@ -157,8 +157,8 @@ impl AttemptHandler<'_> {
         for range in attempt.open.iter() {
             open.extend(blocked.gaps(range));
         }
-        let owed: Vec<TaskRange> = attempt.owed.iter().collect();
-        for range in open.iter().chain(&owed) {
+        let unreported: Vec<TaskRange> = attempt.unreported.iter().collect();
+        for range in open.iter().chain(&unreported) {
             self.withdraw(id, *range, false);
         }
         self.workers.remove_attempt(origin.worker, id);
@@ -171,7 +171,7 @@ impl AttemptHandler<'_> {
             return;
         }
         if !batch.spec.policy.idempotent {
-            for range in open.iter().chain(&owed) {
+            for range in open.iter().chain(&unreported) {
                 self.fail(origin, *range, Cause::Abandoned, out);
             }
             return;
@@ -189,7 +189,7 @@ impl AttemptHandler<'_> {
             self.charge_loss(origin, first.start, out);
             self.task_handler().put_back(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
-        rest.chain(&owed).for_each(|range| self.task_handler().put_back(origin.batch, *range));
+        rest.chain(&unreported).for_each(|range| self.task_handler().put_back(origin.batch, *range));
     }
 
     fn charge_loss(&mut self, origin: Origin, index: u32, out: &mut Vec<Action>) {

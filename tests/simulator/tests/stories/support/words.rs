@@ -117,14 +117,14 @@ pub(crate) fn held(
     attempt: AttemptId,
     batch: BatchId,
     open: &[TaskRange],
-    owed: &[TaskRange],
+    unacknowledged: &[TaskRange],
 ) -> Held {
     Held {
         attempt,
         batch,
         open: open.into(),
         running: !open.is_empty(),
-        owed: owed.into(),
+        unacknowledged: unacknowledged.into(),
         blocked: Vec::new(),
         since_us: 0,
     }
