@@ -40,7 +40,7 @@ pub(crate) use trust::{
 };
 
 /// The default of `--patience`, in seconds.
-const PATIENCE: &str = "6";
+const DEFAULT_TIMEOUT: &str = "6";
 
 /// All hands on deck: run Python and Rust functions on every core of every machine.
 #[derive(Debug, Parser)]
@@ -406,7 +406,7 @@ pub(crate) struct Query {
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// How long to keep trying to reach the cluster, in seconds; electing a leader takes up to 2 seconds
-    #[arg(long, value_name = "SECONDS", default_value = PATIENCE, value_parser = seconds)]
+    #[arg(long, value_name = "SECONDS", default_value = DEFAULT_TIMEOUT, value_parser = seconds)]
     pub(crate) patience: Duration,
     /// Print JSON
     #[arg(long)]
@@ -421,8 +421,8 @@ fn optional(cluster: clap::Arg) -> clap::Arg {
 impl Query {
     /// The equivalent of `--cluster DIR`.
     pub(crate) fn of_directory(directory: &Path) -> Self {
-        let patience = seconds(PATIENCE).unwrap_or_default();
-        Self { cluster: Some(directory.into()), identity: None, patience, json: false }
+        let timeout = seconds(DEFAULT_TIMEOUT).unwrap_or_default();
+        Self { cluster: Some(directory.into()), identity: None, patience: timeout, json: false }
     }
 }
 

@@ -28,7 +28,7 @@ const DATA_PORT: u16 = 7102;
 const METADATA: &str = "http://169.254.169.254";
 
 /// How long to look for a leader: at boot the network may take a while.
-const PATIENCE: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the directory of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
 pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Result<PathBuf> {
@@ -106,7 +106,7 @@ fn obtain_identity(
             .and_then(|()| fs::remove_dir(&new))
             .with_context(|| cannot("made", &new))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let files = runtime.block_on(newcomer.join(&places, directory.to_owned(), PATIENCE))?;
+        let files = runtime.block_on(newcomer.join(&places, directory.to_owned(), JOIN_TIMEOUT))?;
         let files = IdentityFiles { place: new.clone(), ..files };
         files.save().with_context(|| cannot("written", &new))?;
         fs::rename(&new, directory).with_context(|| cannot("made", directory))

@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Operator {
     endpoint: Endpoint,
     coordinators: Vec<Place>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// Why an admin request has failed.
@@ -134,10 +134,10 @@ impl Operator {
     pub(crate) fn new(
         identity: Identity,
         coordinators: Vec<Place>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self, BindError> {
         let endpoint = Endpoint::bind_to_dial(identity, &coordinators)?;
-        Ok(Self { endpoint, coordinators, patience })
+        Ok(Self { endpoint, coordinators, timeout })
     }
 
     /// Closes the connections, so that coordinators need not wait for a timeout.
@@ -194,7 +194,7 @@ impl Operator {
     }
 
     async fn ask_from(&self, start: Instant, request: &AdminRequest) -> Result<AdminResponse, AskError> {
-        let deadline = start + self.patience;
+        let deadline = start + self.timeout;
         let mut tried = Tried::default();
         let mut places = self.coordinators.clone();
         loop {

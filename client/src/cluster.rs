@@ -35,7 +35,7 @@ use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
 use crate::error::{Error, ErrorKind, Result, unknown};
 
 /// How long the first contact may take: two attempts, and an election of a cluster that just starts.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(6);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The process's default cluster.
 static SHARED: Mutex<Option<Cluster>> = Mutex::new(None);
@@ -94,17 +94,16 @@ impl Cluster {
         Self::remote(addresses.as_ref(), identity.as_ref()).connect()
     }
 
-    /// Like [`connect`](Self::connect), but calls wait up to `patience` for a leader before they
-    /// fail. The default is 30 s.
+    /// Like [`connect`](Self::connect), but calls wait up to `timeout` for a leader before they fail. The default is 30 s.
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
     pub fn connect_patiently(
         addresses: impl AsRef<str>,
         identity: impl AsRef<Path>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self> {
-        Self::remote(addresses.as_ref(), identity.as_ref()).patience(patience).connect()
+        Self::remote(addresses.as_ref(), identity.as_ref()).patience(timeout).connect()
     }
 
     /// Returns a builder for [`connect`](Self::connect) with more options, such as the lease.
@@ -178,7 +177,7 @@ impl Cluster {
         }
         let (new, own) = (self.again(None, Purpose::Runs)?, Arc::clone(self.session()));
         // Workers are asked by way of the job whether they need the program's files.
-        new.session().wait_job(self.0.absence.patience).map_err(unknown)?;
+        new.session().wait_job(self.0.absence.leader_timeout).map_err(unknown)?;
         new.listen(move |note| own.listeners.tell(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
         drop(runs);

@@ -22,7 +22,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;
 use allhands_session::detached::Unknown;
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 
 /// The result type of most functions in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -156,7 +156,7 @@ pub(crate) fn unknown(unknown: Unknown) -> Error {
         Unknown::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
         Unknown::Ended(end) => error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)),
         Unknown::Late => {
-            Error::new(ErrorKind::Leaderless { waited: PATIENCE, reached: true, last_words: None })
+            Error::new(ErrorKind::Leaderless { waited: LEADER_TIMEOUT, reached: true, last_words: None })
         }
     }
 }

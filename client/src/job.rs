@@ -15,7 +15,7 @@ use allhands_common::wire;
 use allhands_protocol::{AttachedJob, Purpose};
 use allhands_session::detached::Unplaced;
 use allhands_session::notice::notice;
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
@@ -70,23 +70,22 @@ impl Detached {
     /// workers cannot keep.
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
-        while let Some(_coming) = self.settle(PATIENCE)? {
+        while let Some(_coming) = self.settle(LEADER_TIMEOUT)? {
             // Keep waiting only while a leader answers: a leader would report a transfer that has failed.
-            self.cluster.session().job_summary(PATIENCE).map_err(unknown)?;
+            self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(unknown)?;
         }
         Ok(self.job)
     }
 
-    /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers to workers are
-    /// still running after `patience`.
-    fn settle(&self, patience: Duration) -> Result<Option<Error>> {
+    /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers to workers are still running after `timeout`.
+    fn settle(&self, timeout: Duration) -> Result<Option<Error>> {
         let job = self.job;
         let session = self.cluster.session();
-        let committed = session.wait_committed(patience);
+        let committed = session.wait_committed(timeout);
         committed.map_err(|calls| Error::new(ErrorKind::Uncommitted { job, calls }))?;
-        session.wait_program(patience).map_err(unknown)?;
+        session.wait_program(timeout).map_err(unknown)?;
         let unplaced = |blobs| Error::new(ErrorKind::Unplaced { job, blobs });
-        match session.wait_placed(patience) {
+        match session.wait_placed(timeout) {
             Ok(()) => Ok(None),
             Err(Unplaced::Coming(blobs)) => Ok(Some(unplaced(blobs))),
             Err(Unplaced::Stuck(blobs)) => Err(unplaced(blobs)),
@@ -178,7 +177,7 @@ impl Job {
     /// # Errors
     /// No leader has answered within 30 s, or the session has ended.
     pub fn progress(&self) -> Result<Progress> {
-        let summary = self.cluster.session().job_summary(PATIENCE).map_err(unknown)?;
+        let summary = self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(unknown)?;
         Ok(Progress {
             done: summary.ended,
             failed: summary.failed,
@@ -347,7 +346,7 @@ impl Cluster {
     /// Another session with this cluster, for a job.
     fn of_job(&self, name: Option<String>, purpose: Purpose) -> Result<(Self, AttachedJob)> {
         let cluster = self.again(name, purpose)?;
-        let job = cluster.session().wait_job(PATIENCE).map_err(unknown)?;
+        let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(unknown)?;
         Ok((cluster, job))
     }
 }

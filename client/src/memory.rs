@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_common::caching::{
     CacheResponse, CacheLimits, CacheRequest, CacheSelection, CachedFunction, CachedResult, Caching,
 };
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
@@ -191,7 +191,7 @@ impl Memory {
         if !matches!(request, CacheRequest::Find(_)) {
             self.cluster.session().count_recalled();
         }
-        Ok(self.cluster.session().ask_cache(request, PATIENCE)?)
+        Ok(self.cluster.session().ask_cache(request, LEADER_TIMEOUT)?)
     }
 }
 

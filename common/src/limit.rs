@@ -30,7 +30,7 @@ pub const DIRECT_BYTES_MIN: usize = 8 << 10;
 pub const LINK_WAIT_BYTES_MIN: usize = 64 << 10;
 
 /// How long it waits: three round trips between continents.
-pub const LINK_PATIENCE_MS: u64 = 500;
+pub const LINK_TIMEOUT_MS: u64 = 500;
 
 /// Most submitted but uncommitted bytes of one session. The leader holds them in memory.
 pub const SUBMIT_BYTES_MAX: usize = 16 << 20;
@@ -134,7 +134,7 @@ pub const DRAIN_MOVES_MS: u64 = 30_000;
 
 /// How long a worker waits for a holder of a blob that nobody has. An offer, or a registration with a new leader, takes
 /// less than a second to arrive.
-pub const BLOB_PATIENCE_MS: u64 = 5_000;
+pub const BLOB_TIMEOUT_MS: u64 = 5_000;
 
 /// Most references from one segment's tasks to other tasks: 25 bytes each in a log command.
 pub const DEPENDENCIES_MAX: usize = 1 << 16;

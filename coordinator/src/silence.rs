@@ -12,7 +12,7 @@ use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;
 
 /// A coordinator counts as silent after this long without a response. That is longer than an election, but soon enough for an operator who checks the log.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A silent coordinator counts as back after this long without a failed call.
 const CALM: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ impl Silence {
         if let Some((_, failed)) = self.told.get_mut(&node) {
             *failed = now;
         }
-        if now - since < PATIENCE {
+        if now - since < SILENCE_TIMEOUT {
             return false;
         }
         let (complaint, _) = self.told.entry(node).or_insert_with(|| (Complaint::default(), now));

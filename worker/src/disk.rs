@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// A probe that takes longer hangs. A disk that is merely swamped may take as long, and then gets no new tasks for a while.
-const PATIENCE: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// More than a file system stores in a file's inode.
 const PROBE: [u8; 4096] = [0; 4096];
@@ -54,7 +54,7 @@ impl Reporter {
         let thread = thread::Builder::new().name("allhands-probe".into());
         thread.spawn(move || _ = done.send(write(&file, evicts))).ok()?;
         let directory = directory.display();
-        let written = match timeout(PATIENCE, &mut written).await {
+        let written = match timeout(PROBE_TIMEOUT, &mut written).await {
             Ok(written) => written,
             Err(_) => {
                 let what = format!("its disk hangs: a write in {directory} does not end");

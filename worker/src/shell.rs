@@ -414,7 +414,7 @@ impl Shell {
             return true;
         }
         let now = tokio::time::Instant::now();
-        let patience = Duration::from_millis(DRAIN_MOVES_MS);
+        let timeout = Duration::from_millis(DRAIN_MOVES_MS);
         let sent = self.plane.as_ref().map_or(0, Plane::sent_bytes);
         if self.leave_by.is_none() {
             tracing::info!(
@@ -426,7 +426,7 @@ impl Shell {
         let moves = std::mem::replace(&mut self.sent_bytes, sent) != sent;
         let left = *self.leave_by.insert(match self.leave_by {
             Some(left) if !moves => left,
-            Some(_) | None => now + patience,
+            Some(_) | None => now + timeout,
         });
         if left <= now {
             tracing::warn!("exiting with results that no other node has a copy of");

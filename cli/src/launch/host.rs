@@ -45,7 +45,7 @@ const TROUBLE: &str = "trouble";
 pub(crate) const STATE: &str = "state";
 
 /// How long a request may take: longer than an election.
-const PATIENCE: Duration = Duration::from_secs(6);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// What a host says once it has the command.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -112,7 +112,7 @@ fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
 /// Asks the coordinators as the identity `name`.
 fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
     let identity = Identity::load(&dir.join(STATE).join(name))?;
-    Ok(Operator::new(identity, place::parse(&plan.coordinators.join(","))?, PATIENCE)?)
+    Ok(Operator::new(identity, place::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
 }
 
 /// The address to listen on, for a host that is reached at `address`.

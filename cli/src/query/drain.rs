@@ -14,7 +14,7 @@ use crate::output;
 
 /// How long a worker may take to react. After an election it has to register first, and one that has left is missed only after
 /// some seconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -25,7 +25,7 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
         };
         let WorkerView { worker, name, .. } = find(&status.workers, worker)?;
         let (request, until) =
-            (AdminRequest::Drain { worker: *worker, now: *now }, Instant::now() + PATIENCE);
+            (AdminRequest::Drain { worker: *worker, now: *now }, Instant::now() + DRAIN_TIMEOUT);
         loop {
             match operator.ask(&request).await? {
                 AdminResponse::Done(what) => {

@@ -66,9 +66,9 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
             if awaits != awaited || !awaits && now != last {
                 since = Instant::now();
             }
-            let patience = if awaits { query.patience } else { STALLED };
+            let timeout = if awaits { query.patience } else { STALLED };
             ensure!(
-                since.elapsed() < patience,
+                since.elapsed() < timeout,
                 "{now}. The change of coordinators is not finished: repeat the command to \
                  continue"
             );

@@ -188,7 +188,7 @@ impl Client {
             || !self.attachment.reading.is_empty()
             || self.job == JobState::Asked;
         let attaches = self.config.purpose != Purpose::Own && self.attachment.refused.is_none();
-        (attaches && waits).then(|| self.leaderless_since + self.config.patience)
+        (attaches && waits).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
     /// Ends the reading if no leader has appeared in time.

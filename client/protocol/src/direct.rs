@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BatchId};
-use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_PATIENCE_MS, LINK_WAIT_BYTES_MIN};
+use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_TIMEOUT_MS, LINK_WAIT_BYTES_MIN};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::{self, Origin, Stub};
@@ -240,7 +240,7 @@ impl Client {
             }
             if direct.probed.is_none_or(|probed| probed + PROBE_EVERY <= now) {
                 if direct.probed.replace(now).is_none() {
-                    direct.awaited_until = Some(now + Duration::from_millis(LINK_PATIENCE_MS));
+                    direct.awaited_until = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
                 }
                 out.push(Action::Send { peer, message: FromClient::WantWorker });
             }

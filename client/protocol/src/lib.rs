@@ -97,7 +97,7 @@ pub struct Config {
     pub name: String,
     pub purpose: Purpose,
     /// How long a call waits for a leader.
-    pub patience: Duration,
+    pub leader_timeout: Duration,
     /// How long the cluster keeps the calls of a disconnected session. `None` for the cluster's default.
     pub lease: Option<Duration>,
     /// The most batches open at a leader at a time: [`BATCHES_MAX`], except in tests.
@@ -213,8 +213,8 @@ impl Client {
             }
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_wanted());
-                let patience = waiting.map(|batch| self.gives_up_at(batch));
-                patience.chain(self.attachment_gives_up_at()).chain(self.values_give_up_at()).min()
+                let deadlines = waiting.map(|batch| self.gives_up_at(batch));
+                deadlines.chain(self.attachment_gives_up_at()).chain(self.values_give_up_at()).min()
             }
         };
         own.into_iter().chain(self.residents.fetcher.next_deadline()).min()
@@ -222,13 +222,13 @@ impl Client {
 
     /// When fetches of resident values stop waiting for a leader.
     fn values_give_up_at(&self) -> Option<Instant> {
-        (!self.residents.fetcher.is_idle()).then(|| self.leaderless_since + self.config.patience)
+        (!self.residents.fetcher.is_idle()).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
     /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
     fn gives_up_at(&self, batch: &Batch) -> Instant {
-        let patience = batch.since.max(self.leaderless_since) + self.config.patience;
-        batch.deadline().map_or(patience, |deadline| deadline.min(patience))
+        let timeout_at = batch.since.max(self.leaderless_since) + self.config.leader_timeout;
+        batch.deadline().map_or(timeout_at, |deadline| deadline.min(timeout_at))
     }
 
     /// One step: handles the events, then sends the messages that are due.

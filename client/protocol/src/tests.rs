@@ -40,7 +40,7 @@ fn config() -> Config {
         program,
         name: "p".into(),
         purpose: Purpose::Own,
-        patience: Duration::from_secs(30),
+        leader_timeout: Duration::from_secs(30),
         lease: None,
         batches_max: BATCHES_MAX,
     }

@@ -12,7 +12,7 @@ use allhands_protocol::Event;
 use super::Session;
 
 /// A hit ends for the cluster with the next log entry. One that takes longer is being computed after all.
-const HITS_PATIENCE: Duration = Duration::from_secs(5);
+const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open requests of this process.
 #[derive(Debug, Default)]
@@ -55,10 +55,10 @@ impl Session {
     ///
     /// # Errors
     /// No response arrives in time, the cache reports a failure, or the session has ended.
-    pub fn ask_cache(&self, request: CacheRequest, patience: Duration) -> Result<CacheResponse> {
+    pub fn ask_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
         if matches!(request, CacheRequest::Reduce { .. }) {
             // The leader checks the cache again when a call is committed. Wait for that, or it would run calls whose results this request has removed.
-            self.wait_for_hits(HITS_PATIENCE);
+            self.wait_for_hits(HIT_COMMIT_TIMEOUT);
         }
         let asked = Instant::now();
         let mut table = self.asking.table();
@@ -78,7 +78,7 @@ impl Session {
                 return Err(error_of_end(end).unwrap_or_else(|| Error::new(ErrorKind::Closed)));
             }
             let waited = asked.elapsed();
-            let Some(left) = patience.checked_sub(waited).filter(|left| !left.is_zero()) else {
+            let Some(left) = timeout.checked_sub(waited).filter(|left| !left.is_zero()) else {
                 let cause = format!(
                     "no reply for {:.0} s: either the cluster has no leader (see `allhands \
                      status`), or it is still busy clearing the cache (see `allhands cache stat`)",

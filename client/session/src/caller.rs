@@ -41,9 +41,9 @@ impl Carrier for Session {
         self: Arc<Self>,
         inbox: &'a Inbox,
         wanted: Wanted,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> MutexGuard<'a, Mail> {
-        inbox.wait(wanted, patience)
+        inbox.wait(wanted, timeout)
     }
 
     fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool {

@@ -19,7 +19,7 @@ use allhands_protocol::{AttachedJob, Event};
 
 use super::Session;
 use super::submits::string_of;
-use super::thread::PATIENCE;
+use super::thread::LEADER_TIMEOUT;
 use persistence::Persistence;
 pub use persistence::Unplaced;
 
@@ -103,13 +103,13 @@ impl DetachedJobs {
         self.bell.notify_all();
     }
 
-    /// Waits until `find` returns a value, for at most `patience`.
+    /// Waits until `find` returns a value, for at most `timeout`.
     fn wait<T>(
         &self,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
         mut find: impl FnMut(&mut Table) -> Option<T>,
     ) -> Result<T, Unknown> {
-        let until = patience.map(|patience| Instant::now() + patience);
+        let until = timeout.map(|timeout| Instant::now() + timeout);
         let mut table = self.table();
         loop {
             if let Some(found) = find(&mut table) {
@@ -257,32 +257,32 @@ impl Session {
     ///
     /// # Errors
     /// There is no such job, or no response arrives in time.
-    pub fn wait_job(&self, patience: Duration) -> Result<AttachedJob, Unknown> {
-        self.detached.wait(Some(patience), |table| match &table.job {
+    pub fn wait_job(&self, timeout: Duration) -> Result<AttachedJob, Unknown> {
+        self.detached.wait(Some(timeout), |table| match &table.job {
             Some(Ok(job)) => Some(job.clone()),
             Some(Err(_)) | None => None,
         })
     }
 
-    /// Waits until a majority of the coordinators has the job's program, for at most `patience`.
+    /// Waits until a majority of the coordinators has the job's program, for at most `timeout`.
     ///
     /// # Errors
     /// The wait timed out, or the job or the session is gone.
-    pub fn wait_program(&self, patience: Duration) -> Result<(), Unknown> {
+    pub fn wait_program(&self, timeout: Duration) -> Result<(), Unknown> {
         let coordinators = self.state().coordinators;
-        self.detached.wait(Some(patience), |table| (2 * table.held_by > coordinators).then_some(()))
+        self.detached.wait(Some(timeout), |table| (2 * table.held_by > coordinators).then_some(()))
     }
 
     /// Asks the leader for the job's progress.
     ///
     /// # Errors
     /// No response arrives in time.
-    pub fn job_summary(&self, patience: Duration) -> Result<JobSummary, Unknown> {
+    pub fn job_summary(&self, timeout: Duration) -> Result<JobSummary, Unknown> {
         self.tell_of_job(|table| {
             table.seen = None;
             table.events.push(Event::RequestJobSummary);
         });
-        self.detached.wait(Some(patience), |table| table.seen.clone())
+        self.detached.wait(Some(timeout), |table| table.seen.clone())
     }
 
     /// Waits until all submitted calls have ended, and all calls that their tasks made.
@@ -296,7 +296,7 @@ impl Session {
         }
         // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
         let mut pause = POLL_INTERVAL_MIN;
-        while self.job_summary(PATIENCE)?.open > 0 {
+        while self.job_summary(LEADER_TIMEOUT)?.open > 0 {
             match self.detached.wait(Some(pause), |_| None::<()>) {
                 Err(Unknown::Late) => pause = (2 * pause).min(POLL_INTERVAL_MAX),
                 Err(why) => return Err(why),

@@ -394,8 +394,8 @@ impl Session {
     ///
     /// # Errors
     /// No leader accepted it in time, or none can. The error has the cause for each address.
-    pub fn wait_attached(&self, patience: Duration) -> Result<(), Vec<Option<NoLink>>> {
-        let until = Instant::now() + patience;
+    pub fn wait_attached(&self, timeout: Duration) -> Result<(), Vec<Option<NoLink>>> {
+        let until = Instant::now() + timeout;
         let mut state = self.state();
         while !state.attached && state.ended.is_none() && !state.is_hopeless() {
             let left = until.saturating_duration_since(Instant::now());

@@ -135,12 +135,12 @@ impl Submits {
         table
     }
 
-    /// Waits until all accepted calls are committed, for at most `patience`.
+    /// Waits until all accepted calls are committed, for at most `timeout`.
     ///
     /// # Errors
     /// The number of calls that are still uncommitted.
-    fn wait_committed(&self, patience: Duration) -> Result<(), usize> {
-        let until = std::time::Instant::now() + patience;
+    fn wait_committed(&self, timeout: Duration) -> Result<(), usize> {
+        let until = std::time::Instant::now() + timeout;
         let mut table = self.table();
         while table.ahead_calls > 0 {
             let left = until.saturating_duration_since(std::time::Instant::now());
@@ -207,12 +207,12 @@ impl Table {
 }
 
 impl Session {
-    /// Waits until all submitted calls are committed, for at most `patience`.
+    /// Waits until all submitted calls are committed, for at most `timeout`.
     ///
     /// # Errors
     /// The number of calls that are still uncommitted.
-    pub fn wait_committed(&self, patience: Duration) -> Result<(), usize> {
-        self.submits.wait_committed(patience)
+    pub fn wait_committed(&self, timeout: Duration) -> Result<(), usize> {
+        self.submits.wait_committed(timeout)
     }
 
     /// Waits until all calls that were submitted one by one have ended.
@@ -221,7 +221,7 @@ impl Session {
     }
 
     /// Waits until the cache hits that were delivered early are committed too. Returns `false` after `timeout`.
-    pub(super) fn wait_for_hits(&self, patience: Duration) -> bool {
+    pub(super) fn wait_for_hits(&self, timeout: Duration) -> bool {
         let mut table = self.submits.table();
         let early = table.batches.iter().flat_map(|(id, of)| of.early.iter().map(|run| (*id, run)));
         let early: Vec<(BatchId, TaskRange)> = early.collect();
@@ -231,7 +231,7 @@ impl Session {
             })
         };
         table.waiting_for_hits += 1;
-        let waited = self.submits.ended.wait_timeout_while(table, patience, is_open);
+        let waited = self.submits.ended.wait_timeout_while(table, timeout, is_open);
         let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         table.waiting_for_hits -= 1;
         !waited.timed_out()

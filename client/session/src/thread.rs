@@ -25,9 +25,8 @@ use super::{Beginning, EmbeddedConfig, Session, link, run};
 use crate::data::Data;
 use crate::notice::notice;
 
-/// How long a call waits for a leader before it is given up: longer than any failover, shorter than a
-/// user's own patience.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a call waits for a leader before it fails. This is longer than any failover, but short enough for a waiting user.
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the last handle waits for the thread to detach and end its executors.
 const GOODBYE: Duration = Duration::from_secs(3);
@@ -64,14 +63,14 @@ impl JobSpec {
 #[derive(Debug, Clone, Copy)]
 pub struct Absence {
     /// How long its calls wait for a leader.
-    pub patience: Duration,
+    pub leader_timeout: Duration,
     /// How long the cluster keeps its calls. `None` selects the default.
     pub lease: Option<Duration>,
 }
 
 impl Default for Absence {
     fn default() -> Self {
-        Self { patience: PATIENCE, lease: None }
+        Self { leader_timeout: LEADER_TIMEOUT, lease: None }
     }
 }
 
@@ -362,7 +361,7 @@ pub(super) fn config(
     let JobSpec { name, purpose } = job;
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
-    let Absence { patience, lease } = absence;
-    let config = Config { cluster, session, program, name, purpose, patience, lease, batches_max };
+    let Absence { leader_timeout, lease } = absence;
+    let config = Config { cluster, session, program, name, purpose, leader_timeout, lease, batches_max };
     Ok((config, executable))
 }

@@ -8,7 +8,7 @@ use allhands_common::limit::CACHE_BYTES_DEFAULT;
 use allhands_common::net::place::cache_directory;
 use allhands_os::machine;
 use allhands_session::EmbeddedConfig;
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{Absence, Source, random_id, start};
 
 use super::Cluster;
@@ -68,7 +68,7 @@ impl EmbeddedBuilder {
         };
         let running = start(Source::Embedded(config), Absence::default())?;
         // The embedded coordinator leads from the start. Its first message reports the slots.
-        _ = running.session.wait_attached(PATIENCE);
+        _ = running.session.wait_attached(LEADER_TIMEOUT);
         Ok(Cluster::of(running))
     }
 }

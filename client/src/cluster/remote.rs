@@ -7,10 +7,10 @@ use allhands_calls::error::Error as ClusterError;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_session::notice::notice;
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{Absence, JobSpec, Source, start};
 
-use super::{CONNECT_PATIENCE, Cluster, resolve};
+use super::{CONNECT_TIMEOUT, Cluster, resolve};
 use crate::entered;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -56,11 +56,11 @@ impl RemoteBuilder {
             ClusterError::caused(ErrorKind::Identity { directory }, error)
         })?;
         let names: Vec<String> = places.iter().map(|place| place.name().to_owned()).collect();
-        let least = self.lease.map_or(PATIENCE, |lease| lease.max(PATIENCE));
-        let absence = Absence { patience: self.patience.unwrap_or(least), lease: self.lease };
+        let least = self.lease.map_or(LEADER_TIMEOUT, |lease| lease.max(LEADER_TIMEOUT));
+        let absence = Absence { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
         let running = start(Source::Remote { identity, places, job: JobSpec::ATTACHED }, absence)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
-        running.session.wait_attached(CONNECT_PATIENCE + login).map_err(|causes| {
+        running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
             // Followers name the others, among them the leader.
             let others = std::iter::repeat_with(|| "another coordinator".to_owned());
             let causes = names.into_iter().chain(others).zip(causes).collect();

@@ -50,7 +50,7 @@ impl Value {
 const EXECUTION: &str = "allhands::execution::Execution<";
 
 /// Long enough for the dials to both replicas of a resident value to fail, and for fetching it through the leader.
-const RESIDENT_PATIENCE: Duration = Duration::from_secs(10);
+const RESIDENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.
 pub(super) type Read = (u16, u8, Value);
@@ -265,7 +265,7 @@ impl Untyped {
     pub(super) fn read_resident(&self) -> Option<Result<Read, TaskErrorKind>> {
         self.promise()
             .resident()
-            .and_then(|_| self.read_until(Some(Instant::now() + RESIDENT_PATIENCE)))
+            .and_then(|_| self.read_until(Some(Instant::now() + RESIDENT_TIMEOUT)))
     }
 
     fn read_until(&self, deadline: Option<Instant>) -> Option<Result<Read, TaskErrorKind>> {

@@ -93,9 +93,9 @@ impl Run {
         self.is_over()
     }
 
-    /// Waits until `wanted` is met, or `patience` has passed. May return early.
-    pub(crate) fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
-        Arc::clone(&self.backend.carrier).wait(&self.inbox, wanted, patience)
+    /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
+    pub(crate) fn wait(&self, wanted: Wanted, timeout: Option<Duration>) -> MutexGuard<'_, Mail> {
+        Arc::clone(&self.backend.carrier).wait(&self.inbox, wanted, timeout)
     }
 
     /// Registers a waker for `wanted`. Returns `false` if it is met already.

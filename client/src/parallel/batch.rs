@@ -80,8 +80,8 @@ impl<R, M: OnError> Batch<R, M> {
         };
         outcomes.hold();
         while !outcomes.collect() {
-            let patience = self.display.as_ref().map(Display::patience);
-            drop(outcomes.run.wait(Wanted::Outcome, patience));
+            let timeout = self.display.as_ref().map(Display::until_next_update);
+            drop(outcomes.run.wait(Wanted::Outcome, timeout));
             outcomes.run.show(&mut self.display);
         }
         concluded::<R, M>(*outcomes, decoder, self.display)

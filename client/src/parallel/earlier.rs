@@ -14,7 +14,7 @@ use allhands_common::caching::{
 };
 use allhands_session::notice::notice;
 use allhands_session::program;
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 
 use super::lookup::LOOKUP_CALLS_MAX;
 use super::{Options, Parallel};
@@ -135,7 +135,7 @@ impl Earlier {
     fn list(&mut self, cluster: &Cluster) -> bool {
         // If the cache is unavailable, the calls get no cached results either, and the session warns about that.
         let Ok(CacheResponse::Functions { mut functions, more, now_ms, .. }) =
-            cluster.session().ask_cache(CacheRequest::Functions, PATIENCE)
+            cluster.session().ask_cache(CacheRequest::Functions, LEADER_TIMEOUT)
         else {
             return false;
         };

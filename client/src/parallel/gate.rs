@@ -32,7 +32,7 @@ impl Gate {
         &self,
         index: usize,
         waker: Option<&Waker>,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
         also: &mut dyn FnMut(&Waker) -> bool,
     ) -> bool {
         let mut register = |waker: &Waker| {
@@ -43,7 +43,7 @@ impl Gate {
             return register(waker);
         }
         if register(&Arc::new(Unpark(thread::current())).into()) {
-            patience.map_or_else(thread::park, thread::park_timeout);
+            timeout.map_or_else(thread::park, thread::park_timeout);
         }
         false
     }

@@ -111,7 +111,7 @@ impl Gather {
     fn wait(&mut self, wanted: Wanted) {
         let (Place::Cluster(run), None) = (&self.place, &self.refused) else { return };
         loop {
-            let mail = run.wait(wanted, self.display.as_ref().map(Display::patience));
+            let mail = run.wait(wanted, self.display.as_ref().map(Display::until_next_update));
             let come = mail.has(wanted, run.inbox.rules());
             drop(mail);
             run.show(&mut self.display);

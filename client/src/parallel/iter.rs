@@ -24,7 +24,7 @@ use crate::payload::{Decode, result_of};
 use crate::progress::Display;
 
 /// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only outcomes can wake a task.
-const GATE_PATIENCE: Duration = Duration::from_millis(5);
+const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The outcomes of a call, one by one.
 pub(super) struct Results<R, I: Iterator> {
@@ -155,13 +155,13 @@ impl Reader {
             Engine::Inline(_) | Engine::Failed(_) => None,
         };
         run.iter().for_each(|run| run.outcomes.run.show(&mut self.display));
-        let patience = self.display.as_ref().map(Display::patience);
+        let timeout = self.display.as_ref().map(Display::until_next_update);
         let gate = self.calls.gate.as_ref().filter(|_| run.as_ref().is_none_or(|it| it.has_room()));
         let Some(gate) = gate else {
             return run.is_some_and(|run| match waker {
                 Some(waker) => run.wake_at_outcome(waker),
                 None => {
-                    run.wait(patience);
+                    run.wait(timeout);
                     false
                 }
             });
@@ -170,10 +170,10 @@ impl Reader {
         if let Some(run) = run.as_mut().filter(|_| waker.is_none())
             && run.outcomes.run.backend.is_task()
         {
-            run.wait(Some(GATE_PATIENCE));
+            run.wait(Some(GATE_POLL_INTERVAL));
             return false;
         }
-        gate.wait(self.calls.taken, waker, patience, &mut |waker| {
+        gate.wait(self.calls.taken, waker, timeout, &mut |waker| {
             run.as_mut().is_none_or(|run| run.wake_at_outcome(waker))
         })
     }

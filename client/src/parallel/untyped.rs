@@ -255,11 +255,11 @@ impl UntypedRun {
         self.outcomes.is_done() && self.refused.is_empty()
     }
 
-    /// Waits until there is something to read, or `patience` has passed. May return early. Returns whether there is.
-    pub fn wait(&mut self, patience: Option<Duration>) -> bool {
+    /// Waits until an outcome can be read, or `timeout` has passed. May return early. Returns whether an outcome can be read.
+    pub fn wait(&mut self, timeout: Option<Duration>) -> bool {
         self.prepare_wait();
         let run = &self.outcomes.run;
-        run.wait(Wanted::Outcome, patience).has(Wanted::Outcome, run.inbox.rules())
+        run.wait(Wanted::Outcome, timeout).has(Wanted::Outcome, run.inbox.rules())
     }
 
     /// Registers `waker` for when there is something to read. Returns `false` if there is already.

@@ -58,7 +58,7 @@ impl Display {
     }
 
     /// The time until the next update is due.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn until_next_update(&self) -> Duration {
         self.every.saturating_sub(self.shown.elapsed()).max(Duration::from_millis(1))
     }
 

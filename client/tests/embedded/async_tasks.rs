@@ -17,7 +17,7 @@ use futures_util::StreamExt;
 use futures_util::future::{join_all, select_all};
 
 /// More than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Threads of one executor, at most, however many tasks wait in it.
 const THREADS_MAX: u64 = 64;
@@ -263,7 +263,7 @@ async fn awaits_after_another(polled: PathBuf) -> Result<u64, Failure> {
 fn task_awaits_a_call_made_by_another_thread() {
     let (_directory, looked) = file();
     let sum = one_slot().submit(awaits_after_another::delayed(looked)).unwrap();
-    assert_eq!(sum.result_timeout(PATIENCE).unwrap().unwrap(), 10);
+    assert_eq!(sum.result_timeout(TIMEOUT).unwrap().unwrap(), 10);
 }
 
 /// As they come, all together, and the first.
@@ -281,7 +281,7 @@ async fn several(count: u64) -> Result<(u64, u64, u64), Failure> {
         .await
         .into_iter()
         .sum::<Result<u64, _>>()?;
-    let race = [add::delayed(0, 0).delay(PATIENCE).submit()?, add::submit(0, 1)?];
+    let race = [add::delayed(0, 0).delay(TIMEOUT).submit()?, add::submit(0, 1)?];
     let (first, place, _) = select_all(race.iter().map(IntoFuture::into_future)).await;
     race[1 - place].cancel();
     Ok((sum, together, first?))
@@ -329,7 +329,7 @@ fn async_task_and_its_log_lines_keep_the_same_task_id_across_threads() {
     }
     let mut lines: BTreeMap<TaskId, Vec<String>> = BTreeMap::new();
     for _ in 0..40 {
-        let note = told.recv_timeout(PATIENCE).unwrap();
+        let note = told.recv_timeout(TIMEOUT).unwrap();
         let TaskMessage::Line(line) = note.said else { panic!("{note:?}") };
         lines.entry(note.task).or_default().push(line.text);
     }
@@ -350,7 +350,7 @@ async fn runtime(ms: u64) -> Result<(u64, bool, bool), Failure> {
         ms + 1
     });
     let sum = sum.await.unwrap();
-    let slow = add::delayed(0, 0).delay(PATIENCE).submit()?;
+    let slow = add::delayed(0, 0).delay(TIMEOUT).submit()?;
     let late = tokio::time::timeout(nap, &slow).await.is_err();
     slow.cancel();
     // What is spawned is not the task: that is said, and nothing waits for ever.
@@ -489,6 +489,6 @@ async fn hangs(gate: Execution<u64>) -> u64 {
 fn async_task_that_hangs_after_awaiting_another_task_still_times_out() {
     let (cluster, (directory, _)) = (one_slot(), file());
     let gate = cluster.submit(opened::delayed(directory.path().join("never"))).unwrap();
-    let error = cluster.submit(hangs::delayed(gate)).unwrap().result_timeout(PATIENCE).unwrap_err();
+    let error = cluster.submit(hangs::delayed(gate)).unwrap().result_timeout(TIMEOUT).unwrap_err();
     assert!(matches!(error.cause(), Some(Cause::TimedOut { .. })), "{error}");
 }

@@ -8,7 +8,7 @@ use allhands::prelude::*;
 use allhands::{Level, Note, TaskId, TaskMessage, context};
 
 /// More than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What is said in this process's session, from now on.
 fn listen() -> Receiver<Note> {
@@ -22,7 +22,7 @@ fn listen() -> Receiver<Note> {
 /// The next thing that `task` says.
 fn next(told: &Receiver<Note>, task: TaskId) -> TaskMessage {
     loop {
-        let note = told.recv_timeout(PATIENCE).unwrap();
+        let note = told.recv_timeout(TIMEOUT).unwrap();
         if note.task == task {
             return note.said;
         }
@@ -97,7 +97,7 @@ fn log_lines_of_a_very_short_task_arrive() {
     }
     let mut missing: Vec<TaskId> = all.iter().map(|execution| execution.id()).collect();
     while !missing.is_empty() {
-        let note = told.recv_timeout(PATIENCE).unwrap();
+        let note = told.recv_timeout(TIMEOUT).unwrap();
         if let Some(at) = missing.iter().position(|task| *task == note.task) {
             let number = all.iter().position(|execution| execution.id() == note.task).unwrap();
             let TaskMessage::Line(line) = note.said else { panic!("{note:?}") };
@@ -126,7 +126,7 @@ fn excess_log_lines_are_counted_without_blocking_the_task() {
     let execution = cluster.submit(chats::delayed(2000)).unwrap();
     assert_eq!(execution.result().unwrap(), 2000);
     let (mut lines, mut dropped) = (0, 0);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while lines + dropped < 2000 {
         let Ok(note) = told.recv_timeout(Duration::from_secs(1)) else {
             // What a leader has left out it tells with the next thing that somebody says.

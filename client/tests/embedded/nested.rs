@@ -11,7 +11,7 @@ use crate::tally::{counted, file, tally};
 use futures_util::StreamExt;
 
 /// More than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn one_slot() -> Cluster {
     Cluster::embedded().slots(1).start().unwrap()
@@ -21,7 +21,7 @@ fn result<T: serde::de::DeserializeOwned>(
     cluster: &Cluster,
     call: Delayed<Result<T, Failure>>,
 ) -> T {
-    cluster.submit(call).unwrap().result_timeout(PATIENCE).unwrap().unwrap()
+    cluster.submit(call).unwrap().result_timeout(TIMEOUT).unwrap().unwrap()
 }
 
 fn square(n: u64) -> u64 {

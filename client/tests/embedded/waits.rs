@@ -12,7 +12,7 @@ use allhands_test_support::eventually;
 use crate::tally::{counted, file, tally};
 
 /// More than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Less than anybody would call late, and more than a moment.
 const SHORT: Duration = Duration::from_millis(10);
@@ -69,13 +69,13 @@ fn calls_many(calls: u64) -> Result<(), Failure> {
 #[allhands::test]
 fn task_can_make_many_calls_while_an_earlier_one_stays_pending() {
     let called = one_slot().submit(calls_many::delayed(1_200)).unwrap();
-    called.result_timeout(PATIENCE).unwrap().unwrap();
+    called.result_timeout(TIMEOUT).unwrap().unwrap();
 }
 
 #[allhands::test]
 fn task_can_wait_for_the_results_of_its_children_one_at_a_time() {
     let taken = one_slot().submit(takes_one_by_one::delayed(150)).unwrap();
-    taken.result_timeout(PATIENCE).unwrap().unwrap();
+    taken.result_timeout(TIMEOUT).unwrap().unwrap();
 }
 
 /// Has the slot until the file is there.
@@ -130,7 +130,7 @@ fn task_resumes_when_its_wait_times_out_even_if_all_cores_are_busy() {
     let cluster = one_slot();
     let (directory, begun) = file();
     let (waiting, open) = (directory.path().join("waiting"), directory.path().join("open"));
-    let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
+    let never = cluster.submit(add::delayed(0, 0).delay(TIMEOUT * 10)).unwrap();
     let all: Vec<_> = (0..TASKS)
         .map(|n| match n % 2 {
             0 => cluster.submit(waits_in_vain::delayed(never.clone(), &waiting, &begun)).unwrap(),
@@ -142,7 +142,7 @@ fn task_resumes_when_its_wait_times_out_even_if_all_cores_are_busy() {
     let holder = cluster.submit(holds::delayed(&begun, &open)).unwrap();
     for execution in all {
         // The only slot is taken, and stays so until these have ended.
-        assert_eq!(execution.result_timeout(PATIENCE).unwrap().unwrap(), 1);
+        assert_eq!(execution.result_timeout(TIMEOUT).unwrap().unwrap(), 1);
     }
     assert!(!holder.done());
     std::fs::write(&open, "").unwrap();
@@ -158,7 +158,7 @@ fn gets(begun: &Path, open: &Path) -> Result<u64, Failure> {
         assert!(is_overdue(holder.result_timeout(SHORT)));
     }
     // It ends without a slot: there is none.
-    let ends = || add::delayed(0, 0).delay(PATIENCE * 10).deadline(SHORT).submit();
+    let ends = || add::delayed(0, 0).delay(TIMEOUT * 10).deadline(SHORT).submit();
     assert!(ends()?.error().is_some());
     let (first, ended) = select(&[holder.clone(), ends()?], false).unwrap();
     assert_eq!((first, ended.is_err()), (1, true));
@@ -174,7 +174,7 @@ fn task_resumes_when_the_awaited_result_arrives_even_if_all_cores_are_busy() {
     let (directory, begun) = file();
     let open = directory.path().join("open");
     let gets = cluster.submit(gets::delayed(&begun, &open)).unwrap();
-    assert_eq!(gets.result_timeout(PATIENCE).unwrap().unwrap(), 1);
+    assert_eq!(gets.result_timeout(TIMEOUT).unwrap().unwrap(), 1);
     std::fs::write(&open, "").unwrap();
 }
 
@@ -237,7 +237,7 @@ fn hears(heard: &Path, left: &Path) -> Result<u64, Failure> {
         assert_eq!(sum.poll().unwrap().unwrap(), 7);
         tally(&file);
     });
-    let never = add::delayed(0, 0).delay(PATIENCE * 10).submit()?;
+    let never = add::delayed(0, 0).delay(TIMEOUT * 10).submit()?;
     never.on_done(move |never| {
         assert!(!never.done() && never.result().is_err());
         tally(&after);
@@ -254,7 +254,7 @@ fn task_learns_that_its_children_finished_without_blocking_on_them() {
     let (directory, heard) = file();
     let left = directory.path().join("left");
     let hears = cluster.submit(hears::delayed(&heard, &left)).unwrap();
-    assert_eq!(hears.result_timeout(PATIENCE).unwrap().unwrap(), 0);
+    assert_eq!(hears.result_timeout(TIMEOUT).unwrap().unwrap(), 0);
     eventually("it is told at its end of what goes on", || counted(&left) == 1);
     cluster.cancel("enough");
 }
@@ -292,8 +292,8 @@ fn task_can_wait_for_very_many_other_tasks() {
     let (first, second) = (for_many::delayed(300), for_many_at_once::delayed(300));
     let first = cluster.submit(first).unwrap();
     let second = cluster.submit(second).unwrap();
-    assert_eq!(first.result_timeout(PATIENCE).unwrap().unwrap(), 900);
-    assert_eq!(second.result_timeout(PATIENCE).unwrap().unwrap(), 300);
+    assert_eq!(first.result_timeout(TIMEOUT).unwrap().unwrap(), 900);
+    assert_eq!(second.result_timeout(TIMEOUT).unwrap().unwrap(), 300);
 }
 
 /// So deep, each waiting for the next as a thread does.
@@ -346,10 +346,10 @@ fn asks_elsewhere(never: Execution<u64>) -> Vec<String> {
 #[allhands::test]
 fn thread_cannot_wait_in_the_name_of_a_task_that_has_ended() {
     let cluster = one_slot();
-    let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
+    let never = cluster.submit(add::delayed(0, 0).delay(TIMEOUT * 10)).unwrap();
     cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap().result().unwrap();
     let errors = cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap();
-    let errors = errors.result_timeout(PATIENCE).unwrap();
+    let errors = errors.result_timeout(TIMEOUT).unwrap();
     assert!(errors.iter().all(|error| error.contains("worked for has ended")), "{errors:?}");
     assert!(errors[0].starts_with("0: ") && errors[1].starts_with("1: ") && errors.len() == 3);
     assert!(!never.done(), "nobody has cancelled it");

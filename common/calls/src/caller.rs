@@ -43,12 +43,12 @@ pub trait Carrier: Debug + Send + Sync {
     /// Picks up the changes in `outbox`: new tasks, the seal, consumed outcomes, or a cancellation.
     fn take(&self, outbox: &Arc<Outbox>);
 
-    /// Waits until `inbox` meets `wanted`, or `patience` has passed. May return early.
+    /// Waits until `inbox` meets the condition `wanted`, or `timeout` has passed. May return early.
     fn wait<'a>(
         self: Arc<Self>,
         inbox: &'a Inbox,
         wanted: Wanted,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> MutexGuard<'a, Mail>;
 
     /// Registers `waker` for when `inbox` meets `wanted`. Returns `false` if it already does.

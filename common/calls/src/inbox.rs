@@ -138,17 +138,17 @@ impl Inbox {
         self.mail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until `wanted` is met, or `patience` has passed. May return early.
-    pub fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
+    /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
+    pub fn wait(&self, wanted: Wanted, timeout: Option<Duration>) -> MutexGuard<'_, Mail> {
         let mut mail = self.mail();
         if mail.has(wanted, self.rules) {
             return mail;
         }
         mail.waiting = Some(wanted);
-        let mut mail = match patience {
+        let mut mail = match timeout {
             None => self.bell.wait(mail).unwrap_or_else(PoisonError::into_inner),
-            Some(patience) => {
-                self.bell.wait_timeout(mail, patience).unwrap_or_else(PoisonError::into_inner).0
+            Some(timeout) => {
+                self.bell.wait_timeout(mail, timeout).unwrap_or_else(PoisonError::into_inner).0
             }
         };
         mail.waiting = None;

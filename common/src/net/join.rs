@@ -273,9 +273,9 @@ impl Newcomer {
         &self,
         places: &[Place],
         place: PathBuf,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<IdentityFiles, JoinError> {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let key = new_key()?;
         let request = request(&key)?;
         let crypto = tls::joining(self.token.authority)?;

@@ -14,7 +14,7 @@ use crate::time::Instant;
 const ASKED_BYTES_MAX: usize = 8 << 20;
 
 /// How long work waits for a new link, which may have to find its way through the relay.
-const DIAL_PATIENCE: Duration = Duration::from_secs(3);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a replica with outstanding requests may be silent. A dead replica is noticed sooner, because its link fails.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
@@ -166,7 +166,7 @@ impl Fetcher {
             }
             None => {
                 self.links.insert(worker, Link::Dialling);
-                self.deadlines.insert(worker, now + DIAL_PATIENCE);
+                self.deadlines.insert(worker, now + DIAL_TIMEOUT);
                 out.push(Request::Link(worker));
                 Reach::Soon
             }

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use allhands_common::limit::BLOB_PATIENCE_MS;
+use allhands_common::limit::BLOB_TIMEOUT_MS;
 use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 /// How long one leader may keep reporting that a blob has no holder. Holders announce themselves at once, and again to a new leader. Time without a response does not count: the leader is then dead, or waits for a program that may have the blob.
-pub const PATIENCE: Duration = Duration::from_millis(BLOB_PATIENCE_MS);
+pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_TIMEOUT_MS);
 
 /// How long to wait for a response from a leader. This is longer than any failover.
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);
@@ -156,7 +156,7 @@ impl HolderUpdates {
         let before = self.in_vain.filter(|(leader, _)| *leader == latest.leader);
         let waited = before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * ASK_AGAIN));
         self.in_vain = Some((latest.leader, waited));
-        (waited >= PATIENCE).then_some(Err(NoHolder::NobodyHasIt(PATIENCE)))
+        (waited >= NO_HOLDER_TIMEOUT).then_some(Err(NoHolder::NobodyHasIt(NO_HOLDER_TIMEOUT)))
     }
 
     /// Waits for a further answer that names holders, while a fetch is running.
@@ -201,7 +201,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn blob_is_lost_only_if_one_leader_keeps_saying_so() {
-        let lost = Err(NoHolder::NobodyHasIt(PATIENCE));
+        let lost = Err(NoHolder::NobodyHasIt(NO_HOLDER_TIMEOUT));
         assert_eq!(wait_on(|inquiry, _| inquiry.publish(Vec::new())).await, (lost.clone(), 5));
         assert_eq!(wait_on(|_, _| {}).await, (Err(NoHolder::Leaderless(LEADERLESS_MAX)), 30));
         let late = |inquiry: &Inquiry, second| {

@@ -43,7 +43,7 @@ const SILENCE: Duration = Duration::from_secs(1);
 const AVOIDED: Duration = Duration::from_secs(60);
 
 /// How long a neighbour may take for the next bytes.
-const PATIENCE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The size of a response's header: the `stored` flag and the blob's length.
 const HEAD_BYTES: usize = 9;
@@ -174,7 +174,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
             Err(error) => {
                 // Out of file descriptors. Accepting works again once one is closed.
                 tracing::warn!(%error, "cannot accept blob requests from other allhands processes on this machine");
-                tokio::time::sleep(PATIENCE).await;
+                tokio::time::sleep(IO_TIMEOUT).await;
                 continue;
             }
         };
@@ -233,8 +233,8 @@ fn connect(socket: &Path, silence: Duration) -> io::Result<UnixStream> {
 }
 
 fn set_timeouts(socket: &UnixStream) -> io::Result<()> {
-    socket.set_read_timeout(Some(PATIENCE))?;
-    socket.set_write_timeout(Some(PATIENCE))
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))
 }
 
 /// Whether the other end is a process of this user. Others may not read what is here.

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use crate::words::duration;
 
 /// How long stacks may take to arrive.
-const PATIENCE: Duration = Duration::from_secs(5);
+const STACKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stacks come with workers' heartbeats, and the leader tells nobody of them.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -38,7 +38,7 @@ pub async fn with_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
         let is_awaited = |task: &RunningView| {
             task.running.stack.is_none() && u128::from(task.running.age_ms) > waited.as_millis()
         };
-        if waited > PATIENCE || !running.tasks.iter().any(is_awaited) {
+        if waited > STACKS_TIMEOUT || !running.tasks.iter().any(is_awaited) {
             return Ok(running);
         }
         sleep(ASK_EVERY).await;

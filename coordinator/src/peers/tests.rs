@@ -53,8 +53,8 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
         let frame = PeerFrame::Results { from: Bound::Unbounded };
         peers.exchange(2, TrafficClass::Heartbeat, frame, ttl)
     };
-    let patience = Duration::from_secs(60);
-    call(patience).await.unwrap();
+    let timeout = Duration::from_secs(60);
+    call(timeout).await.unwrap();
 
     let late = call(Duration::from_millis(1)).await;
     assert!(matches!(late, Err(PeerError::NoResponse { .. })), "{late:?}");
@@ -66,9 +66,9 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(patience, freed).await.unwrap();
+    tokio::time::timeout(timeout, freed).await.unwrap();
     permits.add_permits(1);
-    call(patience).await.unwrap();
+    call(timeout).await.unwrap();
     assert_eq!(links.load(Ordering::Relaxed), 1);
 }
 

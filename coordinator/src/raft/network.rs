@@ -41,7 +41,7 @@ const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a commit notice may wait for an append to carry it. It only affects what the follower has applied, which matters
 /// when it becomes the leader. openraft would send each notice at once: half of all messages between coordinators, just when
 /// the leader has to act on the entry.
-const COMMIT_PATIENCE: Duration = Duration::from_millis(10);
+const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(10);
 
 /// Makes clients for peers.
 #[derive(Debug)]
@@ -293,7 +293,7 @@ where
                 Some(response) = this.in_flight.next() => return Some(this.on_response(response)),
                 request = input.next() => match request {
                     Some(request) if this.may_wait(&request) => {
-                        let due = due.unwrap_or_else(|| Instant::now() + COMMIT_PATIENCE);
+                        let due = due.unwrap_or_else(|| Instant::now() + COMMIT_NOTICE_DELAY);
                         this.late = Some((request, due));
                     }
                     Some(request) => {

@@ -38,7 +38,7 @@ use detached::Opens;
 use keeping::{forwards, make_graphs};
 
 /// How long a client waits for a leader: longer than any simulation.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A client process.
 #[derive(Debug)]
@@ -242,7 +242,7 @@ fn half_of(session: SessionId, program: Program, purpose: Purpose) -> half::Clie
         program,
         name: "job".into(),
         purpose,
-        patience: PATIENCE,
+        leader_timeout: TIMEOUT,
         lease: None,
         batches_max: half::BATCHES_MAX,
     };

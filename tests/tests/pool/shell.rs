@@ -13,7 +13,7 @@ use allhands_store::scratch::Directory;
 use allhands_worker::pool::{ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
 
-use crate::support::{Calls, Outcomes, PATIENCE, attempt, calls, note, number};
+use crate::support::{Calls, Outcomes, TIMEOUT, attempt, calls, note, number};
 
 type Leader = Channel<ToWorker, FromWorker>;
 
@@ -63,7 +63,7 @@ fn with_worker(
             leader(far, agent),
         )
     };
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, both).await.expect("it hangs") });
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, both).await.expect("it hangs") });
 }
 
 fn say(link: &Leader, message: ToWorker) {

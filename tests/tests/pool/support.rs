@@ -24,7 +24,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 /// Longest wait for anything: only a hang comes near.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Rig {
     pub(crate) pool: Pool,
@@ -117,7 +117,7 @@ impl Rig {
     /// Ends the step, as the worker's loop does, and waits for what happens next.
     pub(crate) async fn event(&mut self) -> (ExecutorId, ExecutorEvent) {
         self.pool.flush();
-        let event = tokio::time::timeout(PATIENCE, self.events.recv()).await;
+        let event = tokio::time::timeout(TIMEOUT, self.events.recv()).await;
         event.expect("nothing happens").expect("the pool has ended")
     }
 

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BatchId, JobId};
-use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_PATIENCE_MS, LINK_WAIT_BYTES_MIN};
+use allhands_common::limit::{DIRECT_BYTES_MIN, LINK_TIMEOUT_MS, LINK_WAIT_BYTES_MIN};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::stub::{Origin, Stub};
 use allhands_common::segment::{DONE, Segment};
@@ -303,7 +303,7 @@ impl Agent {
             return;
         }
         if link.asked.replace(now).is_none() {
-            link.awaited_until = Some(now + Duration::from_millis(LINK_PATIENCE_MS));
+            link.awaited_until = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
         }
         out.push(AgentAction::Send(FromWorker::WantLink { job }));
     }

@@ -40,7 +40,7 @@ pub(super) enum Urgency {
 }
 
 impl Urgency {
-    const fn patience(self) -> Duration {
+    const fn max_delay(self) -> Duration {
         Duration::from_millis(match self {
             Self::WithRange => RANGE_MS * 5 / 4,
             Self::Soon => 10,
@@ -158,7 +158,7 @@ impl Collector {
         if state.due.is_some_and(|(highest, _)| highest >= urgency) {
             return;
         }
-        let own = Instant::now() + urgency.patience();
+        let own = Instant::now() + urgency.max_delay();
         let due = state.due.map_or(own, |(_, due)| due.min(own));
         state.due = Some((urgency, due));
         if state.flusher_wakes.is_none_or(|at| at > due) {
@@ -201,7 +201,7 @@ impl Collector {
         }
         // No other outcome would join that of a slow task, so waking the flush thread would only delay it.
         let is_slow =
-            state.due.is_none() && index + 1 < load.tasks && load.has_taken(urgency.patience());
+            state.due.is_none() && index + 1 < load.tasks && load.has_taken(urgency.max_delay());
         if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.bytes() >= FLUSH_BYTES
         {
             let part = load.take(false);

@@ -18,7 +18,7 @@ use crate::output;
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long one request may take. Then the hosts are asked whether a daemon has failed.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(50);
 
@@ -32,7 +32,7 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
     runtime.block_on(async {
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN))?;
         let places = place::parse(&cluster_dir.addresses().join(","))?;
-        let operator = Operator::new(identity, places, PATIENCE)?;
+        let operator = Operator::new(identity, places, REQUEST_TIMEOUT)?;
         let (start, mut joined) = (Instant::now(), 0);
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
@@ -41,7 +41,7 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
                 Ok(_) => Err(AskError::Unexpected),
                 Err(error) => Err(error),
             };
-            let (is_slow, is_late) = (start.elapsed() >= PATIENCE, start.elapsed() >= DEADLINE);
+            let (is_slow, is_late) = (start.elapsed() >= REQUEST_TIMEOUT, start.elapsed() >= DEADLINE);
             waiting.retain_mut(|met| {
                 let daemons = status.as_ref().ok().and_then(|status| daemons(cluster_dir, &met.host, status));
                 let coordinates = cluster_dir.coordinator_on(&met.host).is_some();

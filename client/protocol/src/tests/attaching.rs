@@ -127,11 +127,11 @@ fn reading_a_detached_job_times_out_without_a_leader() {
     let mut bench = detached(2);
     bench.step(Event::Read { batches: vec![id(0), id(1)] });
     bench.step(Event::LinkDown { peer: LEADER });
-    assert_eq!(bench.core.next_deadline(), Some(bench.now + config().patience));
-    let given_up = bench.pass(config().patience);
+    assert_eq!(bench.core.next_deadline(), Some(bench.now + config().leader_timeout));
+    let given_up = bench.pass(config().leader_timeout);
     let ends = [0, 1].map(|number| Action::End {
         batch: id(number),
-        end: End::Leaderless { waited: config().patience, reached: false, last_words: None },
+        end: End::Leaderless { waited: config().leader_timeout, reached: false, last_words: None },
     });
     assert_eq!(given_up, ends);
 }

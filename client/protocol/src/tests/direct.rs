@@ -1,7 +1,7 @@
 //! Which segments bypass the log, and how much of them the client holds.
 
 use allhands_common::id::AttemptId;
-use allhands_common::limit::LINK_PATIENCE_MS;
+use allhands_common::limit::LINK_TIMEOUT_MS;
 use allhands_common::segment::stub::{Origin, Stub};
 use allhands_common::segment::{DONE, Segment, SegmentBuilder};
 use allhands_common::wire::direct::{ClientToWorker, WantArguments, WorkerToClient};
@@ -78,7 +78,7 @@ fn large_arguments_go_through_the_leader_if_no_worker_connects_in_time() {
     let (mut bench, batch) = opened(None);
     let asked = append(&mut bench, batch, 2, 100_000);
     assert_eq!(asked, [Action::Send { peer: LEADER, message: FromClient::WantWorker }]);
-    assert_eq!(stubs(&bench.pass(Duration::from_millis(LINK_PATIENCE_MS))), [false]);
+    assert_eq!(stubs(&bench.pass(Duration::from_millis(LINK_TIMEOUT_MS))), [false]);
     bench.pass(Duration::from_secs(60));
     assert_eq!(stubs(&append(&mut bench, batch, 2, 100_000)), [false]);
 }

@@ -125,14 +125,14 @@ impl Session {
         drop(free);
     }
 
-    /// Waits until workers keep all persisted blobs. Gives up after `patience` without progress.
+    /// Waits until workers keep all persisted blobs. Gives up after `timeout` without progress.
     ///
     /// # Errors
     /// Workers do not keep all of them.
-    pub fn wait_placed(&self, patience: Duration) -> Result<(), Unplaced> {
+    pub fn wait_placed(&self, timeout: Duration) -> Result<(), Unplaced> {
         loop {
             let before = self.detached.table().persistence.kept;
-            let waited = self.detached.wait(Some(patience), |table| {
+            let waited = self.detached.wait(Some(timeout), |table| {
                 let stuck = table.persistence.stuck(true);
                 match stuck.is_empty() {
                     true if table.persistence.kept == table.persistence.blobs.len() => Some(Ok(())),

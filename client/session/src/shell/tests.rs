@@ -34,8 +34,8 @@ fn down(peer: usize, retry_can_help: bool) -> LinkEvent {
     LinkEvent::Down { peer: Peer(peer), why }
 }
 
-/// Sends link events to a session while a thread waits for at most `patience`. Returns the result of that wait.
-fn waited(patience: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
+/// Sends link events to a session while a thread waits for at most `timeout`. Returns the result of that wait.
+fn waited(timeout: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
     let (beginning, sender) = beginning(2);
     let session = Arc::new(Session::default());
     let own = Arc::clone(&session);
@@ -47,7 +47,7 @@ fn waited(patience: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
             .block_on(run(own, beginning));
     });
     events.into_iter().for_each(|event| sender.send(event).unwrap());
-    let causes = session.wait_attached(patience).unwrap_err();
+    let causes = session.wait_attached(timeout).unwrap_err();
     session.close();
     lives.join().unwrap();
     causes
@@ -68,23 +68,23 @@ fn connect_fails_at_once_when_all_coordinators_refuse() {
 
 #[test]
 fn connect_keeps_waiting_when_only_some_coordinators_refuse() {
-    let patience = Duration::from_millis(200);
+    let timeout = Duration::from_millis(200);
     for events in [vec![down(0, false)], vec![down(0, false), down(1, true)]] {
         let begun = std::time::Instant::now();
-        waited(patience, events);
-        assert!(begun.elapsed() >= patience);
+        waited(timeout, events);
+        assert!(begun.elapsed() >= timeout);
     }
 }
 
 #[test]
 fn successful_connection_clears_an_earlier_connection_error() {
-    let patience = Duration::from_millis(200);
+    let timeout = Duration::from_millis(200);
     let begun = std::time::Instant::now();
     let (out, _heard) = unbounded_channel();
     let up = LinkEvent::Up { peer: Peer(0), coordinator: None, out };
-    let causes = waited(patience, vec![down(0, false), up, down(1, false)]);
+    let causes = waited(timeout, vec![down(0, false), up, down(1, false)]);
     let first = causes.first().and_then(Option::as_ref);
-    assert!(begun.elapsed() >= patience && first.is_none(), "{causes:?}");
+    assert!(begun.elapsed() >= timeout && first.is_none(), "{causes:?}");
 }
 
 #[test]

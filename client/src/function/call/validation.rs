@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use allhands_common::caching::{CacheResponse, CacheKey, CacheRequest, CachedResult};
 use allhands_executor as executor;
-use allhands_session::thread::PATIENCE;
+use allhands_session::thread::LEADER_TIMEOUT;
 
 use super::Call;
 use crate::cluster::Cluster;
@@ -71,7 +71,7 @@ pub(crate) fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Opti
         return Ok(Vec::new());
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    match cluster.session().ask_cache(CacheRequest::Find(keys), PATIENCE)? {
+    match cluster.session().ask_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
         CacheResponse::Found(found) => Ok(found),
         CacheResponse::Functions { .. } | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
             Ok(Vec::new())

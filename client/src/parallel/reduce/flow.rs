@@ -97,7 +97,7 @@ impl Flow {
             match cluster.step(&mut self.calls, &mut (&mut self.merged, &mut *source), read) {
                 Poll::Pending => {
                     cluster.run.outcomes.run.show(&mut self.display);
-                    cluster.run.wait(self.display.as_ref().map(Display::patience));
+                    cluster.run.wait(self.display.as_ref().map(Display::until_next_update));
                 }
                 Poll::Ready(Some((_, Ok(())))) if first.is_some() => {}
                 Poll::Ready(Some((index, Ok(())))) => {

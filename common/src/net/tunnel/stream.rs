@@ -107,10 +107,10 @@ fn append(frame: &Frame, bytes: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads the next frame. Fails if none comes within `patience`.
+/// Reads the next frame. Fails if none arrives within `read_timeout`.
 pub(super) async fn read(
     from: &mut (impl AsyncRead + Unpin),
-    patience: Duration,
+    read_timeout: Duration,
 ) -> io::Result<Frame> {
     let reading = async {
         let length = from.read_u32_le().await? as usize;
@@ -124,14 +124,14 @@ pub(super) async fn read(
         from.read_exact(&mut bytes).await?;
         codec::decode(&bytes).map_err(io::Error::other)
     };
-    timeout(patience, reading).await?
+    timeout(read_timeout, reading).await?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn datagrams(bytes: &'static [u8]) -> Frame {
         let (peer, bytes) = (([127, 0, 0, 1], 7).into(), Bytes::from_static(bytes));
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test]
     async fn tunnel_drops_datagrams_that_were_queued_too_long_but_keeps_control_frames() {
         let (outbox, mut queued) = queue();
-        let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + PATIENCE);
+        let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + TIMEOUT);
         let lookup = || Frame::Lookup("a:1".into());
         for one in [(old, datagrams(b"old")), (old, lookup()), (new, datagrams(b"new"))] {
             outbox.0.try_send(one).unwrap();
@@ -150,13 +150,13 @@ mod tests {
         let mut written = Vec::new();
         queued.write(&mut written).await.unwrap();
         let mut written = written.as_slice();
-        assert_eq!(read(&mut written, PATIENCE).await.unwrap(), lookup());
-        assert_eq!(read(&mut written, PATIENCE).await.unwrap(), datagrams(b"new"));
+        assert_eq!(read(&mut written, TIMEOUT).await.unwrap(), lookup());
+        assert_eq!(read(&mut written, TIMEOUT).await.unwrap(), datagrams(b"new"));
         assert!(written.is_empty());
     }
 
     #[tokio::test]
     async fn stray_text_in_the_tunnel_stream_is_an_error() {
-        assert!(read(&mut &b"You have new mail.\n"[..], PATIENCE).await.is_err());
+        assert!(read(&mut &b"You have new mail.\n"[..], TIMEOUT).await.is_err());
     }
 }

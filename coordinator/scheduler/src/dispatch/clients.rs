@@ -68,7 +68,7 @@ struct Notices {
 }
 
 /// How long a notice waits for another message to travel with.
-const NOTICE_PATIENCE: Duration = Duration::from_millis(5);
+const NOTICE_DELAY: Duration = Duration::from_millis(5);
 
 /// Worker names per message. With at most 64 bytes each, that is about 400 KiB of a head that may have 6 MiB.
 const NAMES_MAX: usize = 4096;
@@ -305,7 +305,7 @@ impl Clients {
         for session in core::mem::take(&mut self.with_notices) {
             let Some(client) = self.by_session.get_mut(&session) else { continue };
             let notices = &mut client.notices;
-            let due = *notices.due.get_or_insert(now + NOTICE_PATIENCE);
+            let due = *notices.due.get_or_insert(now + NOTICE_DELAY);
             if !company.contains(&session) && notices.bytes < NOTICE_BYTES && now < due {
                 timers.set(due, Timer::Send);
                 waiting.insert(session);

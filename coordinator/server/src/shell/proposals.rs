@@ -51,7 +51,7 @@ pub(crate) enum EntryError {
 }
 
 /// How long a command that nobody waits for may be delayed.
-const PATIENCE: Duration = Duration::from_millis(20);
+const UNAWAITED_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// Outcomes wait for at most this part of their tasks' run time.
 const RUN_TIME_SHARE: u32 = 8;
@@ -116,7 +116,7 @@ impl Proposals {
         let deferred = self.deferred_until(&command).max(streamed).filter(|until| *until > now);
         let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_time));
         self.awaited |= urgency != Urgency::Unawaited && deferred.is_none();
-        self.due = self.due.into_iter().chain(deferred).chain([now + PATIENCE]).min();
+        self.due = self.due.into_iter().chain(deferred).chain([now + UNAWAITED_DELAY_MAX]).min();
         self.waiting.push_back((command, bytes));
         self.bytes += bytes;
         Ok(())
@@ -126,7 +126,7 @@ impl Proposals {
     fn deferred_until(&self, command: &Command) -> Option<Instant> {
         let Command::Finish { task_us, range, .. } = command else { return None };
         let run_us = task_us.saturating_mul(range.len());
-        let spacing = Duration::from_micros((run_us / RUN_TIME_SHARE).into()).min(PATIENCE);
+        let spacing = Duration::from_micros((run_us / RUN_TIME_SHARE).into()).min(UNAWAITED_DELAY_MAX);
         self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
     }
 
@@ -310,7 +310,7 @@ mod tests {
         let acknowledge = Command::Acknowledge(vec![(BatchId([1; 16]), 1)]);
         proposals.push(Instant(0), acknowledge, Urgency::Unawaited).unwrap();
         assert!(!proposals.pressing(Instant(0)));
-        assert!(proposals.pressing(Instant(0) + PATIENCE));
+        assert!(proposals.pressing(Instant(0) + UNAWAITED_DELAY_MAX));
         proposals.push(Instant(0), append(1), Urgency::Awaited).unwrap();
         assert!(proposals.pressing(Instant(0)));
         assert_eq!(proposals.take(ClusterTime(0)).map(|entry| entry.commands.len()), Some(2));
@@ -342,7 +342,7 @@ mod tests {
         };
         assert_eq!(waits_until(1, 10_000), None);
         assert_eq!(waits_until(1, 80_000), Some(Instant(10_000)));
-        assert_eq!(waits_until(1, u32::MAX), Some(Instant(0) + PATIENCE));
+        assert_eq!(waits_until(1, u32::MAX), Some(Instant(0) + UNAWAITED_DELAY_MAX));
         assert_eq!(waits_until(10_000, 80_000), None, "the log is quiet");
     }
 

@@ -20,7 +20,7 @@ use crate::raft::types::LogId;
 /// A shorter entry is not worth waiting for the disk.
 pub(super) const ENTRY_BYTES_MIN: u64 = 32 << 10;
 /// The other coordinators may commit an entry before this one has written it. Applying it waits at most so long after its append.
-const WRITE_PATIENCE: Duration = Duration::from_millis(250);
+const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The locations of large entries in the log's files. Clones share their state. The default value has no directory, and so no extents.
 #[derive(Debug, Clone, Default)]
@@ -104,7 +104,7 @@ impl Extents {
         let last = lock(&self.known).unapplied.extract_if(..=applied.index, |_, _| true).last();
         let (_, Appended { extent, at, mut is_written, .. }) =
             last.filter(|(_, it)| it.id == applied)?;
-        timeout_at(at + WRITE_PATIENCE, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
+        timeout_at(at + WRITE_TIMEOUT, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
         Some(extent)
     }
 }

@@ -201,10 +201,9 @@ impl Children {
         }
     }
 
-    /// Unless `wanted` is here, blocks the task until it is or `patience` has passed. It does not resume in between, so it cannot
-    /// be taken for the owner of another task's thread.
-    fn wait_for(self: &Arc<Self>, wanted: Wanted, patience: Option<Duration>) {
-        let deadline = patience.and_then(|patience| Instant::now().checked_add(patience));
+    /// Blocks the task until `wanted` is available or `timeout` has passed. The task does not resume in between, so it cannot be mistaken for the owner of another task's thread.
+    fn wait_for(self: &Arc<Self>, wanted: Wanted, timeout: Option<Duration>) {
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Signal::with_own(|signal, waker| {
             let Some(on) = self.wants(wanted, waker) else { return };
             if on.is_empty() {
@@ -265,9 +264,9 @@ impl Carrier for Children {
         self: Arc<Self>,
         inbox: &'a Inbox,
         wanted: Wanted,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> MutexGuard<'a, Mail> {
-        self.wait_for(wanted, patience);
+        self.wait_for(wanted, timeout);
         inbox.mail()
     }
 

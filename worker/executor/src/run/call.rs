@@ -32,7 +32,7 @@ const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 const RESULT_BYTES_SENT: usize = 1 << 20;
 
 /// How long a result waits for space in its worker's store.
-const ROOM_PATIENCE: Duration = Duration::from_secs(1);
+const STORE_SPACE_TIMEOUT: Duration = Duration::from_secs(1);
 const STORE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most memory that the result buffer keeps between tasks, in bytes.
@@ -380,7 +380,7 @@ fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
     let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
     loop {
         match blob_socket::deposit_result(task, result) {
-            Err(Cause::Unlent { .. }) if begun.elapsed() < ROOM_PATIENCE => {
+            Err(Cause::Unlent { .. }) if begun.elapsed() < STORE_SPACE_TIMEOUT => {
                 std::thread::sleep(STORE_SPACE_POLL_INTERVAL);
             }
             deposited => return deposited,

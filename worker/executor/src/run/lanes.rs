@@ -24,7 +24,7 @@ use super::load::{Load, LoadExit};
 const SPARE_THREADS: u32 = 4;
 
 /// How long a resuming task waits for a lane to change hands before it gets an extra one. Most tasks are shorter.
-const PATIENCE: Duration = Duration::from_millis(2);
+const EXTRA_LANE_DELAY: Duration = Duration::from_millis(2);
 
 /// If tasks keep resuming, a new task still starts after this long: they may be waiting for it.
 const TURN: Duration = Duration::from_millis(50);
@@ -336,11 +336,11 @@ impl Lanes {
         self.ahead.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands for [`PATIENCE`].
+    /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands for [`EXTRA_LANE_DELAY`].
     fn lane_ahead(&self, state: &mut State) -> Option<u32> {
         if state.has_room() {
             self.ahead.fetch_sub(1, Ordering::Relaxed);
-        } else if state.moved.elapsed() < PATIENCE {
+        } else if state.moved.elapsed() < EXTRA_LANE_DELAY {
             return None;
         } else if !state.free.is_empty() {
             // The task counts in `ahead` until a lane is returned.
@@ -355,7 +355,7 @@ impl Lanes {
             return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         state.watched = true;
-        let left = PATIENCE.saturating_sub(state.moved.elapsed());
+        let left = EXTRA_LANE_DELAY.saturating_sub(state.moved.elapsed());
         let waited = self.changed.wait_timeout(state, left);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
         state.watched = false;

@@ -28,10 +28,10 @@ use super::threads::Executor;
 use super::waiters::{WaitId, Wake};
 
 /// How long a task or a thread waits for other tasks to leave the process. Those may be waiting for it in turn.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SOLE_TASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same before any thread has looked for its task. A new thread that is going to call mostly does so at once.
-const FIRST_PATIENCE: Duration = Duration::from_millis(50);
+const INITIAL_SOLE_TASK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Where the tasks of one load run, one after the other. A task that has blocked is the last, and keeps the seat.
 pub(super) struct Seat {
@@ -142,11 +142,11 @@ impl Seats {
     /// Adds `seat` when there is no other, or when the others stay.
     fn add_in_turn(&self, seat: &Arc<Seat>) {
         let mut list = self.list();
-        let (mut removals, mut until) = (None, Instant::now() + FIRST_PATIENCE);
+        let (mut removals, mut until) = (None, Instant::now() + INITIAL_SOLE_TASK_TIMEOUT);
         while !list.by_address.is_empty() && Instant::now() < until {
             list = self.wait(list, until);
             if self.has_guests.load(Ordering::SeqCst) && removals != Some(list.removals) {
-                (removals, until) = (Some(list.removals), Instant::now() + PATIENCE);
+                (removals, until) = (Some(list.removals), Instant::now() + SOLE_TASK_TIMEOUT);
             }
         }
         list.add(seat);
@@ -170,7 +170,7 @@ impl Seats {
                 list.crowded_since = None;
                 return running.pop().ok_or(TaskCallError::Ended);
             }
-            let until = *list.crowded_since.get_or_insert_with(Instant::now) + PATIENCE;
+            let until = *list.crowded_since.get_or_insert_with(Instant::now) + SOLE_TASK_TIMEOUT;
             if !may_wait || Instant::now() >= until {
                 return Err(TaskCallError::UnknownTask);
             }

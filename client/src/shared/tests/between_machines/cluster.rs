@@ -267,7 +267,7 @@ impl TestCluster {
         let identity = identity(&self.authority, Role::Client, "client");
         let source =
             Source::Remote { identity, places: self.places.clone(), job: JobSpec::ATTACHED };
-        let running = start(source, Absence { patience: DEADLINE, lease: None }).unwrap();
+        let running = start(source, Absence { leader_timeout: DEADLINE, lease: None }).unwrap();
         running.session.wait_attached(DEADLINE).unwrap();
         Cluster::of(running)
     }

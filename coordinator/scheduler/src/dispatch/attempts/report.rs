@@ -24,7 +24,7 @@ use super::Attempt;
 use super::outcomes::values;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
-use crate::dispatch::place::retries::PROOF_PATIENCE;
+use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
 use crate::{Action, Charge, Command};
 
@@ -426,7 +426,7 @@ impl AttemptHandler<'_> {
         match charge {
             Charge::Failure | Charge::Death => {
                 let streak = self.health.watch(batch_state).and_then(|it| it.streak(worker));
-                active.tries.note(index).on(worker, streak, self.now + PROOF_PATIENCE);
+                active.tries.note(index).on(worker, streak, self.now + PROVEN_WORKER_TIMEOUT);
             }
             Charge::Round => active.tries.end(one),
             Charge::Loss | Charge::Suspicion | Charge::Return => {}

@@ -23,7 +23,7 @@ use crate::dispatch::view::usage::{STRAGGLER_MS_MIN, Straggler};
 use crate::state::Batch;
 
 /// Each further copy waits this many times as long as the one before. A copy may hang as well, but more likely the task is long.
-const PATIENCE_GROWTH: u64 = 8;
+const COPY_BACKOFF_FACTOR: u64 = 8;
 
 impl Dispatcher {
     /// Acts on the stragglers that a worker has just listed, if their jobs have nothing else for idle slots.
@@ -120,7 +120,7 @@ impl AttemptHandler<'_> {
         let attempts = self.backlog.get(&task.batch).into_iter().flat_map(|it| &it.attempts);
         let others = attempts.filter_map(|id| self.attempts.get(id));
         let originals = others.filter(|other| other.copied.contains(task.index));
-        if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(PATIENCE_GROWTH)) {
+        if age_ms < originals.fold(STRAGGLER_MS_MIN, |ms, _| ms.saturating_mul(COPY_BACKOFF_FACTOR)) {
             return false;
         }
         // The worker will appear idle once the original is cancelled. Recording a failure keeps further copies away from it.

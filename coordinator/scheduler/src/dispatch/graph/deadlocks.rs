@@ -32,7 +32,7 @@ use crate::{Action, State};
 
 /// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at most the time already
 /// waited.
-const PATIENCE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
+const CHECK_DELAY_BOUNDS: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 /// Maximum number of rounds of one search. The next check tries again.
 const ROUNDS_MAX: usize = 16;
@@ -44,12 +44,12 @@ const HOLDERS_NAMED_MAX: usize = 4;
 #[derive(Debug)]
 pub(in crate::dispatch) struct DeadlockCheck {
     planned: bool,
-    patience: Duration,
+    delay: Duration,
 }
 
 impl Default for DeadlockCheck {
     fn default() -> Self {
-        Self { planned: false, patience: PATIENCE[0] }
+        Self { planned: false, delay: CHECK_DELAY_BOUNDS[0] }
     }
 }
 
@@ -75,9 +75,9 @@ impl Dispatcher {
         let should_check = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
         let stuck = if should_check { self.wait_search(state).stuck() } else { None };
         let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
-        let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
+        let delay = if opened { CHECK_DELAY_BOUNDS[0] } else { self.graph.deadlock_check.delay * 2 };
         self.graph.deadlock_check =
-            DeadlockCheck { planned: false, patience: patience.min(PATIENCE[1]) };
+            DeadlockCheck { planned: false, delay: delay.min(CHECK_DELAY_BOUNDS[1]) };
     }
 
     /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
@@ -222,7 +222,7 @@ impl TaskHandler<'_> {
         let is_plain = class.is_none_or(|class| class.need.is_plain());
         if !is_plain && self.graph.has_blocked() && !self.graph.deadlock_check.planned {
             self.graph.deadlock_check.planned = true;
-            self.timers.set(now + self.graph.deadlock_check.patience, Timer::Deadlock);
+            self.timers.set(now + self.graph.deadlock_check.delay, Timer::Deadlock);
         }
     }
 }

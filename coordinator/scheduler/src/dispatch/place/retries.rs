@@ -18,7 +18,7 @@ use crate::dispatch::health::Function;
 use crate::dispatch::workers::Worker;
 
 /// How long after its failure a task waits for a worker on which its function has succeeded. Processes start in less.
-pub(in crate::dispatch) const PROOF_PATIENCE: Duration = Duration::from_secs(5);
+pub(in crate::dispatch) const PROVEN_WORKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs of pending tasks that are examined for one range.
 const RUNS_EXAMINED_MAX: usize = 16;
@@ -150,7 +150,7 @@ impl Placer<'_> {
     pub(super) fn elsewhere(&self, candidate: Candidate, tried: &Tried) -> impl Filter {
         let function = self.function(candidate);
         let fit = move |worker| Fit::of(tried, function, worker);
-        let until = tried.patient_until.unwrap_or(self.began + PROOF_PATIENCE);
+        let until = tried.patient_until.unwrap_or(self.began + PROVEN_WORKER_TIMEOUT);
         // Calls that have not run yet go to idle workers, and so tell the sound from the bad.
         let has_fresh = self.backlog.get(&candidate.batch).is_some_and(|active| {
             let last = active.pending.iter().next_back();

@@ -14,7 +14,7 @@ use crate::Action;
 use crate::dispatch::timers::{Timer, Timers};
 
 /// How long non-urgent orders wait for another order to travel with.
-const ORDER_PATIENCE: Duration = Duration::from_millis(5);
+const ORDER_DELAY: Duration = Duration::from_millis(5);
 
 /// Number of non-urgent orders that are sent without further waiting.
 const IDLE_ORDERS_MAX: usize = 64;
@@ -86,7 +86,7 @@ impl Workers {
             let patient = !worker.orders.is_empty()
                 && worker.orders.len() < IDLE_ORDERS_MAX
                 && worker.orders.iter().all(idle);
-            let due = *worker.orders_due.get_or_insert(now + ORDER_PATIENCE);
+            let due = *worker.orders_due.get_or_insert(now + ORDER_DELAY);
             if patient && now < due {
                 timers.set(due, Timer::Orders(id));
                 continue;
