@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use allhands_coordinator::Observer;
-use allhands_worker::Standing;
+use allhands_worker::WorkerStatus;
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
@@ -31,19 +31,19 @@ pub(crate) async fn report_coordinator(observer: Observer) {
 }
 
 /// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
-pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
+pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
     let poll = || async {
-        let standing = standing(&ask).await?;
-        Some((standing.has_joined, standing.to_string()))
+        let status = worker_status(&ask).await?;
+        Some((status.has_joined, status.to_string()))
     };
     report(poll).await;
 }
 
 /// Asks a worker's loop for its state. `None` if it has ended.
-pub(crate) async fn standing(ask: &mpsc::Sender<oneshot::Sender<Standing>>) -> Option<Standing> {
-    let (reply, standing) = oneshot::channel();
+pub(crate) async fn worker_status(ask: &mpsc::Sender<oneshot::Sender<WorkerStatus>>) -> Option<WorkerStatus> {
+    let (reply, status) = oneshot::channel();
     ask.send(reply).await.ok()?;
-    standing.await.ok()
+    status.await.ok()
 }
 
 /// Calls `poll` regularly for readiness and a status text, and reports them, until it returns `None`.

@@ -38,7 +38,7 @@ use allhands_worker::blobs::Blobs;
 use allhands_worker::fetch::{self, Plane};
 use allhands_worker::pool::{Launch, Stored, output};
 use allhands_worker::users::Users;
-use allhands_worker::{Config, Coordinators, Standing, platform};
+use allhands_worker::{Config, Coordinators, WorkerStatus, platform};
 use anyhow::{Context, ensure};
 use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
@@ -145,7 +145,7 @@ fn config(
     scratch: &Path,
     blobs: Blobs,
     plane: Plane,
-    status_requests: mpsc::Receiver<oneshot::Sender<Standing>>,
+    status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
 ) -> anyhow::Result<Config> {
     let boot = BootId(random::bytes().context("cannot get random bytes from the system")?);
     let agent = AgentConfig {

@@ -30,7 +30,7 @@ use crate::peers::QuicPeers;
 use crate::raft::error::{MembershipError, StoppedError};
 use crate::raft::message::PeerCall;
 use crate::raft::node::Node;
-use crate::raft::standing::Standing;
+use crate::raft::log_status::PeerLogStatus;
 use crate::raft::types::{Member, NodeId};
 
 /// Pause between two rounds of requests, and between two checks of the copy's progress.
@@ -90,30 +90,30 @@ enum Step {
 }
 
 /// The log status of each other coordinator; `None` if it does not answer.
-type Standings = BTreeMap<NodeId, Option<Standing>>;
+type PeerStatuses = BTreeMap<NodeId, Option<PeerLogStatus>>;
 
 /// Decides the next step. `members` comes from the best-informed coordinator, and is `None` if none has reported any.
-fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
-    let heard = |id: &NodeId| standings.get(id).copied().flatten();
+fn step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> Step {
+    let heard = |id: &NodeId| statuses.get(id).copied().flatten();
     let Some(members) = members else {
-        let responses: Vec<Standing> = standings.keys().filter_map(heard).collect();
-        let is_all = responses.len() == standings.len();
-        return match is_all && responses.iter().all(|standing| standing.is_new) {
+        let responses: Vec<PeerLogStatus> = statuses.keys().filter_map(heard).collect();
+        let is_all = responses.len() == statuses.len();
+        return match is_all && responses.iter().all(|status| status.is_new) {
             true => Step::Found,
-            false => Step::Wait { answering: 1 + responses.len(), of: 1 + standings.len() },
+            false => Step::Wait { answering: 1 + responses.len(), of: 1 + statuses.len() },
         };
     };
     let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
     let others = members.all.iter().filter(|one| one.votes && one.coordinator != here.coordinator);
-    let others: Vec<Option<Standing>> = others.map(|one| heard(&one.coordinator.0)).collect();
-    let heard: Vec<Standing> = others.iter().copied().flatten().collect();
+    let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
+    let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = Step::Wait { answering: 1 + heard.len(), of: 1 + others.len() };
     // A silent coordinator may have received a vote that this one has forgotten. A learner has never voted.
     if here.votes && heard.len() < others.len() {
         return wait;
     }
-    let Some(term) = heard.iter().map(|standing| standing.term).max() else { return wait };
-    let leads = heard.iter().filter(|standing| standing.term == term);
+    let Some(term) = heard.iter().map(|status| status.term).max() else { return wait };
+    let leads = heard.iter().filter(|status| status.term == term);
     leads.filter_map(|leader| leader.leads_to).next().map_or(wait, |to| Step::Copy { term, to })
 }
 
@@ -158,14 +158,14 @@ impl AdmissionTask {
             })
         };
         while self.directory.log() != LogStatus::Whole || self.node.is_new().await? {
-            let standings = self.ask(&others).await;
-            let members = self.members_by(&standings).await;
+            let statuses = self.ask(&others).await;
+            let members = self.members_by(&statuses).await;
             for one in members.iter().flat_map(|members| &members.all) {
                 if one.coordinator.0 != own && others.insert(one.coordinator.0) {
                     self.peers.learn_place(one.coordinator.0, &one.place);
                 }
             }
-            match step(own, &standings, members.as_ref()) {
+            match step(own, &statuses, members.as_ref()) {
                 Step::Wait { answering, of } => {
                     wait(Admission::Waits { answering, of });
                     sleep(POLL_INTERVAL).await;
@@ -206,15 +206,15 @@ impl AdmissionTask {
         join_all(members).await.into_iter().collect()
     }
 
-    async fn ask(&self, others: &BTreeSet<NodeId>) -> Standings {
-        let asked = others.iter().map(async |node| (*node, self.peers.standing(*node).await));
+    async fn ask(&self, others: &BTreeSet<NodeId>) -> PeerStatuses {
+        let asked = others.iter().map(async |node| (*node, self.peers.log_status(*node).await));
         join_all(asked).await.into_iter().collect()
     }
 
     /// The members according to the leader, or else to another coordinator that has a log.
-    async fn members_by(&self, standings: &Standings) -> Option<Members> {
-        let heard = standings.iter().filter_map(|(node, standing)| Some((*node, (*standing)?)));
-        let old = heard.filter(|(_, standing)| !standing.is_new);
+    async fn members_by(&self, statuses: &PeerStatuses) -> Option<Members> {
+        let heard = statuses.iter().filter_map(|(node, status)| Some((*node, (*status)?)));
+        let old = heard.filter(|(_, status)| !status.is_new);
         let (knows_most, _) = old.max_by_key(|(_, one)| (one.leads_to.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
         // That coordinator may not know yet what is committed.
@@ -243,16 +243,16 @@ mod tests {
 
     use super::*;
 
-    const NEW: Option<Standing> = Some(Standing { is_new: true, term: 0, leads_to: None });
+    const NEW: Option<PeerLogStatus> = Some(PeerLogStatus { is_new: true, term: 0, leads_to: None });
 
-    const fn old(term: u64, leads_to: Option<u64>) -> Option<Standing> {
-        Some(Standing { is_new: false, term, leads_to })
+    const fn old(term: u64, leads_to: Option<u64>) -> Option<PeerLogStatus> {
+        Some(PeerLogStatus { is_new: false, term, leads_to })
     }
 
-    /// The step of coordinator 3, given the others' standings from 1 on. An asterisk in `members` marks a voter.
-    fn step_of_3(standings: &[Option<Standing>], members: &str) -> Step {
+    /// The step of coordinator 3, given the statuses of the others from id 1 on. An asterisk in `members` marks a voter.
+    fn step_of_3(statuses: &[Option<PeerLogStatus>], members: &str) -> Step {
         let ids = [1, 2, 4, 5];
-        let standings = ids.into_iter().zip(standings.iter().copied()).collect();
+        let statuses = ids.into_iter().zip(statuses.iter().copied()).collect();
         let member = |word: &str| Member {
             coordinator: CoordinatorId(word.trim_end_matches('*').parse().unwrap()),
             place: String::new(),
@@ -260,7 +260,7 @@ mod tests {
         };
         let all: Vec<Member> = members.split_whitespace().map(member).collect();
         let members = Members { since: <_>::default(), all };
-        step(3, &standings, Some(&members).filter(|members| !members.all.is_empty()))
+        step(3, &statuses, Some(&members).filter(|members| !members.all.is_empty()))
     }
 
     #[test]

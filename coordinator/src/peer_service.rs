@@ -64,10 +64,10 @@ impl PeerService {
                     let results = self.entrance.results(from).await;
                     PeerFrameBack::Results(results.map(|(applied, page)| (applied, page.into())))
                 }
-                PeerFrame::Standing => {
+                PeerFrame::LogStatus => {
                     let Some(CoordinatorId(asks)) = named(peer) else { return };
-                    match self.node.standing(asks).await {
-                        Ok(standing) => PeerFrameBack::Standing(standing),
+                    match self.node.log_status_for(asks).await {
+                        Ok(status) => PeerFrameBack::LogStatus(status),
                         // This coordinator has stopped.
                         Err(_) => return,
                     }

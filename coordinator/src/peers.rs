@@ -33,7 +33,7 @@ use tokio::sync::watch;
 
 use crate::config::BUILD;
 use crate::raft::message::{PeerReply, PeerRequest};
-use crate::raft::standing::Standing;
+use crate::raft::log_status::PeerLogStatus;
 use crate::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use crate::raft::types::{Member, NodeId};
 use crate::silence::Silence;
@@ -54,7 +54,7 @@ const PROGRAM_DEADLINE: Duration = Duration::from_secs(5);
 const RESULTS_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Timeout for a peer's log status. A leader asks a majority first.
-const STANDING_DEADLINE: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for requests of the history and the dashboard.
 const QUIET_DEADLINE: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ pub enum PeerFrame {
     /// Cached results after a key.
     Results { from: Bound<CacheKey> },
     /// The receiver's log status. Asked by a coordinator whose log is empty.
-    Standing,
+    LogStatus,
     /// The members, as far as the receiver knows.
     Members,
     /// The receiver's view of its own status.
@@ -90,7 +90,7 @@ pub enum PeerFrameBack {
     Program(Option<Bulk>),
     /// The last applied entry and a page of results; `None` if they cannot be read.
     Results(Option<(LogIndex, Bulk)>),
-    Standing(Standing),
+    LogStatus(PeerLogStatus),
     Members(Members),
     Own(OwnView),
     HistoryFiles(Vec<Listed>),
@@ -112,7 +112,7 @@ impl Carries for PeerFrame {
             Self::Log { bulk, .. } => visit(bulk),
             Self::Program { .. }
             | Self::Results { .. }
-            | Self::Standing
+            | Self::LogStatus
             | Self::Members
             | Self::Own
             | Self::HistoryFiles
@@ -131,7 +131,7 @@ impl Carries for PeerFrameBack {
             Self::Program(None)
             | Self::Results(None)
             | Self::Log(_)
-            | Self::Standing(_)
+            | Self::LogStatus(_)
             | Self::Members(_)
             | Self::Own(_)
             | Self::HistoryFiles(_)
@@ -321,11 +321,11 @@ impl Peers for QuicPeers {
 
 impl QuicPeers {
     /// The log status of `node`; `None` if it does not answer.
-    pub(crate) async fn standing(&self, node: NodeId) -> Option<Standing> {
+    pub(crate) async fn log_status(&self, node: NodeId) -> Option<PeerLogStatus> {
         let asking =
-            self.exchange(node, TrafficClass::Snapshot, PeerFrame::Standing, STANDING_DEADLINE);
+            self.exchange(node, TrafficClass::Snapshot, PeerFrame::LogStatus, STATUS_TIMEOUT);
         match asking.await {
-            Ok(PeerFrameBack::Standing(standing)) => Some(standing),
+            Ok(PeerFrameBack::LogStatus(status)) => Some(status),
             _ => None,
         }
     }
@@ -333,7 +333,7 @@ impl QuicPeers {
     /// The members, as far as `node` knows; `None` if it does not answer.
     pub(crate) async fn members(&self, node: NodeId) -> Option<Members> {
         let asking =
-            self.exchange(node, TrafficClass::Snapshot, PeerFrame::Members, STANDING_DEADLINE);
+            self.exchange(node, TrafficClass::Snapshot, PeerFrame::Members, STATUS_TIMEOUT);
         match asking.await {
             Ok(PeerFrameBack::Members(members)) => Some(members),
             _ => None,
@@ -345,7 +345,7 @@ impl QuicPeers {
     /// # Errors
     /// The node does not respond.
     pub(crate) async fn own(&self, node: NodeId) -> Result<OwnView, PeerError> {
-        let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::Own, STANDING_DEADLINE);
+        let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::Own, STATUS_TIMEOUT);
         match asking.await? {
             PeerFrameBack::Own(own) => Ok(own),
             _ => Err(unexpected_response(node)),

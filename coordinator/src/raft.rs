@@ -24,6 +24,6 @@ mod replicated_log;
 mod send_snapshot;
 mod serve;
 pub mod snapshot;
-pub mod standing;
+pub mod log_status;
 pub mod transport;
 pub mod types;

@@ -267,7 +267,7 @@ impl Plane {
     pub(crate) fn dial(&self, by: Holder) {
         let mut dialled = self.dialled.lock().unwrap_or_else(PoisonError::into_inner);
         let is_there = match dialled.get(&by.node.name) {
-            Some(Some(standing)) => standing.close_cause().is_none(),
+            Some(Some(existing)) => existing.close_cause().is_none(),
             // It is being dialled.
             Some(None) => true,
             None => false,

@@ -24,11 +24,11 @@ pub mod pool;
 mod programs;
 mod session;
 mod shell;
-mod standing;
+mod status;
 mod trees;
 pub mod users;
 mod workspace;
 
 pub use session::Coordinators;
 pub use shell::{Config, END_MAX, RunError, run};
-pub use standing::Standing;
+pub use status::WorkerStatus;

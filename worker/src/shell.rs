@@ -36,7 +36,7 @@ use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
 use crate::programs::{Heard, Holders, Programs, Step};
 use crate::session::{Coordinators, Session, SessionEvent};
-use crate::standing::Standing;
+use crate::status::WorkerStatus;
 use crate::trees::Trees;
 
 /// Events taken in one step: they share a report and a write to each executor.
@@ -70,7 +70,7 @@ pub struct Config {
     /// After so long without a task it leaves by itself.
     pub idle_timeout: Option<Duration>,
     /// Requests for the worker's status.
-    pub status_requests: mpsc::Receiver<oneshot::Sender<Standing>>,
+    pub status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
     /// Changes the number of slots of an embedded cluster.
     pub slots: Option<watch::Receiver<u32>>,
 }
@@ -242,7 +242,7 @@ struct Shell {
     alone_until: Option<tokio::time::Instant>,
     /// `None` without an idle timeout, and once the worker drains.
     idle: Option<Idle>,
-    status_requests: mpsc::Receiver<oneshot::Sender<Standing>>,
+    status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
     slots: Option<watch::Receiver<u32>>,
     began: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
@@ -295,7 +295,7 @@ impl Shell {
                 }
                 Some(responder) = self.status_requests.recv() => {
                     // The requester may be gone.
-                    _ = responder.send(self.standing());
+                    _ = responder.send(self.status());
                     None
                 }
                 () = &mut shutdown, if !self.drains => Some(self.drain()),
@@ -366,8 +366,8 @@ impl Shell {
         is_over
     }
 
-    fn standing(&self) -> Standing {
-        Standing {
+    fn status(&self) -> WorkerStatus {
+        WorkerStatus {
             has_joined: self.joined,
             has_leader: self.session.has_leader(),
             drains: self.drains,

@@ -1,4 +1,4 @@
-//! Starts a worker for `allhands scale`, as a Job. It joins with the standing token, so no pod's specification has a secret.
+//! Starts a worker for `allhands scale`, as a Job. It joins with the cluster's permanent token, so no pod specification contains a secret.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use allhands_worker::Standing;
+use allhands_worker::WorkerStatus;
 use anyhow::Context as _;
 use axum::Router;
 use axum::http::StatusCode;
@@ -10,19 +10,19 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::service::standing;
+use crate::service::worker_status;
 
 /// Starts serving. `ask` leads to the worker's loop.
 pub(super) async fn start(
     address: SocketAddr,
-    ask: mpsc::Sender<oneshot::Sender<Standing>>,
+    ask: mpsc::Sender<oneshot::Sender<WorkerStatus>>,
 ) -> anyhow::Result<()> {
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("--http: cannot listen on {address}"))?;
     let healthz = move || async move {
-        match standing(&ask).await.filter(|standing| standing.has_joined) {
-            Some(standing) => (StatusCode::OK, format!("{standing}\n")),
+        match worker_status(&ask).await.filter(|status| status.has_joined) {
+            Some(status) => (StatusCode::OK, format!("{status}\n")),
             None => {
                 (StatusCode::SERVICE_UNAVAILABLE, "the worker has not joined its cluster\n".into())
             }

@@ -257,8 +257,8 @@ async fn live(
                 Some(DialOrder { node, link }) => {
                     let (name, wants_chunks) = (node.node.name.clone(), link.is_none());
                     link.into_iter().for_each(|link| links.want(&name, link));
-                    if let Some(standing) = dials.dial(&endpoint, node, wants_chunks) {
-                        links.dialled(&name, Some(standing));
+                    if let Some(connection) = dials.dial(&endpoint, node, wants_chunks) {
+                        links.dialled(&name, Some(connection));
                     }
                 }
                 None => break,
@@ -287,7 +287,7 @@ type Causes = Vec<String>;
 /// Connections to workers.
 #[derive(Debug, Default)]
 struct Dials {
-    standing: BTreeMap<String, Connection>,
+    established: BTreeMap<String, Connection>,
     /// Workers that are being dialled, each with whether it wants chunks.
     dialled: BTreeMap<String, bool>,
     running: JoinSet<(String, Result<Connection, Causes>)>,
@@ -305,9 +305,9 @@ impl Dials {
     ) -> Option<&Connection> {
         let Holder { node, mut addresses } = worker;
         let worker = node.name;
-        self.standing.retain(|_, connection| connection.close_cause().is_none());
-        if self.standing.contains_key(&worker) {
-            return self.standing.get(&worker);
+        self.established.retain(|_, connection| connection.close_cause().is_none());
+        if self.established.contains_key(&worker) {
+            return self.established.get(&worker);
         }
         if let Some(wanted) = self.dialled.get_mut(&worker) {
             *wanted |= wants_chunks;
@@ -339,7 +339,7 @@ impl Dials {
         match dialled {
             Ok(connection) => {
                 self.complained.remove(worker);
-                self.standing.insert(worker.to_owned(), connection.clone());
+                self.established.insert(worker.to_owned(), connection.clone());
                 Some(connection)
             }
             // The relay or the log carries what the link would have, so the user need not act.

@@ -188,48 +188,48 @@ fn graph() -> impl Strategy<Value = (Vec<Node>, Vec<usize>)> {
 
 /// What becomes of a node: a value, its own error, or none.
 #[derive(Debug, Clone, PartialEq)]
-enum Fate {
+enum Status {
     Value(u64),
     Error(String),
     None,
 }
 
 /// The same graph, one node after the other.
-fn evaluate(nodes: &[Node]) -> Vec<Fate> {
-    let mut fates: Vec<Fate> = Vec::new();
+fn evaluate(nodes: &[Node]) -> Vec<Status> {
+    let mut statuses: Vec<Status> = Vec::new();
     for node in nodes {
-        let value = |at: &usize| match fates[*at] {
-            Fate::Value(value) => Some(value),
-            Fate::Error(_) | Fate::None => None,
+        let value = |at: &usize| match statuses[*at] {
+            Status::Value(value) => Some(value),
+            Status::Error(_) | Status::None => None,
         };
-        let fate = match node {
-            Node::Constant(value) | Node::Flaky { value, .. } => Fate::Value(*value),
-            Node::Fails(value) => Fate::Error(format!("no {value}")),
-            Node::Panics | Node::PanicsLate(_) => Fate::None,
+        let status = match node {
+            Node::Constant(value) | Node::Flaky { value, .. } => Status::Value(*value),
+            Node::Fails(value) => Status::Error(format!("no {value}")),
+            Node::Panics | Node::PanicsLate(_) => Status::None,
             Node::Values(a, b) => match (value(a), value(b)) {
-                (Some(a), Some(b)) => Fate::Value(a.wrapping_mul(31).wrapping_add(b)),
-                _ => Fate::None,
+                (Some(a), Some(b)) => Status::Value(a.wrapping_mul(31).wrapping_add(b)),
+                _ => Status::None,
             },
-            Node::Returned(other) => match &fates[*other] {
-                Fate::Value(value) => Fate::Value(value.wrapping_add(1)),
-                Fate::Error(error) => Fate::Value(error.len() as u64),
-                Fate::None => Fate::None,
+            Node::Returned(other) => match &statuses[*other] {
+                Status::Value(value) => Status::Value(value.wrapping_add(1)),
+                Status::Error(error) => Status::Value(error.len() as u64),
+                Status::None => Status::None,
             },
             Node::Handles(all) | Node::Awaits(all) => {
                 let read = |at| value(at).unwrap_or(WITHOUT);
                 let sum = |sum: u64, value: u64| sum.wrapping_mul(31).wrapping_add(value);
-                Fate::Value(all.iter().map(read).fold(7, sum))
+                Status::Value(all.iter().map(read).fold(7, sum))
             }
-            Node::After(other) => Fate::Value(*other as u64),
-            Node::Forwards(other) => fates[*other].clone(),
+            Node::After(other) => Status::Value(*other as u64),
+            Node::Forwards(other) => statuses[*other].clone(),
             Node::Calls { children, depth, .. } => {
                 let size = (0..=*depth).map(|level| children.pow(level as u32)).sum();
-                Fate::Value(size)
+                Status::Value(size)
             }
         };
-        fates.push(fate);
+        statuses.push(status);
     }
-    fates
+    statuses
 }
 
 /// Which nodes were cancelled, or depend on one that was.
@@ -294,20 +294,20 @@ fn check(cluster: &Cluster, nodes: &[Node], cancelled: &[usize], directory: &std
     }
     let touched = touched(nodes, cancelled);
     let all = evaluate(nodes).into_iter().zip(&executions).zip(nodes).zip(touched);
-    for (((fate, execution), node), touched) in all {
+    for (((status, execution), node), touched) in all {
         let ended = match execution.result() {
-            Ok(Ok(value)) => Fate::Value(value),
-            Ok(Err(error)) => Fate::Error(error),
+            Ok(Ok(value)) => Status::Value(value),
+            Ok(Err(error)) => Status::Error(error),
             Err(error) => {
                 if let TaskErrorKind::Ended(Cause::DependencyFailed { message, .. }) = error.kind()
                 {
                     assert!(!message.is_empty());
                 }
-                Fate::None
+                Status::None
             }
         };
         // What names one that was cancelled, or not in time, may have become something else.
-        assert!(touched || ended == fate, "{node:?} is {ended:?}, not {fate:?}, in {nodes:#?}");
+        assert!(touched || ended == status, "{node:?} is {ended:?}, not {status:?}, in {nodes:#?}");
     }
 }
 

@@ -29,7 +29,7 @@ pub use dispatch::{Config, Dispatcher, Ending, Explanation};
 pub use effect::Effect;
 pub use event::Event;
 pub use state::{
-    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, Exception, Fate, Fault,
+    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, Exception, TaskStatus, Fault,
     FaultKind, Job, JobBlob, JobBlobs, Links, Located, LargeValue, OutcomeSegment, Parent, Place,
     Progress, Rare, Session, SnapshotError, Started, State, Stop, Trust, WorkerRecord,
 };

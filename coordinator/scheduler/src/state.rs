@@ -48,7 +48,7 @@ pub use batches::Batches;
 pub use detached::Detached;
 pub use equals::CallKey;
 pub use job_blobs::{JobBlob, JobBlobs};
-pub use links::{Fate, Fault, FaultKind, Links, Parent};
+pub use links::{TaskStatus, Fault, FaultKind, Links, Parent};
 pub use locate::Located;
 pub(crate) use locate::unknown_execution;
 pub use rare::{Collection, Rare};

@@ -42,7 +42,7 @@ use super::receive_append::Pipelines;
 use super::receive_snapshot::Receiver;
 use super::serve::Server;
 use super::snapshot::Snapshots;
-use super::standing::Standing;
+use super::log_status::PeerLogStatus;
 use super::transport::PeerTransport;
 use super::types::{
     ENTRY_BYTES_MAX, LogId, Member, Membership, NodeId, Proposal, TypeConfig, leader_id_of,
@@ -268,24 +268,24 @@ impl Node {
 
     /// This node's log status, for the node `asks`, whose log is empty. A leader then resends its log to `asks` from the
     /// beginning, even if it has sent it before.
-    pub(crate) async fn standing(&self, asks: NodeId) -> Result<Standing, StoppedError> {
+    pub(crate) async fn log_status_for(&self, asks: NodeId) -> Result<PeerLogStatus, StoppedError> {
         let seen = |state: &RaftState| {
             let last = state.log_ids.last();
             (last.map_or(0, |last| last.index), state.vote_ref().leader_id.term)
         };
         // Entry 0 is only the initial membership. Entry 1 is from a leader that a majority has elected.
         let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
-        let mut standing = Standing { is_new: last == 0, term, leads_to: None };
-        if !standing.is_new && self.read_index().await.is_ok() {
+        let mut status = PeerLogStatus { is_new: last == 0, term, leads_to: None };
+        if !status.is_new && self.read_index().await.is_ok() {
             let allowed = self.raft.trigger().allow_next_revert(&asks, true).await;
             if allowed.map_err(stopped)?.is_ok() {
                 // The end of the log, not the commit index: `asks` may have acknowledged entries that are about to be
                 // committed.
                 let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
-                standing = Standing { is_new: false, term, leads_to: Some(last) };
+                status = PeerLogStatus { is_new: false, term, leads_to: Some(last) };
             }
         }
-        Ok(standing)
+        Ok(status)
     }
 
     /// Makes the first membership of a new cluster, on one node. `Ok` also when that was done before.

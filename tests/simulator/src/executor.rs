@@ -22,7 +22,7 @@ use super::Violation;
 use super::climate::MS;
 use super::oracle::ExecutionId;
 use super::scripts::Act;
-use super::workload::{Fate, argument};
+use super::workload::{Status, argument};
 use super::world::{Happening, World};
 
 /// How long outcomes are buffered.
@@ -74,7 +74,7 @@ pub(crate) struct Running {
     pub(crate) batch: BatchId,
     pub(crate) attempt: AttemptId,
     pub(crate) index: u32,
-    pub(crate) fate: Fate,
+    pub(crate) status: Status,
     pub(crate) run_us: u64,
     /// Whether the task has waited for others, and so no longer belongs to a load.
     pub(crate) late: bool,
@@ -339,19 +339,19 @@ impl World {
             if sickness.is_some() {
                 self.stats.count("fault: tasks on a bad worker");
             }
-            let (execution, fate, run_us) =
+            let (execution, status, run_us) =
                 self.oracle.start(self.now, &shared, index, attempt, &self.climate, sickness)?;
             let task = TaskId { batch, index };
             self.oracle.check_start(task, execution, handed.as_ref())?;
             self.stats.count("executions");
-            if fate == Fate::Again {
+            if status == Status::Again {
                 self.stats.count("rounds");
             }
             if shared.spec.policy.delay_ms.is_some() {
                 self.stats.count("tasks that were delayed");
             }
             let (late, made) = (false, Made::Nothing);
-            let running = Running { execution, batch, attempt, index, fate, run_us, late, made };
+            let running = Running { execution, batch, attempt, index, status, run_us, late, made };
             let given = loaded.load.given.clone();
             let start = worker.start;
             executor.lanes[lane] = Some(running);
@@ -369,7 +369,7 @@ impl World {
             }
             let timeout = shared.spec.policy.timeout_ms;
             if let Some(limit_ms) =
-                timeout.filter(|limit| *limit * MS <= run_us || fate == Fate::Hang)
+                timeout.filter(|limit| *limit * MS <= run_us || status == Status::Hang)
             {
                 let moment = Moment::TimesOut { lane, execution, limit_ms };
                 self.plan(self.now + limit_ms * MS, Happening::Executor(number, start, id, moment));
@@ -403,7 +403,7 @@ impl World {
         else {
             return Ok(());
         };
-        if running.fate == Fate::Death {
+        if running.status == Status::Death {
             self.stats.count("fault: executors killed by their task");
             let (signal, exit) = (Some(11), None);
             let cause = Cause::ExecutorDied { signal, exit, stderr_tail: String::new(), deaths: 1 };

@@ -28,7 +28,7 @@ use super::cache;
 use super::climate::{Climate, MS, SECOND, Sickness};
 use super::executor::Running;
 use super::truth::{self, Truths};
-use super::workload::{Fate, Plan};
+use super::workload::{Status, Plan};
 use crate::resident::Copied;
 
 /// How much longer a task takes on a worker that stalls.
@@ -43,7 +43,7 @@ struct Execution {
     batch: BatchId,
     index: u32,
     attempt: AttemptId,
-    fate: Fate,
+    status: Status,
 }
 
 /// What the oracle knows of a task.
@@ -317,7 +317,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks the start of a task. Returns the execution's number, its fate and its run time.
+    /// Checks the start of a task. Returns the execution's number, its status and its run time.
     pub(crate) fn start(
         &mut self,
         now: u64,
@@ -326,7 +326,7 @@ impl Oracle {
         attempt: AttemptId,
         climate: &Climate,
         sickness: Option<Sickness>,
-    ) -> Result<(ExecutionId, Fate, u64), Violation> {
+    ) -> Result<(ExecutionId, Status, u64), Violation> {
         let batch = shared.batch;
         let unknown = || broken("only what was submitted runs", format!("{batch}:{index}"));
         let model = self.batches.get_mut(&batch).ok_or_else(unknown)?;
@@ -373,15 +373,15 @@ impl Oracle {
             let what = format!("{batch}:{index}, now as {attempt}: {task:?}");
             return Err(broken("a task runs no more than its attempts say", what));
         }
-        let (fate, run_us) = match (sickness, model.plan.fate(index, task.starts)) {
+        let (status, run_us) = match (sickness, model.plan.status(index, task.starts)) {
             (None, own) => own,
-            (Some(Sickness::Panics), _) => (Fate::Panic, 50),
-            (Some(Sickness::Crashes), _) => (Fate::Death, 50),
-            (Some(Sickness::Stalls), (fate, run_us)) => (fate, run_us + STALL),
+            (Some(Sickness::Panics), _) => (Status::Panic, 50),
+            (Some(Sickness::Crashes), _) => (Status::Death, 50),
+            (Some(Sickness::Stalls), (status, run_us)) => (status, run_us + STALL),
         };
         task.starts += 1;
-        task.failures += u32::from(matches!(fate, Fate::Panic | Fate::Err));
-        task.rounds += u32::from(fate == Fate::Again);
+        task.failures += u32::from(matches!(status, Status::Panic | Status::Err));
+        task.rounds += u32::from(status == Status::Again);
         model.running += 1;
         // Equal calls do not wait for a delayed one.
         let is_one = policy.caching.is_some() && policy.delay_ms.is_none();
@@ -405,8 +405,8 @@ impl Oracle {
             }
         }
         let id = ExecutionId(self.executions.len() as u64);
-        self.executions.push(Execution { batch, index, attempt, fate });
-        Ok((id, fate, run_us))
+        self.executions.push(Execution { batch, index, attempt, status });
+        Ok((id, status, run_us))
     }
 
     /// Whether an execution has computed the result of a task with the same key.
@@ -471,12 +471,12 @@ impl Oracle {
             // A task that must not run twice has one try, whatever its retries.
             let retries = if policy.idempotent { policy.retries } else { 0 };
             let tried = task.failures + task.timeouts > retries;
-            let is = |number: u64, fates: &[Fate]| {
+            let is = |number: u64, statuses: &[Status]| {
                 let execution = self.executions.get(number as usize);
                 execution.is_some_and(|execution| {
                     let is_own = execution.batch == batch && execution.index == index;
                     (is_own || self.is_same(execution, model, index))
-                        && fates.contains(&execution.fate)
+                        && statuses.contains(&execution.status)
                 })
             };
             // A failure shared by an equal call used the tries of that call.
@@ -495,9 +495,9 @@ impl Oracle {
             }
             counted += u32::from(tag == ERROR || tag == FAILED && policy.errors_count);
             let cause = match tag {
-                DONE if is(number(), &[Fate::Value, Fate::Hang]) => continue,
-                FORWARDED if node.is_some() && is(number(), &[Fate::Value]) => continue,
-                FAILED if is(number(), &[Fate::Err]) && tried => continue,
+                DONE if is(number(), &[Status::Value, Status::Hang]) => continue,
+                FORWARDED if node.is_some() && is(number(), &[Status::Value]) => continue,
+                FAILED if is(number(), &[Status::Err]) && tried => continue,
                 ERROR => codec::decode::<Failed>(bytes).map_err(|_| wrong("no error"))?.cause,
                 _ => return Err(wrong(&format!("tag {tag}, execution {}", number()))),
             };
@@ -505,7 +505,7 @@ impl Oracle {
             let passed = |limit_ms: u64| now >= model.opened_at + limit_ms * MS;
             let possible = match cause {
                 Cause::Panicked { message, .. } => {
-                    is(message.parse().unwrap_or(u64::MAX), &[Fate::Panic]) && tried
+                    is(message.parse().unwrap_or(u64::MAX), &[Status::Panic]) && tried
                 }
                 Cause::ExecutorDied { .. } if policy.caching.is_some() => true,
                 Cause::ExecutorDied { deaths, .. } => {

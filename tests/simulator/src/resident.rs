@@ -9,7 +9,7 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::resident::{FromReplica, ToReplica, ToReader};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
-use allhands_scheduler::{Fate, Place};
+use allhands_scheduler::{TaskStatus, Place};
 use bytes::Bytes;
 
 use crate::Violation;
@@ -192,7 +192,7 @@ impl World {
                 matches!(state.large_value(id.task).map(|it| it.place), Some(Place::Resident(_)));
             replicas.contains(&own)
                 && replicas.iter().any(goes)
-                && (is_resident || state.fate(id.task) == Fate::Unfinished)
+                && (is_resident || state.task_status(id.task) == TaskStatus::Unfinished)
         })
     }
 

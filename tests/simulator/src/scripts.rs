@@ -13,7 +13,7 @@ use allhands_common::wire::worker::ChildCall;
 use super::executor::{Made, Moment, Running};
 use super::graph::{Node, Seen, Step, child_of};
 use super::oracle::ExecutionId;
-use super::workload::{Fate, arguments};
+use super::workload::{Status, arguments};
 use super::world::{Happening, World};
 use super::{Violation, truth};
 
@@ -252,7 +252,7 @@ impl World {
         let forward = act.node.forward.map(|whom| act.node.task_of(act.task, whom));
         let holds = act.node.steps.contains(&Step::Call(0)) && act.step.is_multiple_of(2);
         if let Some(running) = &mut executor.lanes[lane] {
-            let forward = forward.filter(|_| running.fate == Fate::Value);
+            let forward = forward.filter(|_| running.status == Status::Value);
             running.made = match (forward, value) {
                 (Some(to), _) => Made::Forward(to),
                 (None, Some(value)) => Made::Value(value, holds.then(|| child_of(act.task, 0))),

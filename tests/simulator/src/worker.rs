@@ -32,7 +32,7 @@ pub(crate) struct Worker {
     /// The highest term that it was told of.
     told: Term,
     /// Events queued while the process is paused. `None` while it runs.
-    standing: Option<VecDeque<AgentEvent>>,
+    status: Option<VecDeque<AgentEvent>>,
     pub(crate) executors: BTreeMap<ExecutorId, Executor>,
     /// Programs whose last executor here had a false start.
     pub(crate) doubtful: BTreeSet<ProgramId>,
@@ -51,7 +51,7 @@ impl Worker {
             agent: None,
             connection: None,
             told: Term(0),
-            standing: None,
+            status: None,
             executors: BTreeMap::new(),
             doubtful: BTreeSet::new(),
             arrays: Arrays::default(),
@@ -61,7 +61,7 @@ impl Worker {
     }
 
     const fn is_up(&self) -> bool {
-        self.agent.is_some() && self.standing.is_none()
+        self.agent.is_some() && self.status.is_none()
     }
 }
 
@@ -156,7 +156,7 @@ impl World {
     pub(crate) fn work(&mut self, number: usize, event: AgentEvent) -> Result<(), Violation> {
         let now = self.now;
         let worker = &mut self.workers[number];
-        if let Some(waiting) = &mut worker.standing {
+        if let Some(waiting) = &mut worker.status {
             waiting.push_back(event);
             return Ok(());
         }
@@ -254,7 +254,7 @@ impl World {
 
     /// Resumes a paused worker, and handles its queued events.
     pub(crate) fn worker_wakes(&mut self, number: usize) -> Result<(), Violation> {
-        let Some(waiting) = self.workers[number].standing.take() else { return Ok(()) };
+        let Some(waiting) = self.workers[number].status.take() else { return Ok(()) };
         self.trace.say(self.now, format_args!("worker {} goes on", number + 1));
         for event in waiting {
             self.work(number, event)?;
@@ -276,7 +276,7 @@ impl World {
         self.break_links_to_replica(number);
         let worker = &mut self.workers[number];
         worker.agent = None;
-        worker.standing = None;
+        worker.status = None;
         worker.doubtful.clear();
         worker.links.clear();
         let executors = std::mem::take(&mut worker.executors);
@@ -305,7 +305,7 @@ impl World {
         let Some(number) = self.any_up() else { return };
         self.stats.count("fault: worker pauses");
         self.oracle.worker_faults += 1;
-        self.workers[number].standing = Some(VecDeque::new());
+        self.workers[number].status = Some(VecDeque::new());
         let at = self.now + self.rng.skewed(10 * MS..12 * SECOND);
         self.plan(at, Happening::WorkerWakes(number));
         // The connection may survive the pause, or time out.

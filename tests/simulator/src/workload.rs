@@ -63,7 +63,7 @@ const ROUNDS_MAX: u32 = 4;
 
 /// How one execution of a task will end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Status {
     Value,
     Panic,
     Err,
@@ -232,7 +232,7 @@ impl Plan {
     }
 
     /// What the `tries`-th execution (from 0) of a task does, and how long it takes.
-    pub(crate) fn fate(&self, index: u32, tries: u32) -> (Fate, u64) {
+    pub(crate) fn status(&self, index: u32, tries: u32) -> (Status, u64) {
         let behaviour = &self.behaviour;
         let of_task = mix(behaviour.seed ^ u64::from(index));
         let mut rng = Rng::new(mix(of_task ^ u64::from(tries) << 32));
@@ -241,23 +241,23 @@ impl Plan {
         // Whether a task misbehaves, and for how many tries, is the same in every try.
         let until = kinds.pick(&[1, 1, 2, 3, u32::MAX]);
         let mut is = |rate: u32| kinds.chance(rate) && tries < until;
-        let fate = if is(behaviour.deadly) {
-            Fate::Death
+        let status = if is(behaviour.deadly) {
+            Status::Death
         } else if is(behaviour.panics) {
-            Fate::Panic
+            Status::Panic
         } else if is(behaviour.errs) {
-            Fate::Err
+            Status::Err
         } else if is(behaviour.hangs) {
-            Fate::Hang
+            Status::Hang
         } else if is(behaviour.rounds) && tries < ROUNDS_MAX {
-            Fate::Again
+            Status::Again
         } else {
-            Fate::Value
+            Status::Value
         };
         if is(behaviour.slow) {
             run += 300 * MS;
         }
-        (fate, run)
+        (status, run)
     }
 }
 

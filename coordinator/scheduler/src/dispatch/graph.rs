@@ -34,7 +34,7 @@ use super::handlers::TaskHandler;
 use super::timers::Timers;
 use super::view::record::Records;
 use super::workers::Workers;
-use crate::state::{Batch, Fate, FaultKind, unknown_execution};
+use crate::state::{Batch, TaskStatus, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
 use unheard::Unheard;
@@ -77,14 +77,14 @@ pub(super) struct Graph {
 }
 
 impl Graph {
-    /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its fate.
-    fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, Fate<'a>) {
+    /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its status.
+    fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, TaskStatus<'a>) {
         let so_far = self.so_far(task);
-        let (end, fate) = state.follow(so_far);
+        let (end, status) = state.follow(so_far);
         if end != so_far {
             self.ends.insert(task, end);
         }
-        (end, fate)
+        (end, status)
     }
 
     /// Follows the forwards of an awaited task, if the waiter wants that.
@@ -132,14 +132,14 @@ impl Graph {
             return None;
         }
         let end = self.end_of(state, awaited);
-        match state.fate(end) {
-            Fate::Unfinished => Some((end, false)),
-            Fate::Unknown if !state.batches.contains_key(&end.batch) => Some((end, true)),
-            Fate::Unknown
-            | Fate::Value
-            | Fate::Fault(_)
-            | Fate::Stopped(_)
-            | Fate::Forwarded(_) => None,
+        match state.task_status(end) {
+            TaskStatus::Unfinished => Some((end, false)),
+            TaskStatus::Unknown if !state.batches.contains_key(&end.batch) => Some((end, true)),
+            TaskStatus::Unknown
+            | TaskStatus::Value
+            | TaskStatus::Fault(_)
+            | TaskStatus::Stopped(_)
+            | TaskStatus::Forwarded(_) => None,
         }
     }
 
@@ -151,31 +151,31 @@ impl Graph {
         named: TaskId,
         need: Need,
     ) -> DependencyState {
-        let (end, fate) = match crate::planted("forwarded_not_followed") {
-            true => (named, state.fate(named)),
+        let (end, status) = match crate::planted("forwarded_not_followed") {
+            true => (named, state.task_status(named)),
             false => self.follow(state, named),
         };
         let owner = owner_of(state, task);
         if !may_read(state, owner, named) || end != named && !may_read(state, owner, end) {
             return DependencyState::Failed(unreadable(named));
         }
-        match (fate, need) {
-            (Fate::Value, _) => DependencyState::Met,
-            (Fate::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
+        match (status, need) {
+            (TaskStatus::Value, _) => DependencyState::Met,
+            (TaskStatus::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
                 DependencyState::Met
             }
-            (Fate::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), Need::Returned) => {
+            (TaskStatus::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), Need::Returned) => {
                 DependencyState::Met
             }
-            (Fate::Fault(_) | Fate::Stopped(_), Need::End) => DependencyState::Met,
-            (Fate::Unknown, _) if state.batches.contains_key(&end.batch) => {
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), Need::End) => DependencyState::Met,
+            (TaskStatus::Unknown, _) if state.batches.contains_key(&end.batch) => {
                 DependencyState::Failed(expired(named))
             }
-            (Fate::Unknown | Fate::Unfinished | Fate::Forwarded(_), _) => {
-                self.watch(end, Watcher::Dependant { task, need, named }, fate == Fate::Unknown);
+            (TaskStatus::Unknown | TaskStatus::Unfinished | TaskStatus::Forwarded(_), _) => {
+                self.watch(end, Watcher::Dependant { task, need, named }, status == TaskStatus::Unknown);
                 DependencyState::Pending
             }
-            (Fate::Fault(_) | Fate::Stopped(_), _) => DependencyState::Failed(failed(end, fate)),
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => DependencyState::Failed(failed(end, status)),
         }
     }
 
@@ -459,7 +459,7 @@ impl TaskHandler<'_> {
     /// Checks a dependant again after one of its dependencies has ended.
     fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: Need) {
         let waits = self.backlog.waits(task);
-        let unfinished = self.state.fate(task) == Fate::Unfinished;
+        let unfinished = self.state.task_status(task) == TaskStatus::Unfinished;
         if !waits || !unfinished {
             return;
         }
@@ -551,16 +551,16 @@ fn unreadable(task: TaskId) -> Cause {
 }
 
 /// Why a dependant of `end` does not run.
-fn failed(end: TaskId, fate: Fate<'_>) -> Cause {
-    let (root, message) = match fate {
-        Fate::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
-        Fate::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
-        Fate::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
-        Fate::Fault(FaultKind::Cycle) => {
+fn failed(end: TaskId, status: TaskStatus<'_>) -> Cause {
+    let (root, message) = match status {
+        TaskStatus::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
+        TaskStatus::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
+        TaskStatus::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
+        TaskStatus::Fault(FaultKind::Cycle) => {
             (end, "tasks returned each other's handles in a cycle, so none has a result".into())
         }
-        Fate::Stopped(rest) => (end, rest.cause.to_string()),
-        Fate::Unknown | Fate::Unfinished | Fate::Value | Fate::Forwarded(_) => {
+        TaskStatus::Stopped(rest) => (end, rest.cause.to_string()),
+        TaskStatus::Unknown | TaskStatus::Unfinished | TaskStatus::Value | TaskStatus::Forwarded(_) => {
             (end, "the cluster has no record of its result or error".into())
         }
     };

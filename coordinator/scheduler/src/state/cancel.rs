@@ -7,7 +7,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 
-use super::{Fate, State};
+use super::{TaskStatus, State};
 use crate::Effect;
 
 impl State {
@@ -51,8 +51,8 @@ impl State {
     /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants it: `task` itself, the task
     /// that it is the same as, or its own call that it was forwarded to.
     fn withdraw_interest(&mut self, task: TaskId) -> Option<TaskId> {
-        let (end, fate) = self.follow(task);
-        if fate != Fate::Unfinished {
+        let (end, status) = self.follow(task);
+        if status != TaskStatus::Unfinished {
             return None;
         }
         let is_its = end == task || self.is_call_of(end, task);

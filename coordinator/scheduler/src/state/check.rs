@@ -9,7 +9,7 @@ use allhands_common::violation::Violation;
 use allhands_common::wire::history::Summary;
 
 use super::links::Links;
-use super::{Batch, Fate, State};
+use super::{Batch, TaskStatus, State};
 
 fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
     Err(Violation { rule, what })
@@ -94,7 +94,7 @@ impl State {
             let above = self.batches.get(&parent.task.batch).and_then(Batch::links);
             let children = above.and_then(|above| above.children.get(&parent.task.index));
             let listed = children.is_some_and(|children| children.contains(&id));
-            let waits = self.fate(parent.task) == Fate::Unfinished;
+            let waits = self.task_status(parent.task) == TaskStatus::Unfinished;
             if (waits && !parent.let_go) != listed {
                 return broken("who has called it knows its child", format!("{id}: {parent:?}"));
             }
@@ -120,7 +120,7 @@ impl State {
         }
         for index in links.forwards.keys() {
             let task = TaskId { batch: id, index: *index };
-            if matches!(self.follow(task).1, Fate::Forwarded(_)) {
+            if matches!(self.follow(task).1, TaskStatus::Forwarded(_)) {
                 return broken("what is forwarded leads somewhere", format!("{task}"));
             }
         }

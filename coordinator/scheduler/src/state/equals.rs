@@ -20,7 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::links::Callees;
-use super::{Batch, Fate, State};
+use super::{Batch, TaskStatus, State};
 use crate::Effect;
 
 /// The hash that equal calls of a job share.
@@ -91,7 +91,7 @@ impl State {
             if let Some(batch_state) = self.batches.get_mut(&batch) {
                 batch_state.links_mut().keys.insert(index, key);
             }
-            let older = existing.filter(|older| self.fate(*older) == Fate::Unfinished);
+            let older = existing.filter(|older| self.task_status(*older) == TaskStatus::Unfinished);
             if let Some(older) = older {
                 out.push(Effect::Superseded { task: older });
             }
@@ -100,8 +100,8 @@ impl State {
 
     /// Whether a task has a value that can be read, or may get one.
     fn may_yield_value(&self, task: TaskId) -> bool {
-        let (end, fate) = self.follow(task);
-        matches!(fate, Fate::Unfinished | Fate::Value)
+        let (end, status) = self.follow(task);
+        matches!(status, TaskStatus::Unfinished | TaskStatus::Value)
             && !self.resident(end).is_some_and(|it| self.is_lost(it))
     }
 
@@ -110,12 +110,12 @@ impl State {
         let batch = self.batches.get(&task.batch)?;
         let key = batch.links()?.keys.get(&task.index)?;
         let newest = *self.job_of(batch)?.equals.get(key)?;
-        Some(newest).filter(|newest| *newest != task && self.fate(task) == Fate::Unfinished)
+        Some(newest).filter(|newest| *newest != task && self.task_status(task) == TaskStatus::Unfinished)
     }
 
     /// Merges a deferred call that has not started into the newest equal call, unless that one has failed or was cancelled.
     pub(super) fn forward(&mut self, task: TaskId, out: &mut Vec<Effect>) {
-        if self.fate(task) != Fate::Unfinished {
+        if self.task_status(task) != TaskStatus::Unfinished {
             return;
         }
         let newest = self.newest_of(task).filter(|newest| self.may_yield_value(*newest));
@@ -178,7 +178,7 @@ impl State {
             led.map(|(index, theirs)| (*index, theirs.clone())).collect();
         for (index, theirs) in led {
             let task = TaskId { batch, index };
-            let (end, Fate::Unfinished) = self.follow(task) else { continue };
+            let (end, TaskStatus::Unfinished) = self.follow(task) else { continue };
             let is_its = self.is_call_of(end, task);
             let batch_state = self
                 .batches

@@ -99,7 +99,7 @@ pub enum FaultKind {
 
 /// The state of a task, as its dependants see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate<'a> {
+pub enum TaskStatus<'a> {
     /// There is no such task (any more).
     Unknown,
     /// It has not ended.
@@ -114,8 +114,8 @@ pub enum Fate<'a> {
     Forwarded(TaskId),
 }
 
-impl Fate<'_> {
-    /// Whether the fate can no longer change.
+impl TaskStatus<'_> {
+    /// Whether the status can no longer change.
     pub const fn is_final(&self) -> bool {
         match self {
             Self::Unknown | Self::Unfinished => false,
@@ -240,48 +240,48 @@ fn failed(text: &[u8], description: Option<&str>) -> FaultKind {
 }
 
 impl State {
-    /// The fate of a task, or of a numbered outcome segment of a batch.
-    pub fn fate(&self, task: TaskId) -> Fate<'_> {
+    /// The status of a task, or of a numbered outcome segment of a batch.
+    pub fn task_status(&self, task: TaskId) -> TaskStatus<'_> {
         let Some(batch) = self.batches.get(&task.batch) else {
             let has_value = self.shrunk_job(task).is_some();
-            return if has_value { Fate::Value } else { Fate::Unknown };
+            return if has_value { TaskStatus::Value } else { TaskStatus::Unknown };
         };
         if let Some(number) = task.segment_number() {
             return match batch.stopped() {
-                _ if number < batch.outcome_segments() => Fate::Value,
-                Some(stop) => Fate::Stopped(&stop.rest),
-                None if batch.over() => Fate::Unknown,
-                None => Fate::Unfinished,
+                _ if number < batch.outcome_segments() => TaskStatus::Value,
+                Some(stop) => TaskStatus::Stopped(&stop.rest),
+                None if batch.over() => TaskStatus::Unknown,
+                None => TaskStatus::Unfinished,
             };
         }
         if task.index >= batch.tasks {
             // The task may still be appended.
             return match batch.stopped() {
-                _ if batch.sealed => Fate::Unknown,
-                Some(stop) => Fate::Stopped(&stop.rest),
-                None => Fate::Unfinished,
+                _ if batch.sealed => TaskStatus::Unknown,
+                Some(stop) => TaskStatus::Stopped(&stop.rest),
+                None => TaskStatus::Unfinished,
             };
         }
         if !batch.has_ended(task.index) {
-            return batch.stopped().map_or(Fate::Unfinished, |stop| Fate::Stopped(&stop.rest));
+            return batch.stopped().map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.rest));
         }
-        let Some(links) = batch.links().filter(|_| batch.kept) else { return Fate::Unknown };
+        let Some(links) = batch.links().filter(|_| batch.kept) else { return TaskStatus::Unknown };
         if let Some(fault) = links.fault(task.index) {
-            return Fate::Fault(fault);
+            return TaskStatus::Fault(fault);
         }
-        links.forwards.get(&task.index).map_or(Fate::Value, |to| Fate::Forwarded(*to))
+        links.forwards.get(&task.index).map_or(TaskStatus::Value, |to| TaskStatus::Forwarded(*to))
     }
 
-    /// Follows forwards from `task`. Returns the last task, usually `task` itself, and its fate.
-    pub fn follow(&self, task: TaskId) -> (TaskId, Fate<'_>) {
+    /// Follows forwards from `task`. Returns the last task, usually `task` itself, and its status.
+    pub fn follow(&self, task: TaskId) -> (TaskId, TaskStatus<'_>) {
         let mut end = task;
         for _ in 0..FORWARDS_MAX {
-            match self.fate(end) {
-                Fate::Forwarded(to) => end = to,
-                fate => return (end, fate),
+            match self.task_status(end) {
+                TaskStatus::Forwarded(to) => end = to,
+                status => return (end, status),
             }
         }
-        (end, Fate::Unknown)
+        (end, TaskStatus::Unknown)
     }
 
     /// Records the dependencies of the new tasks in `range`, and pins the batches that they refer to.
@@ -448,9 +448,9 @@ impl State {
     fn leads_to(&self, from: TaskId, to: TaskId) -> bool {
         let mut end = from;
         for _ in 0..FORWARDS_MAX {
-            match self.fate(end) {
+            match self.task_status(end) {
                 _ if end == to => return true,
-                Fate::Forwarded(next) => end = next,
+                TaskStatus::Forwarded(next) => end = next,
                 _ => return false,
             }
         }

@@ -8,7 +8,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{SegmentId, TaskId};
 use allhands_common::range::TaskRange;
 
-use super::{Fate, FaultKind, OutcomeSegment, State};
+use super::{TaskStatus, FaultKind, OutcomeSegment, State};
 
 /// Where an outcome is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,11 +46,11 @@ impl State {
 
     /// Finds an awaited outcome. With `owner`, outcomes of other identities' jobs are refused.
     pub fn locate(&self, of: Awaited, owner: Option<&str>) -> Located {
-        let (task, fate) = match of.follow {
+        let (task, status) = match of.follow {
             true => self.follow(of.task),
             false => {
                 let task = self.same_as(of.task);
-                (task, self.fate(task))
+                (task, self.task_status(task))
             }
         };
         let theirs = self.job_by_batch(&task.batch).map(|job| job.owner.as_str());
@@ -63,18 +63,18 @@ impl State {
             return Located::Rows { segment, rows, first: tasks.start };
         }
         let at = self.outcome_of(task);
-        match (fate, at) {
-            (Fate::Stopped(rest), _) => Located::Failed(rest.clone()),
-            (Fate::Fault(FaultKind::Cycle), _) => {
+        match (status, at) {
+            (TaskStatus::Stopped(rest), _) => Located::Failed(rest.clone()),
+            (TaskStatus::Fault(FaultKind::Cycle), _) => {
                 let message =
                     alloc::format!("execution {task} returned a handle that leads back to itself");
                 failed(Cause::Cycle { message })
             }
-            (Fate::Value | Fate::Fault(_) | Fate::Forwarded(_), Some(outcome)) => {
+            (TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_), Some(outcome)) => {
                 Located::Row { segment: outcome.segment, row: task.index - outcome.first }
             }
-            (Fate::Unfinished, _) => circle(task),
-            (Fate::Unknown | Fate::Value | Fate::Fault(_) | Fate::Forwarded(_), _) => {
+            (TaskStatus::Unfinished, _) => circle(task),
+            (TaskStatus::Unknown | TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_), _) => {
                 failed(Cause::Expired { message: unknown_execution(task) })
             }
         }

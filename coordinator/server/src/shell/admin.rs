@@ -343,8 +343,8 @@ fn unknown_batch(id: BatchId) -> AdminResponse {
 }
 
 /// How a task has ended, in sentences.
-fn ended(fate: &Ending, attempts: u32, worker: Option<&str>) -> Vec<String> {
-    let how = match fate {
+fn ended(status: &Ending, attempts: u32, worker: Option<&str>) -> Vec<String> {
+    let how = match status {
         Ending::Value => "the task has ended and returned a value".into(),
         Ending::Returned => "the task has ended: its function returned an error".into(),
         Ending::Failed { reason } => format!("the task has ended without a value: {reason}"),
@@ -377,7 +377,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
             return AdminResponse::Unknown(text);
         }
-        Explanation::Ended { fate, attempts, name } => ended(fate, *attempts, name.as_deref()),
+        Explanation::Ended { ending, attempts, name } => ended(ending, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{Made, Running};
 use crate::direct::padding;
-use crate::workload::Fate;
+use crate::workload::Status;
 
 impl Running {
     /// The task's outcome segment, and the tasks that it names.
@@ -21,7 +21,7 @@ impl Running {
 
     /// The outcome for the next task of a chain. `None` unless it is a plain value.
     pub(super) fn handed_on(&self, worker: WorkerId) -> Option<Given> {
-        let plain = matches!((self.fate, self.made), (Fate::Value, Made::Value(_, None)));
+        let plain = matches!((self.status, self.made), (Status::Value, Made::Value(_, None)));
         let task = TaskId { batch: self.batch, index: self.index };
         let of = Awaited { task, follow: true };
         plain.then(|| Given { of, first: self.index, outcome: self.outcome(worker).0.into() })
@@ -29,8 +29,8 @@ impl Running {
 
     pub(super) fn dependency(&self) -> Option<Dependency> {
         let (index, need) = (self.index, Need::Handle);
-        match (self.fate, self.made) {
-            (Fate::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
+        match (self.status, self.made) {
+            (Status::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
                 Some(Dependency { index, on, need })
             }
             _ => None,
@@ -49,17 +49,17 @@ impl Running {
             Made::Forward(_) => vec![0; 8],
         };
         let whole = [&number[..], &value].concat();
-        match (self.fate, self.made) {
-            (Fate::Value, Made::Forward(to)) => {
+        match (self.status, self.made) {
+            (Status::Value, Made::Forward(to)) => {
                 let bytes = [&to.to_bytes()[..], &number].concat();
                 builder.push(FORWARDED, [&bytes[..]].into_iter());
             }
-            (Fate::Value | Fate::Death | Fate::Hang, _) => {
+            (Status::Value | Status::Death | Status::Hang, _) => {
                 builder.push(DONE, [&whole[..]].into_iter());
             }
-            (Fate::Again, _) => builder.push(AGAIN, [&number[..]].into_iter()),
-            (Fate::Err, _) => builder.push(FAILED, [&whole[..]].into_iter()),
-            (Fate::Panic, _) => {
+            (Status::Again, _) => builder.push(AGAIN, [&number[..]].into_iter()),
+            (Status::Err, _) => builder.push(FAILED, [&whole[..]].into_iter()),
+            (Status::Panic, _) => {
                 let failed = Failed {
                     cause: Cause::Panicked {
                         message: self.execution.0.to_string(),

@@ -7,7 +7,7 @@ use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::{ALL_TASKS, ChildCall, Order, RangeEnd};
-use allhands_scheduler::{Action, Command, Event, Fate};
+use allhands_scheduler::{Action, Command, Event, TaskStatus};
 
 use crate::support::*;
 
@@ -147,7 +147,7 @@ fn returns_its_call(leader: &mut Leader, sequence: u32, policy: Policy) -> (Task
     let (parent, called) = (task(sequence, 0), child(task(sequence, 0), 0));
     leader.call(worker, vec![call(parent, run.attempt, 0)]);
     leader.tell(worker, run.attempt, parent, forwarded(0, called));
-    assert_eq!(leader.state.follow(parent), (called, Fate::Unfinished));
+    assert_eq!(leader.state.follow(parent), (called, TaskStatus::Unfinished));
     (parent, called)
 }
 
@@ -193,7 +193,7 @@ fn cancellation_of_a_task_spares_another_whose_handle_it_received_and_returned()
     leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);
     leader.tell(1, attempt(1), task(1, 0), forwarded(0, task(0, 0)));
     cancel(&mut leader, task(1, 0));
-    assert_eq!(leader.state.fate(task(0, 0)), Fate::Unfinished, "its caller wants it");
+    assert_eq!(leader.state.task_status(task(0, 0)), TaskStatus::Unfinished, "its caller wants it");
     cancel(&mut leader, task(0, 0));
     assert!(was_cancelled(&leader, task(1, 0)));
 }
@@ -209,7 +209,7 @@ fn child_of_a_memoized_task_is_cancelled_only_when_all_callers_cancel_the_parent
         leader.call(worker, vec![call(task(0, 0), run.attempt, 0)]);
         leader.tell(worker, run.attempt, task(0, 0), forwarded(0, called));
         cancel(&mut leader, task(order[0], 0));
-        assert_eq!(leader.state.fate(called), Fate::Unfinished, "another wants it: {order:?}");
+        assert_eq!(leader.state.task_status(called), TaskStatus::Unfinished, "another wants it: {order:?}");
         cancel(&mut leader, task(order[1], 0));
         assert!(was_cancelled(&leader, called), "{order:?}");
     }
@@ -233,7 +233,7 @@ fn memoized_child_of_two_parent_tasks_is_cancelled_only_when_both_parents_are() 
     }
     assert_eq!(leader.state.follow(task(0, 1)).0, one, "they are equal");
     cancel(&mut leader, task(0, 1));
-    assert_eq!(leader.state.fate(one), Fate::Unfinished);
+    assert_eq!(leader.state.task_status(one), TaskStatus::Unfinished);
     cancel(&mut leader, task(0, 0));
     assert!(was_cancelled(&leader, one));
 }

@@ -7,7 +7,7 @@ use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::worker::{ChildCall, Order, RangeEnd};
-use allhands_scheduler::{Action, Event, Fate, Located, State};
+use allhands_scheduler::{Action, Event, TaskStatus, Located, State};
 
 use crate::support::*;
 
@@ -55,7 +55,7 @@ fn equal_memoized_calls_run_once() {
     assert_eq!(here, leader.state.locate(of(task(0, 0)), None), "and no handle on it");
     assert_eq!(runs(&leader.keep(2, 1, true, &[], memo())), [], "also when it is there");
     leader.kept(3, 1, &[value(0, task(2, 0))]);
-    assert!(matches!(leader.state.fate(task(3, 0)), Fate::Unfinished));
+    assert!(matches!(leader.state.task_status(task(3, 0)), TaskStatus::Unfinished));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn cancelling_a_task_does_not_cancel_a_memoized_child_that_another_task_needs() 
     leader.call(1, vec![memo_call(task(0, 0), 0)]);
     leader.call(1, vec![memo_call(task(0, 1), 1)]);
     cancel(&mut leader, task(0, 0));
-    assert!(matches!(leader.state.fate(one), Fate::Unfinished), "the other parent waits for it");
+    assert!(matches!(leader.state.task_status(one), TaskStatus::Unfinished), "the other parent waits for it");
     cancel(&mut leader, task(0, 1));
     assert!(!leader.state.batches.contains_key(&other.batch));
     assert!(!leader.state.batches.contains_key(&one.batch), "nobody does");
@@ -229,7 +229,7 @@ fn memoized_call_that_returns_its_own_handle_fails_with_a_cycle_error() {
     assert_eq!(ends_as(&leader, own), task(0, 0));
     leader.tell(1, attempt(0), task(0, 0), forwarded(0, own));
     assert!(matches!(leader.cause(task(0, 0)), Some(Cause::Cycle { .. })));
-    assert!(!leader.state.fate(own).is_final() || leader.cause(own).is_some());
+    assert!(!leader.state.task_status(own).is_final() || leader.cause(own).is_some());
     let waits = leader.kept(1, 1, &[names(0, own, Need::Value)]);
     assert_eq!(runs(&waits), []);
     assert_eq!(leader.root(task(1, 0)), Some(task(0, 0)));

@@ -312,9 +312,9 @@ fn task_status_shows_how_the_task_ended() {
     let name = || Some("host1".to_string());
     let explained = [0, 1, 2, 3].map(|index| {
         let why = leader.dispatcher.explain(leader.now, &leader.state, task(0, index));
-        let Explanation::Ended { fate, attempts, name: on } = why else { panic!("{why:?}") };
+        let Explanation::Ended { ending, attempts, name: on } = why else { panic!("{why:?}") };
         assert_eq!((attempts, on), (1, name()));
-        fate
+        ending
     });
     let reason = panic().to_string();
     let to = task(0, 0);

@@ -9,7 +9,7 @@ use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Order, RangeEnd};
-use allhands_scheduler::{Action, Event, Fate, Located};
+use allhands_scheduler::{Action, Event, TaskStatus, Located};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -249,12 +249,12 @@ fn detached_child_task_is_cancelled_with_its_job_but_not_with_its_parent() {
     let detached = ChildCall { spec: spec(detached).into(), ..call(parent, attempt(0), 0) };
     leader.call(1, vec![detached, call(parent, attempt(0), 1)]);
     leader.client(FromClient::CancelTasks { batch: parent.batch, range: range(0, 1) });
-    let fates = |leader: &Leader| {
-        [0, 1].map(|number| leader.state.fate(child(parent, number)) == Fate::Unfinished)
+    let statuses = |leader: &Leader| {
+        [0, 1].map(|number| leader.state.task_status(child(parent, number)) == TaskStatus::Unfinished)
     };
-    assert_eq!(fates(&leader), [true, false]);
+    assert_eq!(statuses(&leader), [true, false]);
     leader.client(FromClient::CancelJob { job: JobId(0), reason: "enough".into() });
-    assert_eq!(fates(&leader), [false, false]);
+    assert_eq!(statuses(&leader), [false, false]);
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn task_can_cancel_its_group_and_its_job() {
     leader.keep(1, 1, true, &[], policy);
     leader.kept(2, 1, &[]);
     let is_open =
-        |leader: &Leader, sequence| leader.state.fate(task(sequence, 0)) == Fate::Unfinished;
+        |leader: &Leader, sequence| leader.state.task_status(task(sequence, 0)) == TaskStatus::Unfinished;
     let mut cancel = |group: Option<&str>| {
         let (job, group, reason) = (JobId(0), group.map(Into::into), "enough".into());
         leader.worker(1, FromWorker::CancelJob { job, group, reason });

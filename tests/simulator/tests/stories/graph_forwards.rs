@@ -5,7 +5,7 @@ use allhands_common::policy::Policy;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::RangeEnd;
-use allhands_scheduler::{Command, Entry, Event, Fate};
+use allhands_scheduler::{Command, Entry, Event, TaskStatus};
 
 use crate::support::*;
 
@@ -24,7 +24,7 @@ fn chain_of_returned_task_handles_resolves_to_its_last_task_in_one_step() {
     let last = task(0, TASKS - 1);
     for index in (0..TASKS - 1).rev() {
         leader.tell(1, attempt(0), task(0, index), forwarded(index, task(0, index + 1)));
-        assert_eq!(leader.state.fate(task(0, index)), Fate::Forwarded(last));
+        assert_eq!(leader.state.task_status(task(0, index)), TaskStatus::Forwarded(last));
     }
     leader.client(FromClient::Await(vec![of(task(0, 0))]));
     assert_eq!(given_to_client(&leader.done(1, attempt(0), last)), [task(0, 0)]);

@@ -72,7 +72,7 @@ impl Wire {
             let to =
                 packet.get(TO).and_then(|last| (usize::from(*last) % ADDRESSES).checked_sub(1));
             let Some(to) = to.filter(|to| is_ipv4 && *to < self.devices.len()) else { continue };
-            match self.fate(from, to, &mut rng) {
+            match self.status(from, to, &mut rng) {
                 None => {}
                 Some(Duration::ZERO) => self.arrive(to, packet),
                 Some(late) => {
@@ -86,7 +86,7 @@ impl Wire {
     }
 
     /// A packet's delay, or `None` if it is lost.
-    fn fate(&self, from: HostId, to: HostId, rng: &mut Rng) -> Option<Duration> {
+    fn status(&self, from: HostId, to: HostId, rng: &mut Rng) -> Option<Duration> {
         let weather = self.weather();
         let is_flapping = weather.flapping.is_some_and(|host| host == from || host == to);
         let is_lost = weather.cut.contains(&(from, to))

@@ -66,7 +66,7 @@ impl Spy for Nobody {
 
 /// What of the unsynced has reached the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Status {
     /// All: only the process has stopped.
     Kept,
     Dropped,
@@ -183,15 +183,15 @@ impl Platter {
     }
 
     /// Writes what a crash leaves into `dir`, of a store that was in `original`.
-    fn image(mut self, fate: Fate, original: &Path, dir: &Path) {
-        let mut random = match fate {
-            Fate::Chance(seed) => Random(seed),
-            Fate::Kept | Fate::Dropped => Random(0),
+    fn image(mut self, status: Status, original: &Path, dir: &Path) {
+        let mut random = match status {
+            Status::Chance(seed) => Random(seed),
+            Status::Kept | Status::Dropped => Random(0),
         };
-        let mut kept = |step: Step| match fate {
-            Fate::Kept => Some(step),
-            Fate::Dropped => None,
-            Fate::Chance(_) => match (random.below(3), step) {
+        let mut kept = |step: Step| match status {
+            Status::Kept => Some(step),
+            Status::Dropped => None,
+            Status::Chance(_) => match (random.below(3), step) {
                 (0, _) => None,
                 (1, Step::Write { file, offset, mut bytes }) => {
                     // Sectors of it.
@@ -342,18 +342,18 @@ fn crash_at_any_step_loses_no_durable_data() {
             }
             Record::Quiet(snapshot) => promises.quiet = Some(snapshot.clone()),
         }
-        let chances = (0..SEEDS).map(|seed| Fate::Chance(seed << 32 | steps));
-        for fate in [Fate::Kept, Fate::Dropped].into_iter().chain(chances) {
+        let chances = (0..SEEDS).map(|seed| Status::Chance(seed << 32 | steps));
+        for status in [Status::Kept, Status::Dropped].into_iter().chain(chances) {
             let image = tempfile::tempdir().unwrap();
-            platter.clone().image(fate, original.path(), image.path());
-            if fate == Fate::Chance(steps) && steps % 8 == 0 {
+            platter.clone().image(status, original.path(), image.path());
+            if status == Status::Chance(steps) && steps % 8 == 0 {
                 let again = tempfile::tempdir().unwrap();
-                platter.clone().image(fate, original.path(), again.path());
+                platter.clone().image(status, original.path(), again.path());
                 steps_of_starts += check_twice(again.path(), &contents, &promises)
-                    .unwrap_or_else(|wrong| panic!("twice, {fate:?}, step {steps}: {wrong}"));
+                    .unwrap_or_else(|wrong| panic!("twice, {status:?}, step {steps}: {wrong}"));
             }
-            check(image.path(), &contents, &promises, fate)
-                .unwrap_or_else(|wrong| panic!("{fate:?} after step {steps}, {record:?}: {wrong}"));
+            check(image.path(), &contents, &promises, status)
+                .unwrap_or_else(|wrong| panic!("{status:?} after step {steps}, {record:?}: {wrong}"));
         }
     }
     assert!(steps > 80, "a workload of {steps} steps is none");
@@ -372,19 +372,19 @@ fn check_twice(dir: &Path, contents: &Contents, promises: &Promises) -> Result<u
     for record in &records {
         let Record::Did(step) = record else { continue };
         platter.take(step);
-        for fate in [Fate::Kept, Fate::Dropped] {
+        for status in [Status::Kept, Status::Dropped] {
             let image = tempfile::tempdir().unwrap();
-            platter.clone().image(fate, dir, image.path());
-            check(image.path(), contents, promises, fate)?;
+            platter.clone().image(status, dir, image.path());
+            check(image.path(), contents, promises, status)?;
         }
     }
     Ok(records.len())
 }
 
-fn check(dir: &Path, contents: &Contents, promises: &Promises, fate: Fate) -> Result<(), String> {
+fn check(dir: &Path, contents: &Contents, promises: &Promises, status: Status) -> Result<(), String> {
     let disk = Arc::new(SpyDisk::new(Arc::new(Nobody)));
     let store = Store::open_on(disk, dir, CLUSTER, AMPLE).map_err(|error| error.to_string())?;
-    if let (Fate::Kept, Some(snapshot)) = (fate, &promises.quiet) {
+    if let (Status::Kept, Some(snapshot)) = (status, &promises.quiet) {
         let forget = |info: &BlobInfo| BlobInfo { used: 0, disk_bytes: 0, ..info.clone() };
         let now: Vec<_> = store.list().iter().map(forget).collect();
         let then: Vec<_> = snapshot.iter().map(forget).collect();
@@ -424,7 +424,7 @@ fn check(dir: &Path, contents: &Contents, promises: &Promises, fate: Fate) -> Re
             }
         }
     }
-    if matches!(fate, Fate::Chance(_)) {
+    if matches!(status, Status::Chance(_)) {
         for (content, manifest) in contents {
             let blob = store.reserve(manifest).unwrap();
             write(&blob, content, 0..manifest.chunks().len() as u32);

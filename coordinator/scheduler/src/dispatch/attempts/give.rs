@@ -26,7 +26,7 @@ use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::view::history::queued_for;
 use crate::dispatch::view::observed::SpanPlacement;
 use crate::dispatch::workers::Worker;
-use crate::state::{Batch, Fate};
+use crate::state::{Batch, TaskStatus};
 use crate::{Action, Command, State};
 
 /// Maximum bytes of arguments in one range.
@@ -287,7 +287,7 @@ fn given_to<'a>(
     named.flat_map(move |(_, named)| {
         let mut bytes = 0;
         named.iter().filter_map(move |&(task, need)| {
-            let is_ahead = need == Need::End && state.fate(task) == Fate::Value && {
+            let is_ahead = need == Need::End && state.task_status(task) == TaskStatus::Value && {
                 bytes += GIVEN_BYTES + outcome_bytes(state, task);
                 bytes <= GIVEN_BYTES_MAX
             };

@@ -12,7 +12,7 @@ use crate::dispatch::attempts::Attempts;
 use crate::dispatch::backlog::Backlog;
 use crate::dispatch::clients::Clients;
 use crate::dispatch::workers::Workers;
-use crate::state::Fate;
+use crate::state::TaskStatus;
 
 impl Graph {
     pub(in crate::dispatch) fn check(
@@ -40,9 +40,9 @@ impl Graph {
         let mut edges: SortedMap<TaskId, u32> = SortedMap::new();
         let mut awaited: SortedMap<SessionId, usize> = SortedMap::new();
         for (end, watchers) in &self.watchers {
-            let fate = state.fate(*end);
-            if watchers.is_empty() || fate.is_final() {
-                let what = format!("{end}, {fate:?}: {watchers:?}");
+            let status = state.task_status(*end);
+            if watchers.is_empty() || status.is_final() {
+                let what = format!("{end}, {status:?}: {watchers:?}");
                 return broken("only what has not ended is waited for", what);
             }
             for watcher in watchers {
@@ -92,7 +92,7 @@ impl Graph {
                     let end = self.end_of(state, **awaited);
                     let watcher = Watcher::Worker(attempt.worker, **awaited);
                     let watched = self.watchers.get(&end);
-                    state.fate(end) == Fate::Unfinished
+                    state.task_status(end) == TaskStatus::Unfinished
                         && !watched.is_some_and(|all| all.contains(&watcher))
                         && !workers.was_given(attempt.worker, **awaited)
                 });

@@ -17,7 +17,7 @@ use super::{Graph, Waits};
 use crate::State;
 use crate::dispatch::handlers::{TaskHandler, WaitSearch};
 use crate::dispatch::workers::Workers;
-use crate::state::{Batch, Fate};
+use crate::state::{Batch, TaskStatus};
 
 /// Maximum number of tasks that one search visits. Longer cycles are not found.
 const CYCLE_TASKS_MAX: usize = 1 << 16;
@@ -117,15 +117,15 @@ impl WaitSearch<'_> {
         task: TaskId,
         has_no_room: &dyn Fn(BatchId) -> bool,
     ) -> (Vec<TaskId>, usize) {
-        match self.state.fate(task) {
-            Fate::Forwarded(_) => {
+        match self.state.task_status(task) {
+            TaskStatus::Forwarded(_) => {
                 let end = self.graph.end_of(self.state, Awaited { task, follow: true });
                 (alloc::vec![end], 1)
             }
-            Fate::Unfinished if task.segment_number().is_some() => {
+            TaskStatus::Unfinished if task.segment_number().is_some() => {
                 self.waits_of_batch(task.batch, has_no_room(task.batch))
             }
-            Fate::Unfinished => match self.graph.blocked.get(&task) {
+            TaskStatus::Unfinished => match self.graph.blocked.get(&task) {
                 Some(Waits { on, stuck }) => {
                     // An outcome that exists is still on its way to the task.
                     let there = |of: &Awaited| self.graph.wait_at(self.state, None, *of).is_none();
@@ -152,7 +152,7 @@ impl WaitSearch<'_> {
                     None => (Vec::new(), usize::from(self.backlog.is_pending(self.state, task))),
                 },
             },
-            Fate::Unknown | Fate::Value | Fate::Fault(_) | Fate::Stopped(_) => (Vec::new(), 0),
+            TaskStatus::Unknown | TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Stopped(_) => (Vec::new(), 0),
         }
     }
 }

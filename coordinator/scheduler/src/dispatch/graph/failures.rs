@@ -7,7 +7,7 @@ use alloc::string::{String, ToString};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
-use crate::state::{Fate, FaultKind, State};
+use crate::state::{TaskStatus, FaultKind, State};
 
 /// Maximum number of remembered failures.
 const FAILURES_MAX: usize = 1024;
@@ -26,10 +26,10 @@ impl Failures {
         }
         for index in range.start..range.end {
             let task = TaskId { batch, index };
-            let reason = match state.fate(task) {
-                Fate::Fault(FaultKind::ReturnedErr(message)) => format!("its function {message}"),
-                Fate::Fault(FaultKind::Failed { message, .. }) => message.clone(),
-                Fate::Stopped(rest) => rest.cause.to_string(),
+            let reason = match state.task_status(task) {
+                TaskStatus::Fault(FaultKind::ReturnedErr(message)) => format!("its function {message}"),
+                TaskStatus::Fault(FaultKind::Failed { message, .. }) => message.clone(),
+                TaskStatus::Stopped(rest) => rest.cause.to_string(),
                 _ => continue,
             };
             if self.0.len() >= FAILURES_MAX {

@@ -11,7 +11,7 @@ use allhands_common::time::Instant;
 use super::{Watcher, expired};
 use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::timers::{Timer, Timers};
-use crate::state::Fate;
+use crate::state::TaskStatus;
 
 /// How long a waiter may name an unknown task.
 const GRACE: Duration = Duration::from_secs(5);
@@ -70,7 +70,7 @@ impl TaskHandler<'_> {
     pub(in crate::dispatch) fn check_unheard(&mut self, now: Instant) {
         while let Some((task, watcher)) = self.graph.unheard.next_over(now) {
             let Some(watchers) = self.graph.watchers.get_mut(&task) else { continue };
-            if self.state.fate(task) != Fate::Unknown || !watchers.remove(&watcher) {
+            if self.state.task_status(task) != TaskStatus::Unknown || !watchers.remove(&watcher) {
                 continue;
             }
             if watchers.is_empty() {

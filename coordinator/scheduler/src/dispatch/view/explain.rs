@@ -12,7 +12,7 @@ use allhands_common::wire::record::End;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::place::Candidate;
-use crate::state::{Batch, Fate, FaultKind};
+use crate::state::{Batch, TaskStatus, FaultKind};
 
 /// Jobs that are named as the holders of slots: a line of a terminal.
 const HOLDERS_MAX: usize = 3;
@@ -29,7 +29,7 @@ pub enum Explanation {
     NotSubmitted { tasks: u32 },
     /// It has an outcome.
     Ended {
-        fate: Ending,
+        ending: Ending,
         /// How often it was begun, as far as that is recorded.
         attempts: u32,
         /// The name of its last worker, if that is recorded.
@@ -122,33 +122,33 @@ pub enum Ending {
 impl Dispatcher {
     /// How a task has ended.
     fn ending(&self, state: &State, batch: &Batch, task: TaskId) -> Explanation {
-        let ending = match state.fate(task) {
+        let ending = match state.task_status(task) {
             _ if batch.progress().is_some_and(|progress| progress.failed == 0) && !batch.kept => {
                 Ending::Value
             }
-            Fate::Value => Ending::Value,
-            Fate::Fault(FaultKind::Returned) => Ending::Returned,
-            Fate::Fault(FaultKind::ReturnedErr(reason)) => {
+            TaskStatus::Value => Ending::Value,
+            TaskStatus::Fault(FaultKind::Returned) => Ending::Returned,
+            TaskStatus::Fault(FaultKind::ReturnedErr(reason)) => {
                 Ending::Failed { reason: format!("its function {reason}") }
             }
-            Fate::Fault(FaultKind::Failed { message, .. }) => {
+            TaskStatus::Fault(FaultKind::Failed { message, .. }) => {
                 Ending::Failed { reason: message.clone() }
             }
-            Fate::Fault(FaultKind::Cycle) => Ending::Failed {
+            TaskStatus::Fault(FaultKind::Cycle) => Ending::Failed {
                 reason:
                     "the task can never have a result: it returned a task handle (an execution) \
                      that leads back to the task itself"
                         .into(),
             },
-            Fate::Stopped(rest) => Ending::Failed { reason: format!("{}", rest.cause) },
-            Fate::Forwarded(to) => Ending::Forwarded { to },
-            Fate::Unknown | Fate::Unfinished => Ending::Told,
+            TaskStatus::Stopped(rest) => Ending::Failed { reason: format!("{}", rest.cause) },
+            TaskStatus::Forwarded(to) => Ending::Forwarded { to },
+            TaskStatus::Unknown | TaskStatus::Unfinished => Ending::Told,
         };
         self.ended_as(state, batch.job, task, ending)
     }
 
     /// An [`Explanation::Ended`] with the recorded attempts and worker.
-    fn ended_as(&self, state: &State, job: JobId, task: TaskId, fate: Ending) -> Explanation {
+    fn ended_as(&self, state: &State, job: JobId, task: TaskId, ending: Ending) -> Explanation {
         let recorded = self.records.of(job).into_iter().flat_map(|record| record.from(0));
         let begun = recorded.filter_map(|(_, stretch)| {
             let theirs = stretch.batch == task.batch && stretch.range.contains(task.index);
@@ -157,7 +157,7 @@ impl Dispatcher {
         });
         let (attempts, last) =
             begun.fold((0, None), |(count, _), worker| (count + 1, Some(worker)));
-        Explanation::Ended { fate, attempts, name: last.map(|worker| state.worker_name(worker)) }
+        Explanation::Ended { ending, attempts, name: last.map(|worker| state.worker_name(worker)) }
     }
 
     /// Where a task stands, and why.
@@ -167,8 +167,8 @@ impl Dispatcher {
                 Some(job) => self.ended_as(state, job, task, Ending::Value),
                 None => match self.failures.of(task) {
                     Some(reason) => {
-                        let fate = Ending::Failed { reason: reason.into() };
-                        Explanation::Ended { fate, attempts: 0, name: None }
+                        let ending = Ending::Failed { reason: reason.into() };
+                        Explanation::Ended { ending, attempts: 0, name: None }
                     }
                     None => Explanation::UnknownBatch,
                 },
@@ -303,5 +303,5 @@ fn waits_for(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
     let ends = named.filter(|(_, need)| need.waits()).map(|(on, _)| state.follow(*on));
-    ends.filter(|(_, fate)| !fate.is_final()).map(|(end, _)| end).collect()
+    ends.filter(|(_, status)| !status.is_final()).map(|(end, _)| end).collect()
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A coordinator's log status, as it reports it to one whose log is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct PeerLogStatus {
     /// Its log is empty, or has only the initial membership.
     pub(crate) is_new: bool,
     /// The latest term that it knows.

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A worker's status. Its loop reports it on request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct WorkerStatus {
     /// Whether a leader has ever accepted the worker.
     pub has_joined: bool,
     /// Whether there is a leader that it can talk to.
@@ -15,7 +15,7 @@ pub struct Standing {
     pub executors: usize,
 }
 
-impl fmt::Display for Standing {
+impl fmt::Display for WorkerStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let does = match self {
             Self { drains: true, .. } => "drains",
