@@ -189,7 +189,7 @@ impl Memory {
 
     fn ask(&self, request: CacheRequest) -> Result<CacheResponse> {
         if !matches!(request, CacheRequest::Find(_)) {
-            self.cluster.session().count_recalled();
+            self.cluster.session().record_cache_hits();
         }
         Ok(self.cluster.session().ask_cache(request, LEADER_TIMEOUT)?)
     }

@@ -180,7 +180,7 @@ pub enum Action {
     /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     /// Cache hits of a kept batch. They are delivered again once they are committed.
-    Recalled {
+    CacheHits {
         batch: BatchId,
         range: TaskRange,
         /// Their outcomes.

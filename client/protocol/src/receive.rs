@@ -129,8 +129,8 @@ impl Client {
                     out.push(Action::Wanted { blob, by });
                 }
             }
-            ToClient::Recalled { batch, range, segment } => {
-                out.push(Action::Recalled { batch, range, segment: segment.bytes });
+            ToClient::CacheHits { batch, range, segment } => {
+                out.push(Action::CacheHits { batch, range, segment: segment.bytes });
             }
             ToClient::CacheSays { request, response } => self.on_cache_response(request, response, out),
             ToClient::Lost { blob } => self.lost(blob, out),

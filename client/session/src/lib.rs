@@ -345,7 +345,7 @@ impl Session {
 
     /// Looks up a result directly in the cache of an embedded cluster.
     #[cfg(feature = "embedded")]
-    pub fn recall(&self, cluster: ClusterId, caching: &Caching, key: &CacheKey) -> Option<Outcome> {
+    pub fn find_cached(&self, cluster: ClusterId, caching: &Caching, key: &CacheKey) -> Option<Outcome> {
         let lookup = self.lookup.get()?;
         let found = lookup.find(caching, key);
         if found.is_none() {
@@ -358,7 +358,7 @@ impl Session {
 
     /// Returns `None`: without an embedded cluster there is no local cache.
     #[cfg(not(feature = "embedded"))]
-    pub const fn recall(&self, _: ClusterId, _: &Caching, _: &CacheKey) -> Option<Outcome> {
+    pub const fn find_cached(&self, _: ClusterId, _: &Caching, _: &CacheKey) -> Option<Outcome> {
         None
     }
 
@@ -373,7 +373,7 @@ impl Session {
     }
 
     /// Marks the cached results that this process has read directly as used.
-    pub fn count_recalled(&self) {
+    pub fn record_cache_hits(&self) {
         #[cfg(feature = "embedded")]
         if let Some(lookup) = self.lookup.get() {
             lookup.count();

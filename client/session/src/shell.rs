@@ -433,8 +433,8 @@ impl Shell {
                     // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.order(FetchOrder::Holders { blob, holders });
                 }
-                Action::Recalled { batch, range, segment } => {
-                    self.session.submits_recalled(batch, range, segment);
+                Action::CacheHits { batch, range, segment } => {
+                    self.session.settle_cache_hits(batch, range, segment);
                 }
                 Action::CacheSays { request, response } => {
                     self.session.asking.deliver(request, response);

@@ -320,16 +320,16 @@ impl Session {
     }
 
     /// Settles promises with cached outcomes, before their tasks are committed.
-    pub(super) fn submits_recalled(&self, id: BatchId, range: TaskRange, segment: Bytes) {
+    pub(super) fn settle_cache_hits(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
         // Files are written when their outcomes come the usual way.
         if Outputs::all(&segment).next().is_some() {
             return;
         }
         let mut table = self.submits.table();
-        let recalled = table.batches.get_mut(&id).map(|batch| batch.recalled(range, &segment));
+        let hits = table.batches.get_mut(&id).map(|batch| batch.record_cache_hits(range, &segment));
         drop(table);
-        recalled.into_iter().flatten().for_each(|(promise, settled)| promise.settle(settled));
+        hits.into_iter().flatten().for_each(|(promise, settled)| promise.settle(settled));
     }
 
     /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived in total.

@@ -93,11 +93,11 @@ pub(super) fn values<'a, T: DeserializeOwned>(
 
 /// Looks up a call in this process's cache. Returns the call as `Err` if it has to be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
-pub(super) fn recall(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
+pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
     let key = call.arguments.key();
     let session = cluster.session();
     let of_cluster = cluster.data().cluster();
-    let found = key.and_then(|key| session.recall(of_cluster, call.recalled()?, &key));
+    let found = key.and_then(|key| session.find_cached(of_cluster, call.cache_read_settings()?, &key));
     let Some(found) = found else { return Err(call) };
     let function = call.entry;
     let home = Arc::clone(cluster.session());

@@ -127,7 +127,7 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
         return Ok(Untyped { recheck, ..Untyped::new(send(&call, None)?, ClusterRef::none()) });
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
-    let submitted = match cache_hit::recall(call, &cluster) {
+    let submitted = match cache_hit::look_up(call, &cluster) {
         Ok(hit) => hit,
         Err(call) => Untyped::new(send(&call, Some(&cluster))?, ClusterRef::to(cluster)),
     };

@@ -213,7 +213,7 @@ impl Call {
     /// Whether the call may get a cached result of a type that has changed since.
     pub(crate) fn may_be_stale(&self) -> bool {
         self.arguments.key().is_some()
-            && self.recalled().is_some()
+            && self.cache_read_settings().is_some()
             && self.cached().is_some_and(|cached| cached.may_be_stale)
     }
 
@@ -229,7 +229,7 @@ impl Call {
     }
 
     /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
-    pub(crate) fn recalled(&self) -> Option<&Caching> {
+    pub(crate) fn cache_read_settings(&self) -> Option<&Caching> {
         let patch = self.extra.as_ref().map(|extra| &extra.patch);
         let anew = patch.is_some_and(|patch| patch.refresh || patch.options.recurs.is_some());
         self.caching().filter(|_| !anew)

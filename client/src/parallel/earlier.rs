@@ -196,7 +196,7 @@ impl Earlier {
         reused: &mut dyn FnMut(&Keyed<'_>),
     ) -> Result<(), Reason> {
         let choice = self.choice()?;
-        calls.retain(|it| it.call.arguments.key().is_some() && it.call.recalled().is_some());
+        calls.retain(|it| it.call.arguments.key().is_some() && it.call.cache_read_settings().is_some());
         let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
         let (mut ages, all) = (self.ages(keys, on)?.into_iter(), calls.len());
         calls.retain(|_| ages.next().flatten().is_none());
@@ -231,7 +231,7 @@ impl Earlier {
     /// Notes a call that is sent without [`find`](Self::find), so that one lookup can count many.
     #[cold]
     pub(super) fn count_later(&mut self, call: &Call, on: &Cluster) {
-        if self.exist(on) && call.recalled().is_some() {
+        if self.exist(on) && call.cache_read_settings().is_some() {
             let (keys, _) = self.uncounted.get_or_insert_with(|| (Vec::new(), Instant::now()));
             keys.extend(call.arguments.key());
             if keys.len() >= LOOKUP_CALLS_MAX {

@@ -225,7 +225,7 @@ pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError>
 
 #[cold]
 fn read_lent<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
-    if let Some(value) = recall(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
+    if let Some(value) = find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
     {
         return Ok(*value);
     }
@@ -235,7 +235,7 @@ fn read_lent<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, 
 }
 
 /// Another handle on the value of type `kind` that was decoded from `content`.
-fn recall(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + Send + Sync>> {
+fn find_decoded(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + Send + Sync>> {
     let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
     let at = all.iter().position(|read| read.is(content, codec, kind))?;
     all[at..].rotate_left(1);

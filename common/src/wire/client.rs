@@ -428,7 +428,7 @@ pub enum ToClient {
     Notes(Vec<Note>),
     /// Cache hits for tasks that the client has just submitted, sent early. The same outcomes come again as `Outcomes`,
     /// once the arguments and the outcomes are committed.
-    Recalled {
+    CacheHits {
         /// A batch opened with `kept`.
         batch: BatchId,
         range: TaskRange,
@@ -492,7 +492,7 @@ pub struct Appended {
 impl Carries for ToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Outcomes { segment, .. } | Self::Recalled { segment, .. } => visit(segment),
+            Self::Outcomes { segment, .. } | Self::CacheHits { segment, .. } => visit(segment),
             Self::Given(given) => given.iter_mut().for_each(|given| visit(&mut given.outcome)),
             Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),
             Self::Attached { .. }

@@ -77,7 +77,7 @@ pub enum Action {
     /// End a task with its first argument as its value ([`CacheStep`](allhands_common::options::CacheStep)).
     Echo {
         task: TaskId,
-        /// Whether the value goes into the cache: a [`Command::Finish`] in place of a [`Command::Recall`].
+        /// Whether the value goes into the cache. If so, the shell proposes a [`Command::Finish`] instead of a [`Command::CacheHit`].
         is_cached: bool,
     },
     /// Send outcomes to a client: the shell reads and slices the bytes.

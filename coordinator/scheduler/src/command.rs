@@ -187,7 +187,7 @@ pub enum Command {
         asked: u64,
     },
     /// Ends tasks without running them, with outcomes from the cache or from a task with the same key.
-    Recall {
+    CacheHit {
         batch: BatchId,
         range: TaskRange,
         /// Their outcomes.
@@ -250,7 +250,7 @@ impl Carries for Command {
             }
             Self::Append { segment: bulk, .. }
             | Self::Finish { segment: bulk, .. }
-            | Self::Recall { segment: bulk, .. } => visit(bulk),
+            | Self::CacheHit { segment: bulk, .. } => visit(bulk),
             Self::Call { child, .. } => child.each_bulk(visit),
             Self::StoreValue(value) => value.each_bulk(visit),
             Self::OpenSession { .. }

@@ -34,7 +34,7 @@ pub enum Event {
         range: TaskRange,
         /// Their keys, for those that have one.
         keys: Vec<Option<CacheKey>>,
-        /// The hits. A `Command::Recall` was proposed for them.
+        /// The tasks whose results are in the cache. A command that ends them has been proposed.
         found: RangeSet,
     },
     /// The blobs that cached results need have changed.

@@ -314,7 +314,7 @@ impl State {
             Command::CancelGroup { job, group, failed } => {
                 self.cancel_group(job, &group, &failed, out);
             }
-            Command::Recall { batch, range, segment } => {
+            Command::CacheHit { batch, range, segment } => {
                 self.count_cached(batch, |state| {
                     state.finish(batch, range, segment.bytes, &[], Callees::All, out);
                 });

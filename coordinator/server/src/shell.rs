@@ -12,7 +12,7 @@ mod link_events;
 pub(crate) mod links;
 pub(crate) mod programs;
 mod proposals;
-mod recall;
+mod cache_requests;
 pub(crate) mod relay;
 mod reports;
 mod resident;
@@ -52,7 +52,7 @@ use history::Recording;
 use links::{LinkId, LinkTable};
 use programs::Programs;
 use proposals::Proposals;
-use recall::FinishedTasks;
+use cache_requests::FinishedTasks;
 use relay::Relay;
 use trust::{Credentials, TrustWaiter};
 

@@ -118,7 +118,7 @@ impl World {
             let one = TaskRange::new(index, index + 1);
             there.insert(one);
             let segment = SegmentBuilder::repeated(1, DONE, &[&value], 1).into();
-            self.propose_soon(term, Command::Recall { batch, range: one, segment });
+            self.propose_soon(term, Command::CacheHit { batch, range: one, segment });
         }
         self.lead(term, Event::CacheResponse { batch, range, keys, found: there })?;
         if !rest.is_empty() {
@@ -142,7 +142,7 @@ impl World {
         for TaskId { batch, index } in with {
             let segment = SegmentBuilder::repeated(1, tag, &[&string], 1).into();
             let range = TaskRange::new(index, index + 1);
-            self.propose_soon(term, Command::Recall { batch, range, segment });
+            self.propose_soon(term, Command::CacheHit { batch, range, segment });
         }
     }
 }

@@ -316,7 +316,7 @@ impl World {
             | Action::Wanted { .. }
             | Action::DialRelay { .. }
             | Action::Holders { .. }
-            | Action::Recalled { .. }
+            | Action::CacheHits { .. }
             | Action::CacheSays { .. }
             | Action::Lost(_)
             | Action::ProgramHeld(_)

@@ -188,7 +188,7 @@ impl Model {
                 Action::Wanted { .. } | Action::Hold { .. } => {
                     unreachable!("nothing is offered")
                 }
-                Action::CacheSays { .. } | Action::Recalled { .. } => {
+                Action::CacheSays { .. } | Action::CacheHits { .. } => {
                     unreachable!("nobody asks the cache")
                 }
                 Action::Holders { .. } | Action::AskedAnew => unreachable!("nothing is wanted"),

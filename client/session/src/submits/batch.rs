@@ -231,7 +231,7 @@ impl Submitted {
     }
 
     /// Pairs cached outcomes with their promises. For the cluster, these tasks have not ended yet.
-    pub(super) fn recalled(
+    pub(super) fn record_cache_hits(
         &mut self,
         range: TaskRange,
         segment: &Segment,

@@ -166,7 +166,7 @@ fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cach
     let mut builder = SegmentBuilder::new(1);
     builder.push(DONE, std::iter::once(&b"7"[..]));
     let segment = Segment::parse(builder.finish()).unwrap();
-    session.submits_recalled(batch, first, segment.bytes().clone());
+    session.settle_cache_hits(batch, first, segment.bytes().clone());
     assert!(promises[0].settled().is_some() && !session.wait_for_hits(Duration::ZERO));
     std::thread::scope(|scope| {
         scope.spawn(|| session.submits_came(batch, first, &segment, Vec::new()));

@@ -167,7 +167,7 @@ fn are_names_of(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
         let mut rest = names;
         fields.iter().all(|field| rest.name().is_ok_and(|name| name == field.as_bytes()))
     };
-    let recall = |matches: &RefCell<[Match; 16]>| {
+    let compare_cached = |matches: &RefCell<[Match; 16]>| {
         let place = fields.as_ptr().addr() / size_of::<&str>() % 16;
         let (known, bytes) = &mut matches.borrow_mut()[place];
         if std::ptr::eq(*known, fields) && bytes == names.0 {
@@ -181,7 +181,7 @@ fn are_names_of(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
         is_same
     };
     // The thread may be ending.
-    MATCHES.try_with(recall).unwrap_or_else(|_| compare())
+    MATCHES.try_with(compare_cached).unwrap_or_else(|_| compare())
 }
 
 /// The deserializer of one value.

@@ -144,7 +144,7 @@ impl Server {
             unpark(&mut self.parked, parked.key, ticket);
             self.recent.withdraw(parked.key, ticket.peer);
         }
-        // A chunk that is already being sent is not recalled.
+        // A send that has already started is not cancelled.
         if let Some(at) = requester.queue.iter().position(|(request, _)| *request == ticket.request)
             && let Some((_, key)) = requester.queue.remove(at)
         {

@@ -246,7 +246,7 @@ impl Service {
                 }
                 for (range, segment) in found.outcomes {
                     // A disconnected client gets the outcomes when it reconnects.
-                    _ = client.send(ToClient::Recalled { batch, range, segment: segment.into() });
+                    _ = client.send(ToClient::CacheHits { batch, range, segment: segment.into() });
                 }
             }
             Request::Publish {

@@ -90,7 +90,7 @@ impl Shell {
             AdminRequest::Identities => AdminResponse::Identities(self.identities()),
             // A leader handles this in `trust.rs`.
             AdminRequest::Trust(_) => AdminResponse::NotLeader { leader: None },
-            // A leader handles this in `recall.rs`.
+            // A leader passes this request to the cache, so only a follower gets it here.
             AdminRequest::Cache(_) => AdminResponse::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
             AdminRequest::Own

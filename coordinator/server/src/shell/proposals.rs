@@ -209,7 +209,7 @@ fn head_bytes(command: &Command) -> usize {
         | Command::CloseSession { .. }
         | Command::AttachJob { .. }
         | Command::Forward { .. }
-        | Command::Recall { .. }
+        | Command::CacheHit { .. }
         | Command::ReduceCache { .. }
         | Command::Lease { .. }
         | Command::ExpireJob { .. }

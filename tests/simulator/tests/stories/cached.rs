@@ -60,7 +60,7 @@ impl Leader {
         let (batch, tasks) = (batch(sequence), range(0, keys.len() as u32));
         if let Some(found) = found {
             let segment = values(found).into();
-            self.proposed.push(Command::Recall { batch, range: found, segment });
+            self.proposed.push(Command::CacheHit { batch, range: found, segment });
         }
         let found = found.map(RangeSet::of).unwrap_or_default();
         self.step(Event::CacheResponse { batch, range: tasks, keys, found })

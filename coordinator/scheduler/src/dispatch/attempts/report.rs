@@ -147,7 +147,7 @@ impl AttemptHandler<'_> {
             // `report` has handled these.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
             RangeEnd::Returned => {
-                self.blobs.needs_recalled(worker, batch, range);
+                self.blobs.note_chunks_unassigned(worker, batch, range);
                 if is_unknown && !self.backlog.get(&batch).is_some_and(|active| active.has_blocked)
                 {
                     self.workers.forget_batch_sent(worker, batch);

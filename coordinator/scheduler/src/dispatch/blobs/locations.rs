@@ -63,7 +63,7 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks were returned unstarted.
-    pub(super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+    pub(super) fn unassign(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| seen.coming.remove(chunks));
     }
 
@@ -216,7 +216,7 @@ mod tests {
         locations.send(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
         locations.arrived(A, BLOB, range(0, 4));
-        locations.recall(A, BLOB, range(0, 8));
+        locations.unassign(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(0, 8)), Some(4));
         assert_eq!(locations.count(B, &BLOB, range(0, 8)), None);
         locations.forget(A, BLOB);

@@ -237,7 +237,7 @@ impl Blobs {
     }
 
     /// Notes that a worker has not fetched the chunks of tasks that it returned unstarted.
-    pub(in crate::dispatch) fn needs_recalled(
+    pub(in crate::dispatch) fn note_chunks_unassigned(
         &mut self,
         worker: WorkerId,
         batch: BatchId,
@@ -245,7 +245,7 @@ impl Blobs {
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
             let locations = &mut self.locations;
-            parts.iter().for_each(|part| locations.recall(worker, part.blob, part.chunks));
+            parts.iter().for_each(|part| locations.unassign(worker, part.blob, part.chunks));
         }
     }
 

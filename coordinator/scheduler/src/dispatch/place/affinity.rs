@@ -26,7 +26,7 @@ impl Affinities {
         let Some(key) = affinity(state, candidate.batch) else { return Ok(chosen) };
         let own = self.0.entry(key).or_insert_with(|| chosen);
         // No other worker has what the earlier calls have left.
-        workers.recall(now, *own);
+        workers.reinstate(now, *own);
         let class = workers.class(candidate.class).ok_or(Wait(None))?;
         if !workers.get(own).is_some_and(|worker| is_able(class, worker)) {
             *own = chosen;

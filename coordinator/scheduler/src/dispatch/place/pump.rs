@@ -33,7 +33,7 @@ impl Dispatcher {
                 self.workers.roomy_worker(candidate, may_queue, placer.without_streak(candidate));
             let has_failed = placer.function(candidate).is_some();
             let Some(roomy) = roomy else {
-                if self.workers.recall_for(now, class) {
+                if self.workers.reinstate_for(now, class) {
                     continue;
                 }
                 shares.iter().for_each(|shares| self.make_way(now, shares, job));

@@ -17,8 +17,8 @@ use crate::dispatch::Dispatcher;
 /// A fault is over after this many heartbeats that do not repeat it.
 const HEARTBEATS_UNREPEATED: u64 = 3;
 
-/// How long a recalled worker stays in use.
-const RECALLED: Duration = Duration::from_secs(10);
+/// How long a reinstated worker stays in use.
+const REINSTATEMENT_PERIOD: Duration = Duration::from_secs(10);
 
 /// The fault of a worker's disk.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct BadDisk {
     fault: DiskFault,
     /// The heartbeat with which it was last reported.
     heartbeat: u64,
-    recalled_until: Instant,
+    reinstated_until: Instant,
 }
 
 impl Worker {
@@ -41,24 +41,24 @@ impl Workers {
         self.get(&id).and_then(Worker::disk_fault).is_some_and(|fault| fault.hangs)
     }
 
-    /// Recalls the benched workers that can run a class, if no other can. Returns whether there was one.
-    pub(in crate::dispatch) fn recall_for(&mut self, now: Instant, id: ClassId) -> bool {
+    /// Reinstates the quarantined workers that can run a class, if no other worker can. Returns whether there were any.
+    pub(in crate::dispatch) fn reinstate_for(&mut self, now: Instant, id: ClassId) -> bool {
         let Some(class) = self.class(id).filter(|class| class.able.is_empty()) else {
             return false;
         };
         let helps =
             |worker: &Worker| worker.is_benched && worker.suits(&class.need, &class.program);
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
-        all.iter().for_each(|id| self.recall(now, *id));
+        all.iter().for_each(|id| self.reinstate(now, *id));
         !all.is_empty()
     }
 
     /// Puts a worker to use for a while, if it is benched.
-    pub(in crate::dispatch) fn recall(&mut self, now: Instant, id: WorkerId) {
+    pub(in crate::dispatch) fn reinstate(&mut self, now: Instant, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| worker.is_benched) {
             self.change(id, |worker| {
                 worker.is_benched = false;
-                worker.bad_disk.iter_mut().for_each(|disk| disk.recalled_until = now + RECALLED);
+                worker.bad_disk.iter_mut().for_each(|disk| disk.reinstated_until = now + REINSTATEMENT_PERIOD);
             });
         }
     }
@@ -80,9 +80,9 @@ impl Dispatcher {
     ) {
         let has_others = self.workers.iter().any(|(other, it)| *other != id && it.usable());
         self.workers.change(id, |worker| {
-            let recalled_until = worker.bad_disk.as_ref().map_or(now, |disk| disk.recalled_until);
-            worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.heartbeat, recalled_until });
-            worker.is_benched = has_others && recalled_until <= now;
+            let reinstated_until = worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
+            worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.heartbeat, reinstated_until });
+            worker.is_benched = has_others && reinstated_until <= now;
         });
         if self.workers.get(&id).is_some_and(|worker| worker.is_benched) {
             self.retract_from(now, state, id, None);

@@ -22,8 +22,11 @@ use crate::cache::{ServiceEvent, LookupResult, Owner, Request, Responder, Rows, 
 use crate::extent::Extent;
 use crate::shell::Shell;
 
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_server::shell::recall";
+
 /// No further lookups start while this many bytes wait for the log.
-const RECALLED_BYTES_MAX: usize = 64 << 20;
+const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
 /// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
 const PEEKED_MAX: u32 = 64;
@@ -102,7 +105,7 @@ impl Shell {
     /// Starts queued lookups while there is room. Returns whether it started any.
     pub(crate) fn start_queued_lookups(&mut self) -> bool {
         let mut any = false;
-        while self.proposals.bytes() < RECALLED_BYTES_MAX
+        while self.proposals.bytes() < PENDING_HIT_BYTES_MAX
             && let Some((batch, range)) = self.cache.next_lookup()
         {
             self.start_lookup(batch, range);
@@ -166,14 +169,14 @@ impl Shell {
                 let rows = TaskRange::new(part.start - tasks.start, part.end - tasks.start);
                 match Segment::parse(segment.clone()).and_then(|segment| segment.slice(rows)) {
                     Ok(segment) => {
-                        self.recall(Command::Recall {
+                        self.propose_for_cache(Command::CacheHit {
                             batch,
                             range: part,
                             segment: segment.into(),
                         });
                     }
                     Err(error) => {
-                        tracing::error!(%error, "the result cache returned malformed data")
+                        tracing::error!(target: LOG_TARGET, %error, "the result cache returned malformed data")
                     }
                 }
             }
@@ -251,7 +254,7 @@ impl Shell {
         };
         // If many tasks wait for a large result, those beyond the byte limit get it from the cache, a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
-        let most = (RECALLED_BYTES_MAX / bytes.max(1)).max(1);
+        let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(with.drain(most.min(with.len())..));
         if !others.is_empty() {
             self.events.push(Event::NotShared { tasks: others, its_own: true });
@@ -262,7 +265,7 @@ impl Shell {
             let strings = &strings[..arity];
             let shared = SegmentBuilder::repeated(segment.codec(), tag, strings, range.len());
             self.cache.lend(first.batch, needs.clone());
-            self.recall(Command::Recall { batch: first.batch, range, segment: shared.into() });
+            self.propose_for_cache(Command::CacheHit { batch: first.batch, range, segment: shared.into() });
         }
     }
 
@@ -280,8 +283,8 @@ impl Shell {
             // Workers then report the unreadable arguments.
             return self.events.push(Event::NotShared { tasks: vec![task], its_own: false });
         };
-        self.recall(match is_cached {
-            false => Command::Recall { batch, range, segment },
+        self.propose_for_cache(match is_cached {
+            false => Command::CacheHit { batch, range, segment },
             true => Command::Finish {
                 batch,
                 // No worker has these ids.
@@ -362,7 +365,7 @@ impl Shell {
                 let asked = self.id.0 << 48 | self.cache.numbered;
                 self.cache.numbered += 1;
                 self.cache.waiting.insert(asked, responder);
-                self.recall(Command::ReduceCache { owner, which, room, asked });
+                self.propose_for_cache(Command::ReduceCache { owner, which, room, asked });
             }
         }
     }
@@ -381,9 +384,9 @@ impl Shell {
     }
 
     /// Proposes a command on behalf of the cache.
-    fn recall(&mut self, command: Command) {
+    fn propose_for_cache(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, Urgency::Awaited).is_err() {
-            tracing::error!("cannot deliver a cached result: it is too large for a Raft log entry");
+            tracing::error!(target: LOG_TARGET, "cannot deliver a cached result: it is too large for a Raft log entry");
         }
     }
 }
