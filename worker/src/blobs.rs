@@ -120,7 +120,7 @@ impl Blobs {
         let crowded = self.0.crowded.clone();
         store.when_full(move || crowded.send_replace(()));
         let blobs = Arc::downgrade(&self.0);
-        store.when_held(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_let_go()));
+        store.when_held(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space()));
     }
 
     /// Changes whenever executors should drop their cached memory maps.

@@ -473,7 +473,7 @@ impl Shell {
             AgentAction::NotYet { executor, of } => self.pool.not_yet(executor, of),
             AgentAction::Opened { executor, batches } => self.pool.opened(executor, batches),
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
-            AgentAction::LetGo { attempt, range } => self.blobs.settled(attempt, range),
+            AgentAction::ReleaseBlobs { attempt, range } => self.blobs.settled(attempt, range),
             AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
@@ -643,7 +643,7 @@ impl Shell {
         match order {
             Order::Forget { batch } => self.pool.forget(*batch),
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
-            Order::LetGo { blobs } => self.blobs.let_go(blobs),
+            Order::Release { blobs } => self.blobs.release(blobs),
             Order::Fetched { batch, tasks } => self.blobs.fetched(*batch, tasks),
             Order::Committed { attempt, range } => self.blobs.settled(*attempt, *range),
             Order::Batch(_) => self.meter.expect_change(),

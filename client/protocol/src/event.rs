@@ -123,7 +123,7 @@ pub enum Event {
     /// A lost result that the process has handles on was recomputed by this worker. `None` if it cannot be recomputed.
     Remade { blob: BlobId, by: Option<WorkerId> },
     /// The process has one handle fewer on each of these results.
-    LetGo { blobs: Vec<BlobId> },
+    Unpin { blobs: Vec<BlobId> },
     /// The blobs that these tasks' outcomes refer to are fetched or kept.
     Fetched { batch: BatchId, tasks: TaskRange },
     /// Read the outcomes of these batches of the attached job.

@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Drops a reference to each of these results.
-    pub(crate) fn let_go(&mut self, blobs: Vec<BlobId>, out: &mut Vec<Action>) {
+    pub(crate) fn unpin(&mut self, blobs: Vec<BlobId>, out: &mut Vec<Action>) {
         let mut gone = Vec::new();
         for blob in blobs {
             if let Entry::Occupied(mut occupied) = self.keeps.blobs.entry(blob) {
@@ -94,7 +94,7 @@ impl Client {
         }
         if let Some(peer) = self.leader {
             for some in gone.chunks(BLOB_NEWS_MAX) {
-                self.send(peer, FromClient::LetGo { blobs: some.to_vec() }, out);
+                self.send(peer, FromClient::Release { blobs: some.to_vec() }, out);
             }
         }
     }

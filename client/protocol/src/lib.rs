@@ -314,7 +314,7 @@ impl Client {
             Event::Persist { blobs } => self.persist(blobs, out),
             Event::Keep { blobs } => self.keep(blobs, out),
             Event::Remade { blob, by } => self.remade(blob, by, out),
-            Event::LetGo { blobs } => self.let_go(blobs, out),
+            Event::Unpin { blobs } => self.unpin(blobs, out),
             Event::Fetched { batch, tasks } => self.note_fetched(batch, tasks),
             Event::Want { blob, pass_on } => self.want(blob, pass_on, out),
             Event::AskCache { request, request: query } => self.ask_cache(request, query, out),

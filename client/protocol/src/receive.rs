@@ -136,7 +136,7 @@ impl Client {
             ToClient::Lost { blob } => self.lost(blob, out),
             ToClient::Placements(news) => self.placed(news, out),
             ToClient::Hold(blobs) => self.hold(blobs, true, out),
-            ToClient::LetGo(blobs) => self.hold(blobs, false, out),
+            ToClient::Release(blobs) => self.hold(blobs, false, out),
             ToClient::Given(given) => self.given(given, out),
             ToClient::Holders { blob, holders } => {
                 if self.wanted.contains_key(&blob) {

@@ -214,7 +214,7 @@ fn client_tells_a_new_leader_which_blobs_the_previous_leader_asked_it_to_retain(
     let held = Offer { held: true, ..one(1) };
     let all = |first: &Offer| FromClient::Offer { blobs: vec![first.clone(), one(2)] };
     assert_eq!(sent_messages(&bench.hear(attached(2))), [&all(&held)]);
-    assert_eq!(bench.hear(ToClient::LetGo(vec![blob(1), blob(2)])), hold(false));
+    assert_eq!(bench.hear(ToClient::Release(vec![blob(1), blob(2)])), hold(false));
     assert_eq!(sent_messages(&bench.hear(attached(3))), [&all(&one(1))]);
 }
 

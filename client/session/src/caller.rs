@@ -64,8 +64,8 @@ impl Home for Session {
         self.unawait(promise.of());
     }
 
-    fn let_go(&self, task: TaskId) {
-        self.let_go_promise(task);
+    fn release(&self, task: TaskId) {
+        self.release_promise(task);
     }
 
     fn cancel(&self, promise: &Promise) -> bool {

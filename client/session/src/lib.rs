@@ -148,7 +148,7 @@ struct State {
     /// New handles on blobs that workers keep.
     keeps: Vec<Keep>,
     /// Dropped handles on such blobs.
-    let_go: Vec<BlobId>,
+    unpins: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
     fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
     /// What the thread that writes outputs has finished, and the loop has not seen.
@@ -419,13 +419,13 @@ impl BlobPinner for Session {
         true
     }
 
-    fn let_go_of(&self, blob: BlobId) {
+    fn release(&self, blob: BlobId) {
         self.handles.fetch_sub(1, Ordering::Relaxed);
         let mut state = self.state();
         if state.ended.is_some() {
             return;
         }
-        state.let_go.push(blob);
+        state.unpins.push(blob);
         drop(state);
         self.bell.notify_one();
     }

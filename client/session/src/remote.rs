@@ -178,6 +178,6 @@ pub(super) fn cannot_be_made(cluster: ClusterId, id: &BlobId, why: &str) {
 
 impl Drop for RemoteArray {
     fn drop(&mut self) {
-        self.data_plane.session().let_go_of(self.reference.id);
+        self.data_plane.session().release(self.reference.id);
     }
 }

@@ -237,7 +237,7 @@ impl Shell {
         let lost = std::mem::take(&mut state.lost);
         let written = std::mem::take(&mut state.written);
         let keeps = std::mem::take(&mut state.keeps);
-        let let_go = std::mem::take(&mut state.let_go);
+        let unpins = std::mem::take(&mut state.unpins);
         let direct = std::mem::take(&mut state.direct);
         let (closing, exit) = (state.closing, state.exit.take());
         let probes = std::mem::take(&mut state.probes);
@@ -257,8 +257,8 @@ impl Shell {
         if !keeps.is_empty() {
             self.events.push(Event::Keep { blobs: keeps });
         }
-        if !let_go.is_empty() {
-            self.events.push(Event::LetGo { blobs: let_go });
+        if !unpins.is_empty() {
+            self.events.push(Event::Unpin { blobs: unpins });
         }
         self.take_results(fetched);
         self.take_written(written);

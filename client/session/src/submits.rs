@@ -429,7 +429,7 @@ impl Session {
     }
 
     /// Records that a counted promise was dropped.
-    pub fn let_go_promise(&self, task: TaskId) {
+    pub fn release_promise(&self, task: TaskId) {
         let mut table = self.submits.table();
         if let Some(batch) = table.batches.get_mut(&task.batch) {
             let dropped = batch.remove_promise(task);

@@ -76,7 +76,7 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
 }
 
 /// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
-fn let_go(call: Call) {
+fn drop_call(call: Call) {
     if call.arguments.bytes() >= BACKGROUND_DROP_BYTES_MIN {
         // If the thread cannot start, the call is dropped here.
         _ = thread::Builder::new().name("allhands-free".into()).spawn(move || drop(call));
@@ -106,7 +106,7 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
     let outcome = Settled::Outcome(found.clone());
     let mut call = Some(call);
     if is_complete(&found) {
-        call.take().into_iter().for_each(let_go);
+        call.take().into_iter().for_each(drop_call);
     }
     let hit = CacheHit { cluster, call, found, submitted };
     let promise = Promise::unsent(Box::new(hit), (of_cluster, home, function));

@@ -38,7 +38,7 @@ impl Home for Nowhere {
 
     fn forget(&self, _: &Promise) {}
 
-    fn let_go(&self, _: TaskId) {}
+    fn release(&self, _: TaskId) {}
 
     fn cancel(&self, promise: &Promise) -> bool {
         Cluster::by_id(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))

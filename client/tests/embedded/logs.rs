@@ -36,7 +36,7 @@ fn type_names_from_the_first_release_still_compile() {
     assert_eq!(allhands::Which::All, allhands::CacheSelection::All);
 }
 
-/// Says how far it is until it is let go.
+/// Reports progress until the test releases it.
 #[allhands::task]
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
 fn works(until: PathBuf) -> u64 {

@@ -39,7 +39,7 @@ pub trait Home: fmt::Debug + Send + Sync {
     fn forget(&self, promise: &Promise);
 
     /// Called when a counted promise of `task` is dropped.
-    fn let_go(&self, task: TaskId);
+    fn release(&self, task: TaskId);
 
     /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be sent.
     fn cancel(&self, promise: &Promise) -> bool;
@@ -357,7 +357,7 @@ impl Drop for Promise {
             !self.counted && self.comes.load(Ordering::Relaxed) && self.settled.get().is_none();
         if let Of::Task(of) = self.of {
             if self.counted {
-                self.home.let_go(of.task);
+                self.home.release(of.task);
             }
             if asked {
                 self.home.forget(self);

@@ -171,7 +171,7 @@ pub enum FromClient {
         all: bool,
     },
     /// Undoes `Keep`: the client has no handle on these blobs any more.
-    LetGo { blobs: Vec<BlobId> },
+    Release { blobs: Vec<BlobId> },
     /// The client has fetched, or sent `Keep` for, every blob that these tasks' outcomes refer to. Workers no longer
     /// need to keep those blobs for the batch.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
@@ -296,7 +296,7 @@ impl Carries for FromClient {
             | Self::CancelJob { .. }
             | Self::CancelGroup { .. }
             | Self::Keep { .. }
-            | Self::LetGo { .. }
+            | Self::Release { .. }
             | Self::Fetched { .. }
             | Self::Needs { .. }
             | Self::Persist { .. }
@@ -442,11 +442,11 @@ pub enum ToClient {
     },
     /// The state of blobs named in [`FromClient::Persist`]. Sent when it changes.
     Placements(Vec<(BlobId, Placement)>),
-    /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::LetGo`], even
+    /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::Release`], even
     /// if it has no handle on them. At most [`crate::limit::BLOB_NEWS_MAX`].
     Hold(Vec<BlobId>),
     /// Undoes `Hold`.
-    LetGo(Vec<BlobId>),
+    Release(Vec<BlobId>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
     /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
@@ -515,7 +515,7 @@ impl Carries for ToClient {
             | Self::HasProgram(_)
             | Self::Placements(_)
             | Self::Hold(_)
-            | Self::LetGo(_)
+            | Self::Release(_)
             | Self::Lost { .. }
             | Self::Members(_)
             | Self::AllowDirect

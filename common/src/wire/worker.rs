@@ -527,7 +527,7 @@ pub enum Order {
         /// The submitting attempt. Another attempt that submits the same batch gets its own response.
         attempt: AttemptId,
     },
-    /// Keep complete copies of these blobs until [`Order::LetGo`], fetching them if necessary. Resent by each leader
+    /// Keep complete copies of these blobs until [`Order::Release`], fetching them if necessary. Resent by each leader
     /// and after each registration. A blob that is not confirmed within [`crate::limit::KEEP_GRACE_MS`] may be evicted.
     /// At most [`crate::limit::BLOB_NEWS_MAX`] per order.
     Keep {
@@ -536,7 +536,7 @@ pub enum Order {
         needed_by: NeededBy,
     },
     /// Undoes `Keep`.
-    LetGo { blobs: Vec<BlobId> },
+    Release { blobs: Vec<BlobId> },
     /// The stored results and resident values of these tasks are no longer needed.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
     /// The response to [`FromWorker::Poll`] if the outcome does not exist yet.
@@ -615,7 +615,7 @@ impl Carries for ToWorker {
                 | Order::Forget { .. }
                 | Order::Opened { .. }
                 | Order::Keep { .. }
-                | Order::LetGo { .. }
+                | Order::Release { .. }
                 | Order::NotYet { .. }
                 | Order::Spread { .. }
                 | Order::Fetched { .. } => {}

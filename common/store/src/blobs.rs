@@ -361,9 +361,9 @@ impl Store {
     }
 
     /// Notes that a handle was dropped, and removes the blob if it is to go with its last handle.
-    fn let_go(&self, body: &Arc<Body>, partial: bool) -> Option<Removed> {
+    fn release_handle(&self, body: &Arc<Body>, partial: bool) -> Option<Removed> {
         let mut index = self.lock();
-        let last = index.let_go(body, partial);
+        let last = index.release_handle(body, partial);
         let goes = last && self.shared.collects.load(Ordering::Relaxed);
         if goes { self.remove_locked(&mut index, &body.id) } else { None }
     }

@@ -226,8 +226,7 @@ impl Cluster {
                     self.running.insert(id, Running { node, book, segments, installs });
                     return;
                 }
-                // A node of this process that was stopped lets go of its files when its last task has ended, and may
-                // finish a snapshot until then.
+                // A stopped node releases its files only when its last task has ended, and may still finish a snapshot until then.
                 Err(StartError::Claim(_) | StartError::Log(_) | StartError::Snapshots(_)) => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }

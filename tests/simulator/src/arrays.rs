@@ -68,11 +68,11 @@ pub(crate) fn occur(seed: u64) -> bool {
     Rng::new(mix(seed ^ ARRAYS)).chance(300)
 }
 
-/// Whether a message has a `Keep` or `LetGo` order. An open link never loses those.
+/// Whether a message has an order to keep or release a blob. An open link never loses those.
 pub(crate) fn is_of_arrays(message: &ToWorker) -> bool {
     let ToWorker::Orders { orders, .. } = message else { return false };
     orders.iter().any(|order| {
-        matches!(order, Order::Keep { .. } | Order::LetGo { .. } | Order::Forget { .. })
+        matches!(order, Order::Keep { .. } | Order::Release { .. } | Order::Forget { .. })
     })
 }
 
@@ -194,7 +194,7 @@ impl World {
             arrays.here.entry(blob.id).or_default().kept = Some(arrays.round);
         }
         match order {
-            Order::LetGo { blobs } => {
+            Order::Release { blobs } => {
                 let told = arrays.here.iter_mut().filter(|(blob, _)| blobs.contains(blob));
                 told.for_each(|(_, here)| here.kept = None);
             }

@@ -426,7 +426,7 @@ fn fill(replica: &Replica, order: &mut Order) -> Result<(), Violation> {
         | Order::Committed { .. }
         | Order::Forget { .. }
         | Order::Keep { .. }
-        | Order::LetGo { .. }
+        | Order::Release { .. }
         | Order::NotYet { .. }
         | Order::Spread { .. }
         | Order::Fetched { .. } => {}

@@ -214,7 +214,7 @@ impl World {
             // Simulated tasks ignore cancellation.
             AgentAction::Cancel { .. } => {}
             AgentAction::Opened { .. } => {}
-            AgentAction::LetGo { attempt, range } => self.abandon_arrays(number, attempt, range),
+            AgentAction::ReleaseBlobs { attempt, range } => self.abandon_arrays(number, attempt, range),
             // Simulated tasks ignore the response to a poll.
             AgentAction::NotYet { .. } => {}
             AgentAction::Give { executor, given } => return self.give(number, executor, &given),

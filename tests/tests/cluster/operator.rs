@@ -86,8 +86,7 @@ pub(crate) fn operator_lists_and_cancels_jobs() {
     assert!(error.contains("cancelled"), "{error}");
     eventually("nothing runs", || (json(&dev, &["status"])["running"] == 0).then_some(()));
 
-    // It is over; to cancel it again changes nothing, which is said, and is no error. Its client may be quicker, and have
-    // let go of it. Of its job more might have come: that is cancelled once.
+    // The batch has ended, so a second cancel reports that nothing has changed, and is no error. Its client may have released it already. Its job could still get more batches, so the job can be cancelled once.
     let cancel = |what: &str| {
         let (code, printed, error) = run(&mut dev.ask(["cancel", what]));
         assert!(matches!(code, Some(0 | 3)), "{error}");

@@ -23,7 +23,7 @@ fn add(a: u64, b: u64) -> u64 {
     a + b
 }
 
-/// Says what it does until it is let go.
+/// Reports what it is doing until the test releases it.
 #[expect(clippy::disallowed_methods, reason = "the task is to take its time")]
 fn talks(until: PathBuf) -> u64 {
     context().log(Level::Warn, "it begins", &[("rows", &7)]);

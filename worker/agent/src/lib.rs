@@ -240,7 +240,7 @@ pub enum AgentAction {
     /// Notify the started tasks of an attempt that they were cancelled.
     Cancel { executor: ExecutorId, attempt: AttemptId },
     /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
-    LetGo { attempt: AttemptId, range: TaskRange },
+    ReleaseBlobs { attempt: AttemptId, range: TaskRange },
     /// Capture the stacks of an executor's running tasks. Respond with `Stack` for each that was captured.
     TakeStacks { executor: ExecutorId },
     /// Write a warning into the worker's log.
@@ -394,7 +394,7 @@ impl Agent {
         });
         self.flush_reports(is_sending, out);
         let abandoned = self.abandoned.drain(..);
-        out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
+        out.extend(abandoned.map(|(attempt, range)| AgentAction::ReleaseBlobs { attempt, range }));
         let has_drained =
             self.draining.is_active() && self.attempts.is_empty() && self.is_all_acknowledged();
         if has_drained && !self.residents.are_needed() {

@@ -126,7 +126,7 @@ impl Agent {
                 tasks.into_iter().for_each(|tasks| self.residents.shelf.remove(batch, tasks));
             }
             // The shell handles blobs.
-            Order::Keep { .. } | Order::LetGo { .. } => {}
+            Order::Keep { .. } | Order::Release { .. } => {}
         }
     }
 

@@ -187,7 +187,7 @@ impl Blobs {
     }
 
     /// Stops keeping these blobs.
-    pub(crate) fn let_go(&self, blobs: &[BlobId]) {
+    pub(crate) fn release(&self, blobs: &[BlobId]) {
         let mut kept = self.kept();
         for blob in blobs {
             if let Some(entry) = kept.blobs.remove(blob) {
@@ -322,7 +322,7 @@ mod tests {
         blobs.end_round();
         assert_eq!(pinned(), sorted(vec![b_ref.id, c_ref.id]));
         assert!(blobs.is_awaited());
-        blobs.let_go(&[b_ref.id, c_ref.id, a_ref.id]);
+        blobs.release(&[b_ref.id, c_ref.id, a_ref.id]);
         assert!(pinned().is_empty() && !blobs.is_awaited());
     }
 
@@ -386,7 +386,7 @@ mod tests {
         blobs.keep_all(both.to_vec(), NeededBy::Session);
         drop((file, put));
         assert_eq!(is_lent(), [true; 2]);
-        blobs.let_go(&both.map(|blob| blob.id));
+        blobs.release(&both.map(|blob| blob.id));
         assert_eq!(is_lent(), [false; 2]);
         assert!(!both.iter().any(|blob| blobs.has(&blob.id)));
     }

@@ -195,7 +195,7 @@ impl Blobs {
     }
 
     /// Whether space will be freed as soon as the leader has decided on the reported outcomes.
-    pub(super) fn will_let_go(&self) -> bool {
+    pub(super) fn will_free_space(&self) -> bool {
         let results = self.results();
         let goes = |held: &TaskBlobs| held.ended && held.blobs.iter().any(|(_, named)| !named);
         results.by_task.values().any(goes)

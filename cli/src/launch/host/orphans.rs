@@ -11,7 +11,7 @@ pub(super) fn adopt() -> std::io::Result<()> {
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
-/// Lets go of those that have ended. The supervisor waits for its own.
+/// Reaps the orphans that have exited. `supervisor` reaps the daemons itself.
 pub(super) fn reap(supervisor: &Supervisor) {
     for orphan in children().filter(|child| !supervisor.has(*child)) {
         _ = waitpid(Some(orphan), WaitOptions::NOHANG);

@@ -27,8 +27,8 @@ fn attached(term: u64) -> ToClient {
     ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 }
 }
 
-fn let_go(number: u8) -> Event {
-    Event::LetGo { blobs: vec![BlobId([number; 32])] }
+fn unpin(number: u8) -> Event {
+    Event::Unpin { blobs: vec![BlobId([number; 32])] }
 }
 
 #[test]
@@ -50,12 +50,12 @@ fn client_asks_each_leader_to_retain_a_blob_until_its_last_handle_is_dropped() {
         [&keep_message(&[keep(1, 1), keep(2, 3)], true)]
     );
 
-    assert_eq!(bench.step(let_go(1)), [], "there is another one");
-    let gone = FromClient::LetGo { blobs: vec![BlobId([1; 32])] };
-    assert_eq!(sent_messages(&bench.step(let_go(1))), [&gone]);
-    assert_eq!(bench.step(let_go(1)), []);
-    bench.step(let_go(2));
-    bench.step(let_go(2));
+    assert_eq!(bench.step(unpin(1)), [], "there is another one");
+    let gone = FromClient::Release { blobs: vec![BlobId([1; 32])] };
+    assert_eq!(sent_messages(&bench.step(unpin(1))), [&gone]);
+    assert_eq!(bench.step(unpin(1)), []);
+    bench.step(unpin(2));
+    bench.step(unpin(2));
     // What was said on the way to another leader may be lost: it hears that there is none.
     assert_eq!(sent_messages(&bench.hear(attached(3))), [&keep_message(&[], true)]);
 }

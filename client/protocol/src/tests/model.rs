@@ -28,7 +28,7 @@ pub(super) enum Step {
     CancelTask(usize),
     /// The client takes what has come.
     Consume(usize),
-    /// The client lets go of the executions of a kept batch.
+    /// The client releases the executions of a kept batch.
     Release(usize),
     /// A coordinator reads a message; `true`: and will read it again.
     Read(usize, bool),
@@ -442,7 +442,7 @@ impl Model {
             | FromClient::Unawait(_)
             | FromClient::Keep { .. }
             | FromClient::Persist { .. }
-            | FromClient::LetGo { .. }
+            | FromClient::Release { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
             | FromClient::Program(_)

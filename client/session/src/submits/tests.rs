@@ -155,7 +155,7 @@ fn all_handles_of_a_task_receive_its_result() {
     assert!(promises[0].settled().is_none() && promises[1].settled().is_some());
     // A handle that is read after that is counted, and asks.
     assert!(matches!(session.find(promises[1].of()), Err(true)));
-    session.let_go_promise(promises[1].of().task);
+    session.release_promise(promises[1].of().task);
 }
 
 #[test]

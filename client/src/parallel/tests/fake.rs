@@ -230,7 +230,7 @@ impl Fake {
             | FromClient::UnwantBlob { .. }
             | FromClient::Keep { .. }
             | FromClient::Persist { .. }
-            | FromClient::LetGo { .. }
+            | FromClient::Release { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
             | FromClient::Program(_)

@@ -46,7 +46,7 @@ fn evict_when_crowded(socket: &'static OwnedFd) {
             while let Ok((message, _)) = passing::receive(socket, CROWDED.len())
                 && message == CROWDED
             {
-                cache::let_go();
+                cache::clear();
             }
         };
         // Without this thread, the worker waits until these mappings are evicted.

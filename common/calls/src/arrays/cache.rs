@@ -57,7 +57,7 @@ pub fn keep(mapping: &Arc<Mapping>) {
 }
 
 /// Empties the cache. Mappings that tasks still use stay mapped.
-pub fn let_go() {
+pub fn clear() {
     let gone = std::mem::take(&mut *CACHED.lock().unwrap_or_else(PoisonError::into_inner));
     drop(gone);
 }

@@ -101,7 +101,7 @@ struct Copies {
 
 impl Drop for Copies {
     fn drop(&mut self) {
-        self.pinner.let_go_of(self.blob);
+        self.pinner.release(self.blob);
     }
 }
 

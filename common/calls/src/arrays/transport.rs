@@ -17,7 +17,7 @@ pub trait BlobPinner: Debug + Send + Sync {
     fn keep(&self, keep: Keep) -> bool;
 
     /// Releases one handle on `blob`.
-    fn let_go_of(&self, blob: BlobId);
+    fn release(&self, blob: BlobId);
 }
 
 /// A guard that offers a local blob to workers on other machines.

@@ -35,7 +35,7 @@ struct Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        drop(self.store.let_go(&self.body, self.partial));
+        drop(self.store.release_handle(&self.body, self.partial));
     }
 }
 

@@ -182,7 +182,7 @@ impl Index {
 
     /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the blob now has neither
     /// handles nor pins.
-    pub(super) fn let_go(&mut self, body: &Arc<Body>, partial: bool) -> bool {
+    pub(super) fn release_handle(&mut self, body: &Arc<Body>, partial: bool) -> bool {
         match self.held.get_mut(&body.id) {
             Some(held) if Arc::ptr_eq(&held.body, body) => {
                 held.handles -= 1;

@@ -483,7 +483,7 @@ impl Dispatcher {
             FromClient::Keep { blobs, all } => {
                 return self.blob_handler().keep(session, blobs, all);
             }
-            FromClient::LetGo { blobs } => return self.blob_handler().let_go(session, &blobs),
+            FromClient::Release { blobs } => return self.blob_handler().release_session_claims(session, &blobs),
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
                 return self.blobs.set_needs(state, session, batch, first, needs);
             }

@@ -67,7 +67,7 @@ impl State {
         let range = TaskRange::new(0, tasks);
         let name = self.name_segment();
         opened.grow(name, range, segment.bytes.len(), 0);
-        opened.links_mut().parent = Some(Parent { task: parent, attempt, depth, let_go: false });
+        opened.links_mut().parent = Some(Parent { task: parent, attempt, depth, is_released: false });
         opened.progress_mut().done = true;
         if !context.bytes.is_empty() {
             let name = self.name_segment();

@@ -95,7 +95,7 @@ impl State {
             let children = above.and_then(|above| above.children.get(&parent.task.index));
             let listed = children.is_some_and(|children| children.contains(&id));
             let waits = self.task_status(parent.task) == TaskStatus::Unfinished;
-            if (waits && !parent.let_go) != listed {
+            if (waits && !parent.is_released) != listed {
                 return broken("who has called it knows its child", format!("{id}: {parent:?}"));
             }
         }

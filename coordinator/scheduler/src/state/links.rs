@@ -68,7 +68,7 @@ pub struct Parent {
     /// The number of ancestors, this parent included.
     pub depth: u32,
     /// Whether the parent has released the batch, by ending or by finishing a round.
-    pub let_go: bool,
+    pub is_released: bool,
 }
 
 /// How a run of kept tasks ended without a value.
@@ -373,7 +373,7 @@ impl State {
             let parent =
                 batch_state.and_then(|batch_state| batch_state.links_mut().parent.as_mut());
             let parent = parent.map(|parent| {
-                parent.let_go = true;
+                parent.is_released = true;
                 *parent
             });
             let stays = match by {

@@ -268,7 +268,7 @@ impl Shell {
             | Order::Opened { .. }
             | Order::Forget { .. }
             | Order::Keep { .. }
-            | Order::LetGo { .. }
+            | Order::Release { .. }
             | Order::NotYet { .. }
             | Order::Spread { .. }
             | Order::Fetched { .. } => {}

@@ -171,7 +171,7 @@ impl Shell {
             | FromClient::CancelGroup { .. }
             | FromClient::Keep { .. }
             | FromClient::Persist { .. }
-            | FromClient::LetGo { .. }
+            | FromClient::Release { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
             | FromClient::Reader(FromReader::Want(_))

@@ -147,11 +147,11 @@ fn worker_keeps_blobs_of_a_crashed_task_until_the_leader_has_its_child_calls() {
     let cause = Cause::ExecutorDied { signal, exit, stderr_tail, deaths: 1 };
     let running = vec![(attempt(0), 0)];
     hear(&mut worker, ExecutorEvent::Died { running, culprit: None, cause });
-    let let_go = AgentAction::LetGo { attempt: attempt(0), range: range(0, 1) };
-    assert!(!worker.other.contains(&let_go), "the call may need it");
+    let release = AgentAction::ReleaseBlobs { attempt: attempt(0), range: range(0, 1) };
+    assert!(!worker.other.contains(&release), "the call may need it");
     let batch = child(task(0, 0), 0).batch;
     order(&mut worker, 1, 2, vec![Order::Opened { batch, attempt: attempt(0) }]);
-    assert!(worker.other.contains(&let_go));
+    assert!(worker.other.contains(&release));
 }
 
 #[test]

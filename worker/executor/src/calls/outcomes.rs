@@ -32,7 +32,7 @@ impl Home for Worker {
         unask(promise);
     }
 
-    fn let_go(&self, _: TaskId) {}
+    fn release(&self, _: TaskId) {}
 
     fn cancel(&self, promise: &Promise) -> bool {
         let task = promise.of().task;

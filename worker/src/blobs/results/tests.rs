@@ -42,7 +42,7 @@ fn sealed(bytes: &[u8]) -> OwnedFd {
     memory(bytes, SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)
 }
 
-/// The store of an embedded cluster lets go of what nobody holds at once.
+/// The store of an embedded cluster deletes a blob as soon as nobody holds it.
 fn is_there(blobs: &Blobs, id: &BlobId) -> bool {
     blobs.store().unwrap().get(id).is_some()
 }

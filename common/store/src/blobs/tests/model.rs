@@ -26,7 +26,7 @@ enum Operation {
     Release(usize, Owner),
     ReleaseAll(Owner),
     Hold(usize),
-    LetGo(usize),
+    DropHandle(usize),
     Remove(usize),
     Spoil(usize, u32),
     Durable(usize),
@@ -50,7 +50,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         2 => (which.clone(), owner.clone()).prop_map(|(a, b)| Operation::Release(a, b)),
         1 => owner.prop_map(Operation::ReleaseAll),
         1 => which.clone().prop_map(Operation::Hold),
-        1 => which.clone().prop_map(Operation::LetGo),
+        1 => which.clone().prop_map(Operation::DropHandle),
         1 => which.clone().prop_map(Operation::Remove),
         2 => (which.clone(), index).prop_map(|(a, b)| Operation::Spoil(a, b)),
         1 => which.prop_map(Operation::Durable),
@@ -373,7 +373,7 @@ impl Model {
                     self.handles.insert(which, blob);
                 }
             }
-            Operation::LetGo(which) => _ = self.handles.remove(&which),
+            Operation::DropHandle(which) => _ = self.handles.remove(&which),
             Operation::Remove(which) => {
                 let removed = self.store().remove(&self.id(which));
                 match self.expected.get(&which) {

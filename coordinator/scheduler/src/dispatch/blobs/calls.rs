@@ -109,7 +109,7 @@ impl BlobHandler<'_> {
             self.unclaim(*blob, Owner::Calls(holder), &mut orders);
         }
         self.send_keep_orders(orders);
-        self.tell_holder(holder, &free, ToClient::LetGo, out);
+        self.tell_holder(holder, &free, ToClient::Release, out);
     }
 
     /// Reconciles a session's offer with the claims of calls. `holds` says whether the session holds the blob on a leader's
@@ -126,7 +126,7 @@ impl BlobHandler<'_> {
             kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Calls(Some(session))));
         match (is_for_calls, holds) {
             (true, false) => self.tell_holder(Some(session), &[blob], ToClient::Hold, out),
-            (false, true) => self.tell_holder(Some(session), &[blob], ToClient::LetGo, out),
+            (false, true) => self.tell_holder(Some(session), &[blob], ToClient::Release, out),
             (true, true) | (false, false) => {}
         }
         if is_for_calls {

@@ -108,7 +108,7 @@ impl BlobHandler<'_> {
             kept.claims.remove(&owner);
         }
         for worker in self.blobs.forget_unclaimed(blob) {
-            orders.let_go.entry(worker).or_default().push(blob);
+            orders.release.entry(worker).or_default().push(blob);
         }
         self.plan_replicas(blob, orders);
     }

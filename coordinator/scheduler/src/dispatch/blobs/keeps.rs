@@ -56,7 +56,7 @@ pub(super) enum ReplicaState {
 #[derive(Debug, Default)]
 pub(super) struct KeepOrders {
     keep: SortedMap<WorkerId, SortedSet<BlobRef>>,
-    pub(super) let_go: SortedMap<WorkerId, Vec<BlobId>>,
+    pub(super) release: SortedMap<WorkerId, Vec<BlobId>>,
 }
 
 impl KeepOrders {
@@ -231,7 +231,7 @@ impl BlobHandler<'_> {
     }
 
     /// Ends a session's claims on `blobs`.
-    pub(in crate::dispatch) fn let_go(&mut self, session: SessionId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn release_session_claims(&mut self, session: SessionId, blobs: &[BlobId]) {
         let mut orders = KeepOrders::default();
         self.end_keeps(session, blobs, &mut orders);
         self.send_keep_orders(orders);
@@ -241,7 +241,7 @@ impl BlobHandler<'_> {
     pub(in crate::dispatch) fn end_all_keeps(&mut self, session: SessionId) {
         let blobs = self.blobs.session_claims.get(&session).into_iter().flatten();
         let blobs: Vec<BlobId> = blobs.map(|(blob, _)| *blob).collect();
-        self.let_go(session, &blobs);
+        self.release_session_claims(session, &blobs);
     }
 
     fn end_keeps(&mut self, session: SessionId, blobs: &[BlobId], orders: &mut KeepOrders) {
@@ -379,7 +379,7 @@ impl BlobHandler<'_> {
         }
         for worker in spare {
             self.blobs.remove_replica(worker, blob);
-            orders.let_go.entry(worker).or_default().push(blob);
+            orders.release.entry(worker).or_default().push(blob);
         }
     }
 
@@ -436,9 +436,9 @@ impl BlobHandler<'_> {
                 }
             }
         }
-        for (worker, blobs) in orders.let_go {
+        for (worker, blobs) in orders.release {
             for some in blobs.chunks(BLOB_NEWS_MAX) {
-                let order = Order::LetGo { blobs: some.to_vec() };
+                let order = Order::Release { blobs: some.to_vec() };
                 self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
             }
         }

@@ -26,7 +26,7 @@ const ORDER_BYTES: usize = 4 * 60;
 const fn outlasts_silence(order: &Order) -> bool {
     matches!(
         order,
-        Order::Forget { .. } | Order::Fetched { .. } | Order::LetGo { .. } | Order::Keep { .. }
+        Order::Forget { .. } | Order::Fetched { .. } | Order::Release { .. } | Order::Keep { .. }
     )
 }
 

@@ -24,11 +24,11 @@ fn given(parent: TaskId, by: AttemptId, number: u32, whole: bool) -> ChildCall {
     ChildCall { arrays, ..call(parent, by, number) }
 }
 
-/// What the client is told of the blob: to hold it (`true`), or to let go of it.
+/// The client's orders for the blob: to hold it (`true`), or to release it.
 fn held(actions: &[Action]) -> Vec<bool> {
     let told = told(actions).into_iter().filter_map(|message| match message {
         ToClient::Hold(blobs) => Some((blobs, true)),
-        ToClient::LetGo(blobs) => Some((blobs, false)),
+        ToClient::Release(blobs) => Some((blobs, false)),
         _ => None,
     });
     let told = told.inspect(|(blobs, _)| assert_eq!(blobs, &[BLOB]));

@@ -14,7 +14,7 @@ use super::*;
 /// Of a worker that cannot keep it.
 pub(super) const WHY: &str = "no room";
 
-/// Who is told to keep (`true`) or let go of it, in this order.
+/// The workers that are told to keep (`true`) or release the blob, in order.
 pub(super) fn words(actions: &[Action]) -> Vec<(u64, bool)> {
     let orders = orders(actions).into_iter();
     let words = orders.filter_map(|(worker, order)| match order {
@@ -22,7 +22,7 @@ pub(super) fn words(actions: &[Action]) -> Vec<(u64, bool)> {
             assert_eq!(blobs, [BlobRef { id: BLOB, bytes: BYTES }]);
             Some((worker, true))
         }
-        Order::LetGo { blobs } => {
+        Order::Release { blobs } => {
             assert_eq!(blobs, [BLOB]);
             Some((worker, false))
         }
@@ -40,8 +40,8 @@ fn keep(leader: &mut Leader, replicas: u8, at: Option<u64>) -> Vec<(u64, bool)> 
     words(&leader.client(FromClient::Keep { blobs: vec![keep_of(replicas, at)], all: false }))
 }
 
-fn let_go(leader: &mut Leader) -> Vec<(u64, bool)> {
-    words(&leader.client(FromClient::LetGo { blobs: vec![BLOB] }))
+fn release(leader: &mut Leader) -> Vec<(u64, bool)> {
+    words(&leader.client(FromClient::Release { blobs: vec![BLOB] }))
 }
 
 pub(super) fn drain(leader: &mut Leader, worker: u64) -> Vec<(u64, bool)> {
@@ -87,7 +87,7 @@ fn worker_that_was_given_up_learns_of_released_blobs_when_it_returns() {
     let mut leader = with_workers(1);
     keep(&mut leader, 1, Some(1));
     leader.wait(WORKER_LOST_MS + 1000);
-    assert_eq!(let_go(&mut leader), []);
+    assert_eq!(release(&mut leader), []);
     assert_eq!(words(&leader.live(&[1], 50)), [(1, false)]);
 }
 
@@ -106,8 +106,8 @@ fn worker_that_created_a_blob_retains_it_until_its_last_handle_is_dropped() {
     assert_eq!(keep(&mut leader, 1, Some(2)), [], "it knows");
     lose(&mut leader, 2);
     assert_eq!(asked(&mut leader), ["node2"], "others have pushed it off the list of what it has");
-    assert_eq!(let_go(&mut leader), [(2, false)]);
-    assert_eq!(let_go(&mut leader), []);
+    assert_eq!(release(&mut leader), [(2, false)]);
+    assert_eq!(release(&mut leader), []);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn leader_asks_another_worker_to_store_a_replica_if_the_first_cannot() {
         []
     );
     assert_eq!(words(&register(&mut leader, 2, &[])), [(2, true)], "until it comes anew");
-    let mut told = let_go(&mut leader);
+    let mut told = release(&mut leader);
     told.sort_unstable();
     assert_eq!(told, [(1, false), (2, false)]);
 }
@@ -176,12 +176,12 @@ fn cached_result_has_two_replicas_whether_or_not_a_client_needs_it() {
     assert_eq!(needs(&mut leader, true), [(2, true)]);
     assert_eq!(needs(&mut leader, true), [], "they know");
     have(&mut leader, 2, true);
-    assert_eq!(let_go(&mut leader), [(1, true), (2, true)], "only for the cache from now on");
+    assert_eq!(release(&mut leader), [(1, true), (2, true)], "only for the cache from now on");
     assert!(leader.dispatcher.has_all(&[BLOB]));
     assert!(!leader.dispatcher.has_all(&[BLOB, BlobId([1; 32])]));
     assert_eq!(keep(&mut leader, 1, None), [(1, true), (2, true)]);
     assert_eq!(needs(&mut leader, false).len(), 1, "one is enough for a session");
-    assert_eq!(let_go(&mut leader).len(), 1);
+    assert_eq!(release(&mut leader).len(), 1);
     assert_eq!(needs(&mut leader, false), []);
     assert!(leader.dispatcher.has_all(&[BLOB]), "nobody has removed it");
     (1..=3).for_each(|worker| _ = leader.step(Event::WorkerGone { worker: WorkerId(worker) }));
@@ -211,10 +211,10 @@ fn workers_may_evict_a_blob_that_only_the_result_cache_needs() {
     have(&mut leader, 2, true);
     let keep = FromClient::Keep { blobs: vec![keep_of(1, None)], all: false };
     assert_eq!(cached(&leader.client(keep)), [(1, false), (2, false)], "a session has a handle");
-    let let_go = FromClient::LetGo { blobs: vec![BLOB] };
-    assert_eq!(cached(&leader.client(let_go)), [(1, true), (2, true)]);
+    let release = FromClient::Release { blobs: vec![BLOB] };
+    assert_eq!(cached(&leader.client(release)), [(1, true), (2, true)]);
 
-    // They need the room. A third one might let go of another result for it, and so on.
+    // The workers need the space. A third worker might evict another result to take this one, and so on.
     assert_eq!(cannot(&mut leader, 1), (vec![], vec![]));
     assert!(leader.dispatcher.has_all(&[BLOB]));
     assert_eq!(cannot(&mut leader, 2), (vec![], vec![]));
@@ -255,7 +255,7 @@ fn lost_replica_is_replaced_from_a_surviving_one() {
     let told = leader.live(&[2, 3], 2500);
     assert_eq!(words(&told), [(3, true)]);
     have(&mut leader, 3, true);
-    // It comes back with what it has, and lets go of it, because nobody says again that it is to keep it.
+    // The worker returns with the blob, and releases it because no leader repeats the order to keep it.
     assert_eq!(words(&register(&mut leader, 1, &[(BLOB, true)])), []);
     // The last ones are lost: there is nobody to ask.
     for worker in [1, 2, 3] {
@@ -358,7 +358,7 @@ enum Step {
     Have(u64),
     Cannot(u64),
     Keep(u8, Option<u64>),
-    LetGo,
+    Release,
     Away,
     Wait,
 }
@@ -374,7 +374,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => worker().prop_map(Step::Have),
         1 => worker().prop_map(Step::Cannot),
         2 => (1..4u8, proptest::option::of(worker())).prop_map(|(most, at)| Step::Keep(most, at)),
-        1 => Just(Step::LetGo),
+        1 => Just(Step::Release),
         1 => Just(Step::Away),
         1 => Just(Step::Wait),
     ]
@@ -419,7 +419,7 @@ proptest! {
                     let blobs = vec![keep_of(most, at)];
                     leader.client(FromClient::Keep { blobs, all: false })
                 }
-                Step::LetGo => leader.client(FromClient::LetGo { blobs: vec![BLOB] }),
+                Step::Release => leader.client(FromClient::Release { blobs: vec![BLOB] }),
                 Step::Away => {
                     leader.step(Event::ClientGone { session: SESSION });
                     leader.attach(&[])
@@ -441,7 +441,7 @@ proptest! {
         leader.attach(&[]);
         let actions = leader.client(nothing);
         let keeping = told(words(&actions));
-        // Who was away when it was let go is not told again: it drops what no leader has named since.
+        // A worker that was disconnected at the release is not told again: it drops the blobs that no leader has named since.
         for worker in 1..=WORKERS {
             let actions = register(&mut leader, worker, &[]);
             prop_assert_eq!(words(&actions), []);
