@@ -1,6 +1,4 @@
-//! A pipeline: books are surveyed at the same time (fan-out), each by a task that has its pages counted by others
-//! (nested), what they count comes together pair by pair (fan-in), and of a second row of calls the rest is called off
-//! when the first of them fails.
+//! A pipeline. Books are surveyed concurrently (fan-out), each by a task that calls others to count its pages (nesting), and the counts are merged in pairs (fan-in). In a second set of calls, the first failure cancels the rest.
 //!
 //! ```text
 //! cargo run --release --example pipeline
@@ -80,10 +78,10 @@ fn main() -> allhands::Result<()> {
 
     let books = (400..1_400).map(proofread::submit).collect::<Result<Vec<_>, _>>()?;
     let waited = wait(&books, Until::FirstError);
-    let called_off = waited.open.iter().filter(|place| books[**place].cancel()).count();
+    let cancelled = waited.open.iter().filter(|place| books[**place].cancel()).count();
     let failed = waited.done.iter().find_map(|place| books[*place].result().ok()?.err());
     if let Some(error) = failed {
-        println!("{called_off} books are not read to their end, because {error}");
+        println!("{cancelled} books are not read to their end, because {error}");
     }
     Ok(())
 }

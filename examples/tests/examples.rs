@@ -75,8 +75,8 @@ fn example_builds_the_same_purchase_order_from_values_and_from_task_handles() {
 fn pipeline_example_counts_letters_and_cancels_remaining_tasks_on_failure() {
     let text = run("pipeline");
     let rest = text.strip_prefix("127995 letters in 8 books, the e 12798 times\n").unwrap();
-    let (called_off, why) = rest.split_once(' ').unwrap();
-    assert!(called_off.parse::<usize>().unwrap() > 0, "{text}");
+    let (cancelled, why) = rest.split_once(' ').unwrap();
+    assert!(cancelled.parse::<usize>().unwrap() > 0, "{text}");
     assert_eq!(why, "books are not read to their end, because page 3 of book 404 is torn out\n");
 }
 

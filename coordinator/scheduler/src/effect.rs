@@ -80,7 +80,7 @@ pub enum Effect {
     /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's outcome segments.
     Ended { batch: BatchId, range: TaskRange },
     /// Tasks that attempts may hold were cancelled.
-    CalledOff { batch: BatchId, range: TaskRange },
+    TasksCancelled { batch: BatchId, range: TaskRange },
     /// An attempt's report on `range` is decided, whether it was accepted or not.
     Settled { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
     /// A task was charged and waits to be tried again.

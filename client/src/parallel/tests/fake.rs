@@ -61,7 +61,7 @@ pub(crate) struct Told {
     /// Longest argument segment, in bytes.
     pub(crate) longest: usize,
     /// Tasks that were cancelled while their batch goes on.
-    pub(crate) called_off: Vec<TaskRange>,
+    pub(crate) cancelled: Vec<TaskRange>,
     /// Of kept batches, those that were released.
     pub(crate) released: Vec<BatchId>,
     /// Outcomes that were asked for.
@@ -191,9 +191,9 @@ impl Fake {
                 self.end(batch, rest);
             }
             FromClient::CancelTasks { batch, range } => {
-                self.told.lock().unwrap().called_off.push(range);
+                self.told.lock().unwrap().cancelled.push(range);
                 if self.batches.get(&batch).is_some_and(|batch_state| batch_state.kept) {
-                    self.call_off(batch, range);
+                    self.cancel(batch, range);
                 }
             }
             FromClient::Acknowledge(batches) => {
@@ -264,7 +264,7 @@ impl Fake {
     }
 
     /// Ends tasks that never run.
-    fn call_off(&mut self, batch: BatchId, range: TaskRange) {
+    fn cancel(&mut self, batch: BatchId, range: TaskRange) {
         let mut string = Vec::new();
         let reason = "the caller no longer needs the result".to_owned();
         codec::encode(&failed(Cause::Cancelled { reason }), &mut string).unwrap();

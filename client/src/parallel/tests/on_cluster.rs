@@ -277,8 +277,8 @@ fn dropped_parallel_run_cancels_only_its_own_task() {
     until(&|told| told.opened.iter().map(|(_, tasks)| tasks).sum::<u32>() == 3);
     let [_first, unwanted, _last] = calls;
     drop(unwanted);
-    until(&|told| !told.called_off.is_empty());
-    assert_eq!(told.lock().unwrap().called_off, [TaskRange::new(1, 2)]);
+    until(&|told| !told.cancelled.is_empty());
+    assert_eq!(told.lock().unwrap().cancelled, [TaskRange::new(1, 2)]);
 }
 
 #[test]

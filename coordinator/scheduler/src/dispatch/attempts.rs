@@ -1,6 +1,6 @@
 //! Attempts: ranges of tasks that are assigned to one worker each, from their start to the commit of their outcomes.
 
-pub(super) mod call_off;
+pub(super) mod cancel;
 mod give;
 mod outcomes;
 mod reconcile;
@@ -182,7 +182,7 @@ pub(super) struct Attempt {
     /// Since when balancing has left the tasks here because moving their data would take longer than waiting.
     pub(super) move_deferred: Option<Instant>,
     /// Whether some of its tasks were cancelled and may still be on the worker.
-    pub(super) called_off: bool,
+    pub(super) has_cancelled_tasks: bool,
     /// When it was assigned.
     pub(super) since: Instant,
     /// Whether it was expected to finish within a message's round trip.

@@ -93,12 +93,12 @@ impl Dispatcher {
             Effect::Repeated { batch } => self.clients.tell_appended(state, batch, 0),
             Effect::Ended { batch, range } => {
                 if self.backlog.get(&batch).is_some_and(|active| active.has_copies) {
-                    self.attempt_handler(now, state).call_off(batch, range);
+                    self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
                 }
                 self.ended(state, batch, range, out);
             }
-            Effect::CalledOff { batch, range } => {
-                self.attempt_handler(now, state).call_off(batch, range)
+            Effect::TasksCancelled { batch, range } => {
+                self.attempt_handler(now, state).on_tasks_cancelled(batch, range)
             }
             Effect::Settled { worker, attempt, batch, range } => {
                 self.attempt_handler(now, state).settled(Origin { batch, attempt, worker }, range);

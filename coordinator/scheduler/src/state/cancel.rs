@@ -45,7 +45,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         self.fail(batch, range, failed, out);
-        out.push(Effect::CalledOff { batch, range });
+        out.push(Effect::TasksCancelled { batch, range });
     }
 
     /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants it: `task` itself, the task

@@ -126,7 +126,7 @@ impl State {
                 let cause =
                     Cause::Cancelled { reason: "the task that had called it has ended".into() };
                 let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
-                self.call_off(batch, failed, out);
+                self.cancel_batch(batch, failed, out);
             } else if let Some(batch) = self.loose.pop() {
                 self.forget_if_done(batch, out);
             } else {
@@ -136,7 +136,7 @@ impl State {
     }
 
     /// Cancels a batch on behalf of its caller. Tasks that other callers want go on.
-    fn call_off(&mut self, batch: BatchId, failed: Failed, out: &mut Vec<Effect>) {
+    fn cancel_batch(&mut self, batch: BatchId, failed: Failed, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get(&batch) else { return };
         if batch_state.links().is_some_and(|links| !links.wanted.is_empty()) {
             self.cancel_tasks(batch, TaskRange::new(0, batch_state.tasks), &failed, out);

@@ -124,7 +124,7 @@ impl AttemptHandler<'_> {
                 running: false,
                 retract_sent: None,
                 move_deferred: None,
-                called_off: false,
+                has_cancelled_tasks: false,
                 since: self.now,
                 short,
                 chained,
@@ -229,7 +229,7 @@ impl AttemptHandler<'_> {
         };
         // The arguments of a task that was cancelled may be gone, also by a later command of the same entry.
         let batch = self.state.batches.get(&origin.batch);
-        let whole = !attempt_state.called_off
+        let whole = !attempt_state.has_cancelled_tasks
             && batch.is_none_or(|batch| batch.unfinished(range).iter().eq([range]));
         if whole && self.workers.is_present(worker) {
             self.send_run(attempt, range);

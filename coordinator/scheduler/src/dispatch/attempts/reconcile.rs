@@ -77,7 +77,7 @@ impl AttemptHandler<'_> {
                 if !core::mem::replace(&mut attempt.running, true) {
                     self.records.runs(id);
                 }
-                self.stop_called_off(id);
+                self.stop_cancelled(id);
             }
             None => self.workers.order(worker, Order::Cancel { attempt: id }),
         }
@@ -229,7 +229,7 @@ impl AttemptHandler<'_> {
                 running: held.running,
                 retract_sent: behind.then_some(self.now),
                 move_deferred: None,
-                called_off: false,
+                has_cancelled_tasks: false,
                 since: self.now,
                 short: false,
                 // The worker knows whether it is a chain, and returns a chain only as a whole.

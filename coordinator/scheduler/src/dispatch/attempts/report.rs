@@ -99,7 +99,7 @@ impl AttemptHandler<'_> {
         for part in news.iter() {
             self.handle_end(origin, part, part_of(&how, range, part), out);
         }
-        self.stop_called_off(attempt);
+        self.stop_cancelled(attempt);
     }
 
     /// Handles the end of tasks that the attempt still has.

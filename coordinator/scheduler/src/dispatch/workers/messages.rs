@@ -9,7 +9,7 @@ use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, Held};
 
-use crate::dispatch::attempts::call_off;
+use crate::dispatch::attempts::cancel;
 use crate::dispatch::clients::refusal;
 use crate::dispatch::{Dispatcher, cancelled};
 use crate::{Action, Requester, Command, State};
@@ -108,7 +108,7 @@ impl Dispatcher {
                 self.graph.poll_outcome(&mut self.workers, state, id, &owner, of)
             }
             FromWorker::Cancel { owner, batch, tasks } => {
-                call_off::cancel_tasks(state, &owner, batch, tasks, out);
+                cancel::cancel_tasks(state, &owner, batch, tasks, out);
             }
             FromWorker::CancelJob { job, group, reason } => {
                 let failed = cancelled(reason);
@@ -175,7 +175,7 @@ impl Dispatcher {
             self.take_back(now, state, id, held, out);
         }
         self.attempt_handler(now, state).reconcile(id, Some(processed), held, out);
-        self.attempt_handler(now, state).stop_all_called_off(id);
+        self.attempt_handler(now, state).stop_all_cancelled(id);
         let has_drained = held.is_empty() && self.workers.is_draining(id);
         if has_drained && state.allows_residents() && !self.values.holds_unstored_value(&self.workers, id) {
             out.push(Action::MayLeave { worker: id });

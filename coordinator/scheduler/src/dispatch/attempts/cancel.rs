@@ -51,7 +51,7 @@ impl Attempts {
 
 impl AttemptHandler<'_> {
     /// Handles cancelled tasks that may belong to attempts.
-    pub(in crate::dispatch) fn call_off(&mut self, id: BatchId, range: TaskRange) {
+    pub(in crate::dispatch) fn on_tasks_cancelled(&mut self, id: BatchId, range: TaskRange) {
         if crate::planted("cancelled_not_called_off") {
             return;
         }
@@ -67,13 +67,13 @@ impl AttemptHandler<'_> {
                 continue;
             }
             if attempt_state.sent != UNSENT {
-                attempt_state.called_off = true;
+                attempt_state.has_cancelled_tasks = true;
                 attempt_state.retract_sent = None;
-                self.stop_called_off(attempt);
+                self.stop_cancelled(attempt);
                 continue;
             }
             // The attempt's start is still being committed. The rest of its range will not be sent as it is.
-            attempt_state.called_off = true;
+            attempt_state.has_cancelled_tasks = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {
                     self.withdraw(attempt, part, false);
@@ -83,28 +83,28 @@ impl AttemptHandler<'_> {
         }
     }
 
-    /// Repeats [`Self::stop_called_off`] for a worker's attempts with cancelled tasks.
-    pub(in crate::dispatch) fn stop_all_called_off(&mut self, id: WorkerId) {
+    /// Repeats [`Self::stop_cancelled`] for a worker's attempts with cancelled tasks.
+    pub(in crate::dispatch) fn stop_all_cancelled(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
-        let called_off = |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.called_off);
-        let attempts: Vec<AttemptId> = worker.attempts.iter().filter(called_off).copied().collect();
-        attempts.into_iter().for_each(|attempt| self.stop_called_off(attempt));
+        let has_cancelled_tasks = |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.has_cancelled_tasks);
+        let attempts: Vec<AttemptId> = worker.attempts.iter().filter(has_cancelled_tasks).copied().collect();
+        attempts.into_iter().for_each(|attempt| self.stop_cancelled(attempt));
     }
 
     /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
-    pub(super) fn stop_called_off(&mut self, id: AttemptId) {
+    pub(super) fn stop_cancelled(&mut self, id: AttemptId) {
         let Some(attempt) = self
             .attempts
             .by_id
             .get_mut(&id)
-            .filter(|attempt_state| attempt_state.called_off && attempt_state.sent != UNSENT)
+            .filter(|attempt_state| attempt_state.has_cancelled_tasks && attempt_state.sent != UNSENT)
         else {
             return;
         };
         let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
         let wanted: u32 = attempt.on_worker().map(|range| batch.unfinished(range).len()).sum();
         let order = if wanted == attempt.open.len() + attempt.copied.len() {
-            attempt.called_off = false;
+            attempt.has_cancelled_tasks = false;
             return;
         } else if wanted == 0 {
             Order::Cancel { attempt: id }
