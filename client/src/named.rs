@@ -6,7 +6,7 @@ use std::path::{self, PathBuf};
 use std::sync::LazyLock;
 
 use allhands_common::options::BatchOptions;
-use allhands_common::options::surroundings::REMOVALS;
+use allhands_common::options::environment::REMOVALS;
 use allhands_os::hex;
 use allhands_session::data_plane::trees;
 

@@ -2,7 +2,7 @@
 //!
 //! Everybody reads and writes the fields of [`BatchOptions`]. Only [`variables`] knows how they are encoded.
 
-pub mod surroundings;
+pub mod environment;
 pub mod variables;
 
 use alloc::string::String;

@@ -19,7 +19,7 @@ mod plain;
 mod plan;
 mod run;
 mod session;
-mod surroundings;
+mod environment;
 mod trees;
 mod wait;
 
@@ -56,7 +56,7 @@ mod _native {
     #[pymodule_export]
     use crate::session::{Lines, directory, resize, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
-    use crate::surroundings::{
+    use crate::environment::{
         add_module, assigned, assignments, enter_view, follow_loader, is_of_machine,
         named_by_variables, note_command, note_miss, note_pattern, note_variable, skip_listing,
         take_warnings,

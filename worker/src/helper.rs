@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use allhands_common::options::surroundings::VIEW;
+use allhands_common::options::environment::VIEW;
 use allhands_common::options::variables::{LIBRARIES_TREE, libraries_variable};
 use allhands_os::view;
 use rustix::process::{

@@ -24,7 +24,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TreeId};
 use allhands_common::options;
-use allhands_common::options::surroundings::{
+use allhands_common::options::environment::{
     DIRECTORY, DIRECTORY_HEX, DIRECTORY_STAMP, LIBRARY_PATH,
 };
 use allhands_common::options::variables::{

@@ -24,7 +24,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use allhands_agent::Spawn;
-use allhands_common::options::surroundings::{
+use allhands_common::options::environment::{
     COMMAND_LIBRARIES, COVERED_PACKAGES, MODULE_DIRECTORIES, RELOCATES, VIEW, WORKSPACE,
     WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
 };

@@ -1,5 +1,4 @@
-//! Warnings about the surroundings of tasks. A Rust program prints them. An interpreter takes them, on a thread of its user, and
-//! warns in its own way.
+//! Warnings about the environment of tasks. A Rust program prints them. An interpreter collects them on a user thread, and reports them in its own way.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -8,7 +8,7 @@ use allhands_calls::keep_alive::KeepAlives;
 use allhands_calls::promise::Promise;
 use allhands_calls::submission::{Key, Submission};
 use allhands_common::segment::argument_tag;
-use allhands_executor::surroundings;
+use allhands_executor::environment;
 use allhands_os::moment::Moment;
 use allhands_protocol::Purpose;
 
@@ -90,7 +90,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let mut trees = base.map(|base| base.options.trees.clone()).unwrap_or_default();
     plane.map_or(Ok(()), |plane| plane.complete_trees(&mut trees))?;
     let spec = || {
-        let mut spec = call.spec(name, surroundings::environment(plane.is_some()));
+        let mut spec = call.spec(name, environment::environment(plane.is_some()));
         spec.options.trees.clone_from(&trees);
         spec
     };

@@ -19,7 +19,7 @@ use allhands_common::id::WorkerId;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
-use allhands_executor::surroundings;
+use allhands_executor::environment;
 use allhands_session::data::Data;
 use allhands_session::plan;
 use bytes::Bytes;
@@ -171,7 +171,7 @@ impl Run {
         let mut own =
             options.of_batches(backend.cluster(), &mut shared.named).map_err(unreadable)?;
         own.env.extend(cached.variable().map_err(unreadable)?);
-        own.env.splice(..0, surroundings::environment(elsewhere));
+        own.env.splice(..0, environment::environment(elsewhere));
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, options: own, name, shared });
         let mut planned = backend.cluster().map(|cluster| cluster.session().plan());

@@ -53,7 +53,7 @@ mod reuse;
 mod running;
 mod scale;
 mod slow_disk;
-mod surroundings;
+mod environment;
 mod tunnel;
 mod upgrade;
 mod uploads;
@@ -136,8 +136,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         lookups::program_is_told_of_a_library_that_tasks_open_and_of_the_files_of_that,
         printing::million_lines_of_four_workers_arrive,
         printing::program_says_once_that_its_output_takes_no_more,
-        surroundings::tasks_inherit_locale_time_zone_stack_and_logger,
-        surroundings::tasks_have_the_command_line_and_the_initializer,
+        environment::tasks_inherit_locale_time_zone_stack_and_logger,
+        environment::tasks_have_the_command_line_and_the_initializer,
         limits::tasks_keep_the_original_open_file_limit_of_their_worker,
         memory::tasks_that_do_not_fit_in_worker_memory_together_run_one_at_a_time,
         memory::only_the_task_that_exceeds_its_control_group_fails,
@@ -239,8 +239,8 @@ fn main() {
         detached::AS_GIVER => return detached::be_giver(&words[1], &words[2]),
         cached::AS_CALLER => return cached::be_caller(&words[1], &words[2]),
         record::AS_PRINTER => return record::be_printer(&words[1]),
-        surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
-        surroundings::AS_COMPARER => return surroundings::be_comparer(),
+        environment::AS_REPORTER => return environment::be_reporter(&words[1]),
+        environment::AS_COMPARER => return environment::be_comparer(),
         laptop::AS_PROGRAM => return laptop::be_program(&words[1]),
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),

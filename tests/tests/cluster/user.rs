@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use allhands::prelude::*;
-use allhands_common::options::surroundings::{WORKSPACE, WORKSPACE_ROOT};
+use allhands_common::options::environment::{WORKSPACE, WORKSPACE_ROOT};
 use allhands_common::options::variables::{FILES_TREE, copy_variable};
 use allhands_store::tree::within;
 

@@ -31,7 +31,7 @@ mod run;
 mod stacks;
 mod stdout;
 mod subprocesses;
-pub mod surroundings;
+pub mod environment;
 mod watch;
 pub mod workspace;
 
@@ -91,7 +91,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     _ = rustix::process::setrlimit(Resource::Core, none);
     raise_oom_score();
     open_files::take_back();
-    surroundings::install();
+    environment::install();
     allhands_os::c_output::buffer_lines();
     program::set(program);
     stacks::serve_requests(&socket, Some(stacks::describe));

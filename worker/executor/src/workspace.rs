@@ -26,7 +26,7 @@ use allhands_calls::lookups::Lookup;
 use allhands_common::execution::Given;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::options::surroundings::{
+use allhands_common::options::environment::{
     RELOCATES, VIEW, WORKSPACE, WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE,
     WORKSPACE_ROOT,
 };
@@ -38,7 +38,7 @@ use allhands_os::{hex, view};
 use allhands_store::tree::within;
 
 use crate::program::Program;
-use crate::surroundings;
+use crate::environment;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
 use lookups::{Lookups, Owner};
@@ -96,7 +96,7 @@ pub fn enter_view() -> io::Result<()> {
 /// # Errors
 /// It cannot be read.
 pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
-    let Some(directory) = surroundings::directory().filter(|_| surroundings::is_elsewhere()) else {
+    let Some(directory) = environment::directory().filter(|_| environment::is_elsewhere()) else {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());

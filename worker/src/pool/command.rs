@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_agent::Spawn;
-use allhands_common::options::surroundings::VIEW;
+use allhands_common::options::environment::VIEW;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_common::wire::measured::Paths;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use allhands_agent::{JobClient, Spawn};
 use allhands_common::net::random;
-use allhands_common::options::surroundings::{DETACHED, SESSION};
+use allhands_common::options::environment::{DETACHED, SESSION};
 use allhands_common::wire::direct::Printed;
 use allhands_common::wire::note::{
     COPY, ECHO, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED, TaskMessage,

@@ -6,7 +6,7 @@ use std::sync::mpsc::Sender;
 
 use allhands_common::end::End;
 use allhands_common::id::{BatchId, SessionId};
-use allhands_common::options::surroundings::{DETACHED, SESSION};
+use allhands_common::options::environment::{DETACHED, SESSION};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::Segment;
 use allhands_common::wire::note::{ABOUT, LOOKUPS_FIELD, Note, TaskMessage};
@@ -109,7 +109,7 @@ impl Shell {
         }
     }
 
-    /// Handles notes from tasks. Those about their surroundings are not for callbacks.
+    /// Handles notes from tasks. Notes about a task's environment become warnings, and do not reach callbacks.
     pub(super) fn hear(&mut self, mut notes: Vec<Note>) {
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };

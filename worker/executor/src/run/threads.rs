@@ -31,7 +31,7 @@ use super::waiters::Waiters;
 use crate::collect::Collector;
 use crate::link::{Link, Reader};
 use crate::subprocesses::Subprocesses;
-use crate::{exit_with, panics, program, surroundings, watch};
+use crate::{exit_with, panics, program, environment, watch};
 
 /// Each blocked task has a thread. From this many on, a larger table of futexes repays the time that it takes to make.
 const MANY_THREADS: u32 = 2048;
@@ -41,7 +41,7 @@ fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     let builder = thread::Builder::new().name("allhands-lane".into());
-    own_threads::spawn(builder.stack_size(surroundings::stack_bytes()), work)
+    own_threads::spawn(builder.stack_size(environment::stack_bytes()), work)
 }
 
 /// What the threads of an executor share.

@@ -14,7 +14,7 @@ use std::sync::Mutex;
 
 use allhands_calls::lookups::{self, Kind, Lookup, has_wildcard, is_code};
 use allhands_common::id::BatchId;
-use allhands_common::options::surroundings::LIBRARY_PATH;
+use allhands_common::options::environment::LIBRARY_PATH;
 use allhands_common::options::variables::{PYTHON_TREE, root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};

@@ -8,7 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{self, Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
-use allhands_common::options::surroundings::{
+use allhands_common::options::environment::{
     COMMAND_LIBRARIES, DIRECTORY, DIRECTORY_HEX, DIRECTORY_STAMP, LIBRARY_PATH,
 };
 use allhands_common::options::variables::{
