@@ -156,7 +156,7 @@ pub(crate) fn unknown(unknown: Unknown) -> Error {
         Unknown::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
         Unknown::Ended(end) => error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)),
         Unknown::Late => {
-            Error::new(ErrorKind::Leaderless { waited: LEADER_TIMEOUT, reached: true, last_words: None })
+            Error::new(ErrorKind::Leaderless { waited: LEADER_TIMEOUT, reached: true, fatal_error: None })
         }
     }
 }

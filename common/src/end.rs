@@ -29,7 +29,7 @@ pub enum End {
         /// Whether a coordinator could be reached.
         reached: bool,
         /// Why coordinators stopped, if they reported it.
-        last_words: Option<String>,
+        fatal_error: Option<String>,
     },
     /// The cluster was in this process and has ended.
     Lost(String),

@@ -179,7 +179,7 @@ impl Dev {
 
     /// What each process has said last, for whoever reads why a test failed.
     #[expect(clippy::print_stderr, reason = "it is read beside the failure")]
-    fn last_words(&self) {
+    fn fatal_error(&self) {
         let directories = [self.dir.clone(), self.dir.join("logs")];
         let files = directories.iter().filter_map(|directory| std::fs::read_dir(directory).ok()).flatten();
         for path in files.flatten().map(|entry| entry.path()) {
@@ -275,7 +275,7 @@ impl Drop for Dev {
     #[expect(clippy::disallowed_methods, reason = "other processes cannot be waited for")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.last_words();
+            self.fatal_error();
         }
         if self.process.try_wait().unwrap().is_none() {
             self.signal(Signal::TERM);

@@ -198,7 +198,7 @@ impl Client {
                 &End::Leaderless {
                     waited: self.now - self.leaderless_since,
                     reached: !self.peers.is_empty(),
-                    last_words: None,
+                    fatal_error: None,
                 },
                 out,
             );

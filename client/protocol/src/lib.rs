@@ -476,7 +476,7 @@ impl Client {
             None => End::Leaderless {
                 waited: self.now - batch.since.max(self.leaderless_since),
                 reached: !self.peers.is_empty(),
-                last_words: None,
+                fatal_error: None,
             },
         }
     }

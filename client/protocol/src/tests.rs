@@ -406,7 +406,7 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_000_000)));
     assert_eq!(bench.pass(Duration::from_secs(29)), []);
-    let end = End::Leaderless { waited: Duration::from_secs(30), reached: false, last_words: None };
+    let end = End::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(1)), [Action::End { batch, end }]);
     assert_eq!(bench.core.next_deadline(), None);
 
@@ -469,7 +469,7 @@ fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline(
     let context = Bytes::new();
     bench.step(Event::Open { batch, sequence, call: sequence, spec, context, kept: false });
     bench.step(Event::LinkDown { peer: LEADER });
-    let end = End::Leaderless { waited: Duration::from_secs(30), reached: false, last_words: None };
+    let end = End::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(30)), [Action::End { batch, end }]);
 }
 

@@ -185,9 +185,9 @@ impl Session {
     }
 
     /// The first fatal error that a coordinator has reported, if any.
-    fn last_words(&self) -> Option<String> {
+    fn fatal_error(&self) -> Option<String> {
         let state = self.state();
-        state.causes.iter().flatten().find_map(|cause| cause.last_words.clone())
+        state.causes.iter().flatten().find_map(|cause| cause.fatal_error.clone())
     }
 
     /// The names of the workers.

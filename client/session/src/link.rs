@@ -136,7 +136,7 @@ impl Links {
         let cause = "the coordinator at this address was removed from the cluster, or is now \
              listed with another address"
             .into();
-        let why = NoLink { cause, retry_can_help: false, last_words: None };
+        let why = NoLink { cause, retry_can_help: false, fatal_error: None };
         _ = self.events.send(LinkEvent::Down { peer: Peer(number), why });
     }
 }
@@ -166,8 +166,8 @@ fn tell(
         Event::Received(message) => LinkEvent::Received { peer, message },
         Event::Down(down) => {
             let (cause, retry_can_help) = (chain(&down), down.retry_can_help());
-            let last_words = down.last_words().map(ToOwned::to_owned);
-            LinkEvent::Down { peer, why: NoLink { cause, retry_can_help, last_words } }
+            let fatal_error = down.fatal_error().map(ToOwned::to_owned);
+            LinkEvent::Down { peer, why: NoLink { cause, retry_can_help, fatal_error } }
         }
     };
     events.send(event).is_ok()

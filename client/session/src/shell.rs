@@ -368,9 +368,9 @@ impl Shell {
         }
         let place = &mut state.causes[peer.0];
         // Keep a coordinator's fatal error: it says more than the failed connections that follow.
-        let last_messages = place.take().and_then(|before| before.last_words);
+        let last_messages = place.take().and_then(|before| before.fatal_error);
         *place =
-            cause.map(|cause| NoLink { last_words: cause.last_words.or(last_messages), ..cause });
+            cause.map(|cause| NoLink { fatal_error: cause.fatal_error.or(last_messages), ..cause });
         drop(state);
         self.session.attached.notify_all();
     }
@@ -396,8 +396,8 @@ impl Shell {
                     }
                 }
                 Action::End { batch, end: End::Leaderless { waited, reached, .. } } => {
-                    let last_words = self.session.last_words();
-                    self.end_in_order(batch, End::Leaderless { waited, reached, last_words });
+                    let fatal_error = self.session.fatal_error();
+                    self.end_in_order(batch, End::Leaderless { waited, reached, fatal_error });
                 }
                 // `Renamed` follows, and decides.
                 Action::End { batch, end: End::Expired } if self.batches.contains_key(&batch) => {

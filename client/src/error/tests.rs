@@ -67,7 +67,7 @@ fn error_returned_by_a_task_keeps_its_type() {
 fn cluster_error_says_what_failed_and_why_and_what_to_do() {
     let no_link = |cause: &str, retry_can_help| {
         let cause = cause.to_owned();
-        Some(NoLink { cause, retry_can_help, last_words: None })
+        Some(NoLink { cause, retry_can_help, fatal_error: None })
     };
     let refused = || ("10.0.0.3:7001".to_owned(), no_link("it is of another cluster", false));
     let error = Error::new(ErrorKind::NoCluster { causes: vec![refused()] });
@@ -93,7 +93,7 @@ fn cluster_error_says_what_failed_and_why_and_what_to_do() {
     let error = Error::new(ErrorKind::Leaderless {
         waited: Duration::from_secs(30),
         reached: true,
-        last_words: None,
+        fatal_error: None,
     });
     assert!(error.to_string().starts_with("the cluster has had no leader for 30.0 s"), "{error}");
 

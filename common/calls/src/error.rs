@@ -57,7 +57,7 @@ pub enum Kind {
     /// The result cache has failed or did not answer.
     Cache { cause: String },
     /// No leader was found within `waited`.
-    Leaderless { waited: Duration, reached: bool, last_words: Option<String> },
+    Leaderless { waited: Duration, reached: bool, fatal_error: Option<String> },
     /// The session's lease had run out.
     Expired,
     /// The cluster forgot a call that it had taken.
@@ -226,8 +226,8 @@ pub fn error_of_end(end: &End) -> Option<Error> {
         End::Expired => Kind::Expired,
         End::Forgotten => Kind::Forgotten,
         End::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
-        End::Leaderless { waited, reached, last_words } => {
-            Kind::Leaderless { waited: *waited, reached: *reached, last_words: last_words.clone() }
+        End::Leaderless { waited, reached, fatal_error } => {
+            Kind::Leaderless { waited: *waited, reached: *reached, fatal_error: fatal_error.clone() }
         }
         End::Lost(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
         End::Closed => Kind::Closed,
@@ -244,7 +244,7 @@ pub struct NoLink {
     /// Whether the link may come up without manual intervention.
     pub retry_can_help: bool,
     /// The fatal error that the coordinator reported, if any.
-    pub last_words: Option<String>,
+    pub fatal_error: Option<String>,
 }
 
 /// Whether any of these links may come up without manual intervention.

@@ -7,8 +7,7 @@
 //!   processes.
 //! * [`priority`] lowers a thread's priority, and [`futexes`] speeds up wake-ups. [`own_threads`] tells an executor's threads
 //!   from those of its tasks, and [`asleep`] what a thread waits for. [`stack`] has an executor write the stack of a task.
-//! * [`command_line`] and [`moment`] bring a program's arguments, variables and directory to its executors, with the help of
-//!   [`hex`]. [`last_words`] prints a panic that aborts.
+//! * [`command_line`] and [`env_snapshot`] pass a program's arguments, variables and directory to its executors, using [`hex`]. [`abort_message`] prints a panic that aborts.
 //! * [`disk`] has the operations on files that must be durable. [`lock`] locks a directory,
 //!   and [`file_system`] tells whether other machines may use it.
 //! * [`elf`] and [`glibc`] read glibc versions, and [`loaded`] asks which shared libraries this process has.
@@ -16,8 +15,7 @@
 //!   [`c_output`] keeps what C code prints from waiting in a buffer.
 //! * [`observe`] tells which files a process asks for, with the help of `interpose`. A [`journal`] can note them.
 //!
-//! Only `c_output`, `cell`, `children`, `futexes`, `interpose`, `journal`, `last_words`, `loaded`, `observe`, `room`, `stack`,
-//! `variables` and `view` use `unsafe`.
+//! Only `abort_message`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `interpose`, `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
 
 pub mod asleep;
 pub mod c_output;
@@ -32,7 +30,7 @@ pub mod glibc;
 pub mod hex;
 mod interpose;
 pub mod journal;
-pub mod last_words;
+pub mod abort_message;
 pub mod loaded;
 pub mod lock;
 pub mod machine;

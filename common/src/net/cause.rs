@@ -225,7 +225,7 @@ impl Cause {
     }
 
     /// The reason that the peer gave, if it closed because of a fatal error.
-    pub fn last_words(&self) -> Option<&str> {
+    pub fn fatal_error(&self) -> Option<&str> {
         match self {
             Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Failed), reason } => Some(reason),
             _ => None,

@@ -78,9 +78,9 @@ impl Down {
     }
 
     /// The reason that the peer gave, if it closed because of a fatal error.
-    pub fn last_words(&self) -> Option<&str> {
+    pub fn fatal_error(&self) -> Option<&str> {
         match self {
-            Self::Lost(LinkError::Lost { source, .. }) => source.last_words(),
+            Self::Lost(LinkError::Lost { source, .. }) => source.fatal_error(),
             _ => None,
         }
     }

@@ -1,7 +1,6 @@
 //! Catches panics of tasks, with their message, location and backtrace.
 //!
-//! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it defers to the previous hook.
-//! A panic that cannot unwind, as under `panic = "abort"`, is printed as the last words of the process, which the task's error quotes.
+//! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it defers to the previous hook. A panic that cannot unwind, as under `panic = "abort"`, is printed as the fatal error of the process, which the task's error quotes.
 
 use std::any::Any;
 use std::backtrace::Backtrace;
@@ -12,7 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use allhands_common::failure::Cause;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
-use allhands_os::last_words;
+use allhands_os::abort_message;
 
 /// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and repeats add nothing.
 const BACKTRACES_MAX: u32 = 32;
@@ -42,7 +41,7 @@ pub fn install() {
         std::panic::set_hook(Box::new(move |info| {
             // On another thread of a task, a long backtrace may push the message out of the quoted output.
             if IN_TASK.get() || crate::is_executor() {
-                last_words::leave(&words(info), STDERR_TAIL_BYTES_MAX);
+                abort_message::leave(&words(info), STDERR_TAIL_BYTES_MAX);
             }
             if IN_TASK.get() { note(info) } else { before(info) }
         }));
@@ -87,7 +86,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .unwrap_or_else(|| NO_STRING.to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
-    last_words::forget();
+    abort_message::forget();
     let noted = PANIC_SITE.take();
     let unknown = || {
         "an unknown place (on another thread, or the program has replaced the panic hook)"

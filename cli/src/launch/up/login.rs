@@ -29,7 +29,7 @@ const LOGOUT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum number of bytes that are read while waiting for one response.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
-/// What to do about the last words of `ssh`.
+/// Error messages of `ssh`, each with advice for the user.
 const ADVICE: [(&str, &str); 3] = [
     ("Could not resolve", "correct the name, or add it to ~/.ssh/config"),
     (

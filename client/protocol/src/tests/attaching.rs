@@ -131,7 +131,7 @@ fn reading_a_detached_job_times_out_without_a_leader() {
     let given_up = bench.pass(config().leader_timeout);
     let ends = [0, 1].map(|number| Action::End {
         batch: id(number),
-        end: End::Leaderless { waited: config().leader_timeout, reached: false, last_words: None },
+        end: End::Leaderless { waited: config().leader_timeout, reached: false, fatal_error: None },
     });
     assert_eq!(given_up, ends);
 }

@@ -30,7 +30,7 @@ fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {
 }
 
 fn down(peer: usize, retry_can_help: bool) -> LinkEvent {
-    let why = NoLink { cause: format!("cause {peer}"), retry_can_help, last_words: None };
+    let why = NoLink { cause: format!("cause {peer}"), retry_can_help, fatal_error: None };
     LinkEvent::Down { peer: Peer(peer), why }
 }
 
@@ -90,12 +90,12 @@ fn successful_connection_clears_an_earlier_connection_error() {
 #[test]
 fn reason_why_a_coordinator_stopped_is_not_overwritten_by_later_connection_errors() {
     let LinkEvent::Down { peer, why } = down(0, true) else { unreachable!() };
-    let why = NoLink { last_words: Some("the disk is full".into()), ..why };
+    let why = NoLink { fatal_error: Some("the disk is full".into()), ..why };
     // Refused by all in the end, nobody waits any more.
     let events = vec![LinkEvent::Down { peer, why }, down(0, false), down(1, false)];
     let causes = waited(FOR_EVER, events);
-    let last_words = causes[0].as_ref().and_then(|cause| cause.last_words.as_deref());
-    assert_eq!(last_words, Some("the disk is full"));
+    let fatal_error = causes[0].as_ref().and_then(|cause| cause.fatal_error.as_deref());
+    assert_eq!(fatal_error, Some("the disk is full"));
 }
 
 #[test]

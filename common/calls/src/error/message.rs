@@ -103,7 +103,7 @@ impl fmt::Display for Kind {
             Self::Cache { cause } => {
                 write!(f, "a request to the result cache failed: {cause}")
             }
-            Self::Leaderless { waited, reached: false, last_words } => {
+            Self::Leaderless { waited, reached: false, fatal_error } => {
                 write!(
                     f,
                     "this program has reached no coordinator for {:.1} s, so the call was \
@@ -111,9 +111,9 @@ impl fmt::Display for Kind {
                      call again",
                     waited.as_secs_f64()
                 )?;
-                last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
+                fatal_error.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
             }
-            Self::Leaderless { waited, reached: true, last_words } => {
+            Self::Leaderless { waited, reached: true, fatal_error } => {
                 write!(
                     f,
                     "the cluster has had no leader for {:.1} s, so the call was abandoned: check \
@@ -121,7 +121,7 @@ impl fmt::Display for Kind {
                      status`), then run the call again",
                     waited.as_secs_f64()
                 )?;
-                last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
+                fatal_error.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
             }
             Self::Expired => f.write_str(
                 "this process was disconnected from the cluster for longer than its lease (the \
