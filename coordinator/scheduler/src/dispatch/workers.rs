@@ -115,7 +115,7 @@ pub(super) struct Worker {
     pub(super) paths: Option<Paths>,
     bad_disk: Option<BadDisk>,
     /// Whether it gets nothing new because of that.
-    is_benched: bool,
+    is_quarantined: bool,
     last_heard: Instant,
     /// Number of the last message to it in this registration.
     sent: u64,
@@ -145,7 +145,7 @@ pub(super) struct Worker {
 impl Worker {
     /// Whether it may be assigned work.
     pub(super) const fn usable(&self) -> bool {
-        self.present && !self.draining && !self.is_benched
+        self.present && !self.draining && !self.is_quarantined
     }
 
     /// Whether it can ever hold a task of this kind.
@@ -355,7 +355,7 @@ impl Workers {
                 draining: new.draining,
                 paths: None,
                 bad_disk: None,
-                is_benched: false,
+                is_quarantined: false,
                 last_heard: now,
                 sent: 0,
                 heartbeat: 0,

@@ -277,11 +277,11 @@ impl Dispatcher {
         let able = self.workers.class(class)?.below(u32::MAX);
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
         let avoided = named.filter(|(worker, _)| !placer.would_get(candidate, &one, *worker));
-        let benched = self.workers.iter().filter(|(_, worker)| !worker.usable());
-        let benched = benched.filter_map(|(id, it)| Some((*id, it.disk_fault()?.what.clone())));
+        let quarantined = self.workers.iter().filter(|(_, worker)| !worker.usable());
+        let quarantined = quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.what.clone())));
         Some(
             avoided
-                .chain(benched)
+                .chain(quarantined)
                 .take(AVOIDED_MAX)
                 .map(|(worker, why)| (state.worker_name(worker), why))
                 .collect(),

@@ -1,4 +1,4 @@
-//! A worker whose disk is at fault is *benched*: it gets no tasks and keeps no new blobs, like one that drains.
+//! A worker whose disk is faulty is *quarantined*: it gets no tasks and keeps no new blobs, like one that drains.
 //!
 //! Such a worker can still run many tasks, and an overloaded disk cannot be told from one that hangs. So it is reinstated for tasks that no other worker can run, which would otherwise fail.
 
@@ -47,17 +47,17 @@ impl Workers {
             return false;
         };
         let helps =
-            |worker: &Worker| worker.is_benched && worker.suits(&class.need, &class.program);
+            |worker: &Worker| worker.is_quarantined && worker.suits(&class.need, &class.program);
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
         all.iter().for_each(|id| self.reinstate(now, *id));
         !all.is_empty()
     }
 
-    /// Puts a worker to use for a while, if it is benched.
+    /// Puts a worker to use for a while, if it is quarantined.
     pub(in crate::dispatch) fn reinstate(&mut self, now: Instant, id: WorkerId) {
-        if self.get(&id).is_some_and(|worker| worker.is_benched) {
+        if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.change(id, |worker| {
-                worker.is_benched = false;
+                worker.is_quarantined = false;
                 worker.bad_disk.iter_mut().for_each(|disk| disk.reinstated_until = now + REINSTATEMENT_PERIOD);
             });
         }
@@ -82,9 +82,9 @@ impl Dispatcher {
         self.workers.change(id, |worker| {
             let reinstated_until = worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
             worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.heartbeat, reinstated_until });
-            worker.is_benched = has_others && reinstated_until <= now;
+            worker.is_quarantined = has_others && reinstated_until <= now;
         });
-        if self.workers.get(&id).is_some_and(|worker| worker.is_benched) {
+        if self.workers.get(&id).is_some_and(|worker| worker.is_quarantined) {
             self.retract_from(now, state, id, None);
         }
     }
@@ -96,7 +96,7 @@ impl Dispatcher {
             last.is_some_and(|last| last + HEARTBEATS_UNREPEATED < worker.heartbeat)
         };
         if self.workers.get(&id).is_some_and(is_over) {
-            self.workers.change(id, |worker| (worker.bad_disk, worker.is_benched) = (None, false));
+            self.workers.change(id, |worker| (worker.bad_disk, worker.is_quarantined) = (None, false));
             self.blob_handler().plan_under_replicated();
         }
     }
