@@ -9,7 +9,7 @@ use std::time::Duration;
 use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::net::authority::{AUTHORITY_DAYS, IDENTITY_DAYS};
 use allhands_common::net::join::JoinToken;
-use allhands_common::net::place::{self, CLUSTER_VARIABLE};
+use allhands_common::net::host_port::{self, CLUSTER_VARIABLE};
 use allhands_server::Durability;
 use clap::builder::{OsStringValueParser, RangedU64ValueParser, TypedValueParser as _};
 use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
@@ -17,22 +17,22 @@ use clap_complete::Shell;
 
 use crate::{exit, output};
 
-mod file;
+mod config_file;
 mod kubernetes;
 mod launch;
 mod member;
 #[cfg(test)]
 mod reference;
-mod resource;
+mod units;
 mod scale;
 mod target;
 mod trust;
 
-use file::ConfigFile;
+use config_file::ConfigFile;
 pub(crate) use kubernetes::{InitKubernetes, Kubernetes, Prepare, StartPod};
 pub(crate) use launch::{Destination, OnHost, Up, UpDir};
 pub(crate) use member::{Drain, Member, Recover, SafeToStop};
-pub(crate) use resource::Resource;
+pub(crate) use units::Resource;
 pub(crate) use scale::{NAME_VARIABLE, Scale};
 pub(crate) use target::{Batch, Target, Tasks};
 pub(crate) use trust::{
@@ -167,10 +167,10 @@ pub(crate) struct Clear {
     #[arg(long, value_name = "N")]
     pub(crate) keep: Option<u64>,
     /// Keep this many bytes, as in `2GiB`
-    #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::some_bytes)]
     pub(crate) keep_bytes: Option<u64>,
     /// Remove only results that are older than this, as in `12h`
-    #[arg(long, value_name = "TIME", value_parser = resource::time)]
+    #[arg(long, value_name = "TIME", value_parser = units::time)]
     pub(crate) older_than: Option<Duration>,
     #[command(flatten)]
     pub(crate) of: QueryCache,
@@ -244,20 +244,20 @@ pub(crate) struct Coordinator {
     #[arg(long)]
     pub(crate) data_lost: bool,
     /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
-    #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = resource::some_bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = units::some_bytes)]
     pub(crate) cache_bytes: u64,
     /// The maximum cache space for one namespace [default: all of it]
-    #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::some_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
     /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
     /// survives a process crash but not a power cut
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
     /// How long finished jobs are kept; `0` keeps none
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::time)]
     pub(crate) history: Duration,
     /// Disk space for finished jobs; the oldest are removed first
-    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = resource::some_bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = units::some_bytes)]
     pub(crate) history_bytes: u64,
     /// The maximum number of connected programs; further ones are refused, and retry
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
@@ -307,7 +307,7 @@ pub(crate) struct Worker {
     pub(crate) data_addresses: Vec<String>,
     /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half of the disk space available
     /// to it]
-    #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::some_bytes)]
     pub(crate) store_bytes: Option<u64>,
     /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
     #[arg(long)]
@@ -332,14 +332,14 @@ pub(crate) struct Worker {
     #[arg(long, value_name = "FIRST-LAST", value_parser = user_ids, conflicts_with = "user")]
     pub(crate) user_ids: Option<RangeInclusive<u32>>,
     /// How long a stopping worker keeps trying to deliver its results while no coordinator is reachable
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::time)]
     pub(crate) leave_after: Duration,
     /// Exit after this long without a task, once the worker's arrays and results have copies elsewhere [default: never]
-    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
     /// How long the worker may run. It stops taking tasks when 10 % of this time or ten minutes remain, whichever is less
     /// [default: its Slurm job's time limit, if --idle-timeout is given]
-    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
     pub(crate) wall_time: Option<Duration>,
     /// Serve /healthz here, which succeeds once the worker has joined its cluster; a port alone means loopback
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
@@ -561,12 +561,12 @@ fn http(text: &str) -> Result<SocketAddr, &'static str> {
 
 fn address(text: &str) -> Result<String, String> {
     let text = text.trim();
-    place::check(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+    host_port::check(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 /// Checks a list of addresses, or a command that prints one, and returns it unchanged.
 fn addresses(text: &str) -> Result<String, String> {
-    place::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
+    host_port::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
 /// No identity outlives its authority.
@@ -590,7 +590,7 @@ fn coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
 fn seconds(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     let wrong = "expected a number of seconds, such as 6 or 0.5, or a time as in 1min";
-    seconds.or_else(|| resource::time(text).ok()).ok_or(wrong)
+    seconds.or_else(|| units::time(text).ok()).ok_or(wrong)
 }
 
 /// Prints the completion script for `shell`.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use allhands_common::id::{CoordinatorId, LogIndex};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_coordinator::{Admission, Config, Coordinator as Running, Retention};
 use allhands_server::log::Leadership;
 use anyhow::{Context, ensure};
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use crate::args::Coordinator;
 use crate::directory::{self, PRIVATE};
-use crate::{http, operator, output, service, shutdown};
+use crate::{http, operator, output, systemd, shutdown};
 
 /// How long a state must last before it is printed. Longer than an election plus the detection of a lost leader, so the state
 /// is not left over from before a restart.
@@ -128,7 +128,7 @@ async fn serve(
     let announced = async {
         let address = coordinator.address();
         output::line(format_args!("coordinator {} is ready at {address}", config.id))?;
-        tokio::spawn(service::report_coordinator(coordinator.observer()));
+        tokio::spawn(systemd::report_coordinator(coordinator.observer()));
         tokio::try_join!(announce_admission(&config, &coordinator), async {
             Ok(coordinator.admitted().await?)
         })?;

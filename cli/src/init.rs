@@ -10,7 +10,7 @@ use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::issuing;
-use allhands_common::net::place::{ADDRESSES_FILE, ADMIN, CLIENT};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN, CLIENT};
 use allhands_common::net::random;
 use anyhow::{Context, ensure};
 use serde::Serialize;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use allhands_common::net::identity::IdentityFiles;
 use allhands_common::net::join::{JoinToken, Newcomer};
-use allhands_common::net::place::{self, CLIENT};
+use allhands_common::net::host_port::{self, CLIENT};
 use allhands_common::role::Role;
 use allhands_common::trust::NAME_BYTES_MAX;
 use anyhow::{Context, ensure};
@@ -91,7 +91,7 @@ fn obtain_identity(
     directory: &Path,
     mode: u32,
 ) -> anyhow::Result<()> {
-    let places = place::parse(coordinators)?;
+    let places = host_port::parse(coordinators)?;
     let above = directory.parent().context("cannot use the root directory as an identity's folder")?;
     let is_new = !above.exists();
     directory::make(above, mode)?;

@@ -24,7 +24,7 @@ mod ports;
 mod query;
 mod reaper;
 mod recover;
-mod service;
+mod systemd;
 mod shutdown;
 mod tunnel;
 mod worker;

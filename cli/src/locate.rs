@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::{
+use allhands_common::net::host_port::{
     ADDRESSES_FILE, ADMIN, IDENTITY_VARIABLE, cache_directory, client_in, command_of, parse,
     resolve,
 };

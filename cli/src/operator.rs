@@ -14,7 +14,7 @@ use allhands_common::net::dial::{self, Dialler, Down};
 use allhands_common::net::endpoint::{BindError, ConnectError, Endpoint, Expected};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::net::tunnel::Gateway;
 use allhands_common::wire::admin::{AdminResponse, InspectRequest, InspectResponse, OwnView, AdminRequest};
 use tokio::task::JoinSet;

@@ -5,8 +5,8 @@ use std::fmt::{self, Display};
 use std::io::{self, Write};
 use std::path::Path;
 
-use allhands_common::net::place::CLUSTER_VARIABLE;
-use allhands_history::words::{escaped, is_direction_mark};
+use allhands_common::net::host_port::CLUSTER_VARIABLE;
+use allhands_history::formatting::{escaped, is_direction_mark};
 use allhands_os::proc;
 use rustix::process::getppid;
 use serde::Serialize;

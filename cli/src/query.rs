@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSelection};
 use allhands_common::id::{BatchId, JobId, TaskId};
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminResponse, InspectRequest, NotesView, AdminRequest};
 use allhands_common::wire::record::Page;

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::{exit, service};
+use crate::{exit, systemd};
 
 /// Completes at the first signal. Must be called inside a tokio runtime.
 pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
@@ -28,7 +28,7 @@ pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
                 at_once();
             }
             sender.send_replace(true);
-            service::report_stopping();
+            systemd::report_stopping();
         }
     });
     Ok(async move {

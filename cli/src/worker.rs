@@ -13,8 +13,8 @@
 //! Sockets and scratch directories of executors lie among the system's temporary files, because a
 //! socket's path must be short.
 
-mod bulk;
-mod fitness;
+mod chunk_transfer;
+mod preflight;
 mod health;
 
 use std::fs;
@@ -27,9 +27,9 @@ use allhands_common::id::{BootId, WorkerId};
 use allhands_common::net::access::Role;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::{local, place, random, renewal};
+use allhands_common::net::{local, host_port, random, renewal};
 use allhands_common::resources::Resources;
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
@@ -46,7 +46,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::args::{User, Worker};
 use crate::directory::{self, PASSABLE, PRIVATE};
 use crate::launch::slurm;
-use crate::{join, service, shutdown};
+use crate::{join, systemd, shutdown};
 
 /// Tells executors the path of this command, beside which Python may be. Another user cannot read it from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
@@ -63,12 +63,12 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         "cannot use --user-ids: only root may change users; start the worker as root, or leave the flag out"
     );
     if let Some(ids) = &command.user_ids {
-        fitness::check_ids("--user-ids", [ids.clone(), ids.clone()])?;
+        preflight::check_ids("--user-ids", [ids.clone(), ids.clone()])?;
     } else if let Some((user, group)) = command.user.as_ref().map(uid_and_gid).transpose()? {
-        fitness::check_ids("--user", [user..=user, group..=group])?;
+        preflight::check_ids("--user", [user..=user, group..=group])?;
     }
     // Before a token is spent.
-    fitness::check_programs(&command.dir.join("programs"))?;
+    preflight::check_programs(&command.dir.join("programs"))?;
     let scratch = Directory::for_sockets()?;
     if changes_user(command) {
         scratch
@@ -88,7 +88,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     );
     directory::make(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
-    let places = place::parse(&command.coordinators.join(","))?;
+    let places = host_port::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
     // Executors run in other directories.
     let mut command = command.clone();
@@ -108,12 +108,12 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             }
         });
         let local_ip = tokio::select! {
-            local_ip = bulk::local_ip_towards(&places, command.data_listen) => local_ip,
+            local_ip = chunk_transfer::local_ip_towards(&places, command.data_listen) => local_ip,
             () = &mut shutdown => return Ok(()),
         };
         let (blobs, plane) = {
             let _inside = inside.enter();
-            let bulk = bulk::open(&command, &identity, local_ip, scratch.path())
+            let bulk = chunk_transfer::open(&command, &identity, local_ip, scratch.path())
                 .context("cannot start the worker's service for arrays and large values")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
@@ -123,7 +123,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         if let Some(address) = command.http {
             health::start(address, ask.clone()).await?;
         }
-        tokio::spawn(service::report_worker(ask));
+        tokio::spawn(systemd::report_worker(ask));
         let config = config(&command, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));

@@ -20,16 +20,16 @@ use std::time::Duration;
 
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
-use allhands_common::net::place::{self, Place};
+use allhands_common::net::host_port::{self, Place};
 
 use allhands_calls::error::Error as ClusterError;
-pub use allhands_common::net::place::{
+pub use allhands_common::net::host_port::{
     ADDRESSES_FILE, CLIENT as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
 };
 use allhands_common::wire::note::Note;
 use allhands_protocol::Purpose;
 use allhands_session::Session;
-use allhands_session::data::Data;
+use allhands_session::blobs::Data;
 use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
 
 use crate::error::{Error, ErrorKind, Result, unknown};
@@ -265,7 +265,7 @@ fn place(
             ));
         }
         let is_list = !value.contains('/') && value.split(',').all(|place| place.contains(':'));
-        if !is_list && place::command_of(value).is_none() {
+        if !is_list && host_port::command_of(value).is_none() {
             let expected = "neither a directory nor a list of HOST:PORT: run `allhands up`, or \
                          unset the variable to run on this machine";
             return Err(wrong(format!("{value} is {expected}")));
@@ -294,13 +294,13 @@ fn place(
             file.display()
         )));
     }
-    let identity = identity.unwrap_or_else(|| place::client_in(directory));
+    let identity = identity.unwrap_or_else(|| host_port::client_in(directory));
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 
 /// Resolves a list of addresses, unless a gateway may do that.
 fn resolve(list: &str, has_gateways: bool) -> Result<Vec<Place>> {
-    let places = if has_gateways { place::parse(list) } else { place::resolve(list) };
+    let places = if has_gateways { host_port::parse(list) } else { host_port::resolve(list) };
     places.map_err(|error| {
         Error::new(ErrorKind::Address { text: list.to_owned(), cause: chain(&error) })
     })

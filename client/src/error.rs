@@ -17,7 +17,7 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use allhands_calls::error::{self, Error as ClusterError};
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;

@@ -12,12 +12,12 @@
 mod cache_hit;
 mod cancel;
 pub(crate) mod convert;
-mod done;
+mod callbacks;
 pub(crate) mod fill;
 mod future;
 pub(crate) mod handle;
-pub(crate) mod home;
-pub(crate) mod layers;
+pub(crate) mod delivery;
+pub(crate) mod type_probe;
 mod many;
 mod outcome;
 mod send;
@@ -30,13 +30,13 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::{self, Beginning, Promise, Settled, named};
+use allhands_calls::promise::{self, Beginning, Promise, Settled, referenced};
 use allhands_common::execution::Awaited;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, FAILED};
 use serde::de::DeserializeOwned;
 
-use self::home::ClusterRef;
+use self::delivery::ClusterRef;
 use self::stale::Recheck;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
@@ -109,7 +109,7 @@ pub(crate) struct Untyped {
 
 impl Untyped {
     pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
-        named::begin();
+        referenced::begin();
         Self { first: promise, recheck: None, keep_alive }
     }
 
@@ -181,7 +181,7 @@ impl<R> Execution<R> {
     /// task may need it. On a thread that the task has started, this sees only outcomes that have
     /// already arrived.
     pub fn done(&self) -> bool {
-        home::glance(self.untyped.promise());
+        delivery::glance(self.untyped.promise());
         self.untyped.promise().ask();
         self.untyped.promise().settled().is_some()
     }
@@ -207,9 +207,9 @@ impl<R> Execution<R> {
     {
         // The callback holds the promise but not the cluster, so that it does not keep the session open.
         let own = Self::of(Untyped { keep_alive: ClusterRef::none(), ..self.untyped.clone() });
-        home::when_done(
+        delivery::when_done(
             self.untyped.promise(),
-            Box::new(move || done::run(Box::new(move || f(own)))),
+            Box::new(move || callbacks::run(Box::new(move || f(own)))),
         );
     }
 
@@ -259,7 +259,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        home::glance(self.untyped.promise());
+        delivery::glance(self.untyped.promise());
         let resident = || self.untyped.read_resident().map(|read| self.read(read));
         self.poll_result(std::task::Waker::noop()).or_else(resident)
     }

@@ -9,7 +9,7 @@ pub(crate) mod delayed;
 pub(crate) mod entry;
 pub(crate) mod into_arg;
 pub(crate) mod items;
-pub(crate) mod judge;
+pub(crate) mod predicate;
 pub(crate) mod registry;
 
 use std::error::Error;

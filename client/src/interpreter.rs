@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use allhands_calls::arrays::{handles, mapping};
 use allhands_calls::context;
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_common::codec;
 use allhands_common::function::FunctionName;
 use allhands_common::id::BatchId;
@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 pub use crate::execution::watch::Watch;
 pub use crate::function::call::{CallOptions, CallResources};
 pub use crate::function::entry::TextFn;
-pub use crate::named::Named;
+pub use crate::env_settings::Named;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
@@ -46,13 +46,13 @@ pub use allhands_store::in_place::Copies;
 pub use allhands_store::tree::{Kind as RootKind, Selection};
 
 use crate::cluster::{self, Cluster};
-use crate::enter::ThisProgram;
-use crate::entered;
+use crate::entry_point::ThisProgram;
+use crate::init_check;
 use crate::error::{Error, Finished, Result, RunError, TaskError, TaskErrorKind};
 use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
-use crate::function::entry::{self, Entry, NotATask, listed};
-use crate::function::judge::RetryWhen;
+use crate::function::entry::{self, Entry, NotATask, extension};
+use crate::function::predicate::RetryWhen;
 use crate::function::registry::{Task, TaskCaching, Version};
 use crate::function::{Args, NoCapture, Value};
 use crate::job::{Job, Results};
@@ -109,12 +109,12 @@ impl<R: DeserializeOwned> Function<R> {
         let name = name.leak();
         let task =
             Task { name, digest, options, caching, wait, path: || "", functions: &[], begin: None };
-        Self(listed::alias(self.0, task), PhantomData)
+        Self(extension::alias(self.0, task), PhantomData)
     }
 
     /// This function with the name, policy and cache keys of `other`. It is never freed.
     pub fn standing_in_for(&self, other: &Self) -> Self {
-        Self(listed::stand_in(self.0, other.0), PhantomData)
+        Self(extension::stand_in(self.0, other.0), PhantomData)
     }
 
     /// A call with `settings`.
@@ -126,7 +126,7 @@ impl<R: DeserializeOwned> Function<R> {
     /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are encoded and judged as this
     /// function's are. It is never freed.
     pub fn untyped(&self, call: CallFn, text: TextFn) -> UntypedFunction {
-        UntypedFunction(listed::untyped::<UntypedFunction>(self.0, call, text))
+        UntypedFunction(extension::untyped::<UntypedFunction>(self.0, call, text))
     }
 }
 
@@ -213,7 +213,7 @@ impl Settings {
 /// A file cannot be read.
 pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String, String)>> {
     let mut options = BatchOptions::default();
-    crate::named::name_files(files, outputs, &mut options)?;
+    crate::env_settings::name_files(files, outputs, &mut options)?;
     Ok(options.into())
 }
 
@@ -222,7 +222,7 @@ pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String,
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode_result(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
-    named::during(0, || handles::during(|| payload::encode(Codec::Bincode, value, out)))
+    referenced::during(0, || handles::during(|| payload::encode(Codec::Bincode, value, out)))
         .map_err(|error| error.to_string())
 }
 
@@ -279,13 +279,13 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
     let judge = function.0.task().and_then(|task| task.options.retry_when).map(|judge| judge.0);
     let first = [entry::of_return(), function.0];
-    _ = listed::LIST.set(first.into_iter().chain(judge).chain([other.0, untyped.0]).collect());
+    _ = extension::LIST.set(first.into_iter().chain(judge).chain([other.0, untyped.0]).collect());
 }
 
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
     _ = SCRIPT.set(script);
-    entered::note(|| arguments.into_iter().map(Into::into).collect());
+    init_check::note(|| arguments.into_iter().map(Into::into).collect());
 }
 
 /// Names the job of the next session. By default it has the program's name.

@@ -21,8 +21,8 @@ use serde::de::DeserializeOwned;
 use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Result};
-use crate::execution::home::ClusterRef;
-use crate::execution::layers::{self, Layers};
+use crate::execution::delivery::ClusterRef;
+use crate::execution::type_probe::{self, Layers};
 use crate::execution::{Execution, Untyped};
 use crate::progress::Progress;
 
@@ -221,7 +221,7 @@ impl Job {
     ) -> Results<'_, R> {
         let chosen = self.batches().filter(|batch| which(batch));
         self.cluster.session().read_batches(chosen.map(|batch| (batch.id, batch.tasks)));
-        let follows = layers::of::<R>() == Layers::Value;
+        let follows = type_probe::of::<R>() == Layers::Value;
         Results { job: self, follows, result: PhantomData }
     }
 

@@ -25,8 +25,8 @@
 
 mod cluster;
 mod context;
-mod enter;
-mod entered;
+mod entry_point;
+mod init_check;
 mod error;
 mod execution;
 mod failure;
@@ -36,7 +36,7 @@ mod indices;
 pub mod interpreter;
 mod job;
 mod memory;
-mod named;
+mod env_settings;
 mod parallel;
 mod payload;
 mod prepare;
@@ -44,7 +44,7 @@ mod progress;
 mod shared;
 mod source;
 mod task_ref;
-mod uncached;
+mod uncacheable;
 
 pub use allhands_common::caching::{CacheLimits, CacheSelection, CachedFunction, CachedResult};
 pub use allhands_common::failure::Cause;
@@ -59,7 +59,7 @@ pub use cluster::{
     RemoteBuilder, shutdown,
 };
 pub use context::{Cancelled, Context, context};
-pub use enter::init;
+pub use entry_point::init;
 pub use error::{
     Error, FunctionError, NotInExecutable, Result, RunError, TaskError, TaskErrorKind, TryError,
 };
@@ -72,7 +72,7 @@ pub use function::delayed::{Delayed, call, delayed};
 pub use function::entry::UnknownFunction;
 pub use function::into_arg::{IntoArg, IntoArgs};
 pub use function::items::{Borrowed, Items, Lendable, Referent, borrowed};
-pub use function::judge::{Recurs, RetryWhen};
+pub use function::predicate::{Recurs, RetryWhen};
 pub use function::{
     Arg, Args, Async, CapturesNothing, Function, Holding, NoCapture, Opaque, Ret, Value,
 };
@@ -143,14 +143,14 @@ mod manual {
 /// The executor entry for this crate's own tests. Not part of the API.
 #[doc(hidden)]
 pub mod executor {
-    pub use crate::enter::enter_if_executor;
+    pub use crate::entry_point::enter_if_executor;
 }
 
 /// Items that the macros' output refers to. Not part of the API.
 #[doc(hidden)]
 pub mod __private {
-    pub use crate::enter::{Known, Returned, Unknown, enter_main, enter_test};
-    pub use crate::entered::TESTS;
+    pub use crate::entry_point::{Known, Returned, Unknown, enter_main, enter_test};
+    pub use crate::init_check::TESTS;
     pub use crate::execution::Fallible;
     pub use crate::function::call::{CallOptions, CallResources, TaskResources};
     pub use crate::function::delayed::{Parts, parts, task_call};
@@ -160,7 +160,7 @@ pub mod __private {
     pub use crate::function::registry::{TASKS, Task, TaskCaching, Version, type_id_of};
     pub use crate::payload::Codec;
     pub use crate::source::{Digest, Source};
-    pub use crate::uncached::{Handles, IsHandle};
+    pub use crate::uncacheable::{Handles, IsHandle};
     pub use allhands_common::policy::{Backoff, EqualCalls};
     pub use linkme;
     pub use std::borrow::Cow;

@@ -20,7 +20,7 @@
 mod backend;
 pub(crate) mod batch;
 mod cached;
-mod earlier;
+mod previous_results;
 mod feed;
 mod gate;
 mod gather;

@@ -13,10 +13,10 @@ pub(crate) mod canonical;
 mod decoder;
 mod described;
 mod error;
-mod failed;
+mod detect_err;
 pub(crate) mod handle;
 pub(crate) mod locks;
-mod once;
+mod arc_cache;
 pub(crate) mod released;
 mod text;
 
@@ -27,8 +27,8 @@ pub(crate) use arguments::Arguments;
 pub(crate) use decoder::{Decoder, result_of};
 pub(crate) use described::{Echo, echo, give_up, has_more_than_its_compact_form, note_echo};
 pub use error::{ArgumentError, DecodeError, EncodeError};
-pub(crate) use failed::kind_status;
-pub(crate) use once::{forget_what_was_read, read as read_argument};
+pub(crate) use detect_err::kind_status;
+pub(crate) use arc_cache::{forget_what_was_read, read as read_argument};
 pub(crate) use text::{
     arguments_text, error_text, is_only_shown, shown_array, stand_ins_text, value_text,
 };

@@ -1,8 +1,8 @@
 //! The progress of a running call.
 
-mod show;
+mod display;
 
-pub(crate) use show::{Callback, Display};
+pub(crate) use display::{Callback, Display};
 
 use std::time::Duration;
 

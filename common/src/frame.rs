@@ -30,7 +30,7 @@
 //!    new state written into snapshots, only once the state's `protocol` has reached it. The leader raises `protocol`
 //!    when all coordinators support the new version.
 //!
-//! A worker's [measurements](crate::wire::measured) need no new version, nor do the fields of an
+//! A worker's [measurements](crate::wire::measurement) need no new version, nor do the fields of an
 //! [`InspectResponse`](crate::wire::admin::InspectResponse) and its request: a reader skips those
 //! that it does not know.
 //!

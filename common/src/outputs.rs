@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-use crate::names::Names;
+use crate::result_refs::Names;
 use crate::segment::Segment;
 
 /// A larger archive is stored as a blob, as a large result is.

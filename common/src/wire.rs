@@ -9,7 +9,7 @@ pub mod data;
 pub mod direct;
 pub mod executor;
 pub mod history;
-pub mod measured;
+pub mod measurement;
 pub mod members;
 mod named_fields;
 pub mod needs;

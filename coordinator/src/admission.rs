@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::wire::members::Members;
 use futures_util::future::join_all;
 use tokio::sync::watch;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_history::Retention;
 use allhands_server::Durability;
 

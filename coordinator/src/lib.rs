@@ -13,7 +13,7 @@ mod history;
 mod links;
 mod members;
 mod observer;
-mod pace;
+mod handshake_pacer;
 mod peer_service;
 mod peers;
 mod protocol;

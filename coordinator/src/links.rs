@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use allhands_common::chain::chain;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::complaint::Complaint;
+use allhands_common::net::log_throttle::Complaint;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{AcceptError, Arrived, Arriving, Endpoint};
 use allhands_common::net::handshake::{AdmitError, Applicant, Refusal, accept_link};
@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
 use crate::members::MembershipChanger;
-use crate::pace::{Pace, Turn};
+use crate::handshake_pacer::{Pace, Turn};
 use crate::peer_service::PeerService;
 use crate::peers::{PeerFrame, PeerFrameBack};
 use crate::threads::Threads;

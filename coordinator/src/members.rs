@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::trust;
 use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest};
 use allhands_server::peers::name_of;

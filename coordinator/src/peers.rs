@@ -19,7 +19,7 @@ use allhands_common::net::dial;
 use allhands_common::net::endpoint::{Endpoint, Expected};
 use allhands_common::net::handshake::open_link;
 use allhands_common::net::link::Link;
-use allhands_common::net::place::{self, Place};
+use allhands_common::net::host_port::{self, Place};
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::admin::{AdminResponse, OwnView, AdminRequest};
 use allhands_common::wire::members::Members;
@@ -219,7 +219,7 @@ impl QuicPeers {
     pub(crate) fn may_dial_from(&self, port: u16) -> bool {
         let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.given.values().chain(learned.values());
-        places.any(|place| place::check(place.name()).is_ok_and(|(_, other)| other == port))
+        places.any(|place| host_port::check(place.name()).is_ok_and(|(_, other)| other == port))
     }
 
     /// Waits until another coordinator says that this one was removed from the cluster.
@@ -281,7 +281,7 @@ impl QuicPeers {
             let place = place.ok_or("no address is known for that coordinator")?;
             let text = |error: &dyn std::error::Error| Arc::from(chain(error));
             let addresses = place.addresses().await.map_err(|error| text(&error))?;
-            let addresses = place::reached_from(listen, addresses);
+            let addresses = host_port::reached_from(listen, addresses);
             let name = name_of(CoordinatorId(node));
             let expected = Expected { role: Role::Coordinator, name: Some(&name) };
             let connecting = dial::connect(&endpoint, &addresses, expected, CONNECT_DEADLINE);

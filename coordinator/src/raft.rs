@@ -5,11 +5,11 @@
 //! ([`allhands_server::log::CoreRequest`]). The links call [`node::Node::serve`] and implement [`transport::PeerTransport`].
 //! The data directory survives a crash: identity, `log/`, `snapshots/`, and the segment files next to them.
 
-mod bytes_in;
+mod byte_reader;
 mod compaction;
 pub mod config;
 pub mod error;
-pub mod identity;
+pub mod directory_lock;
 mod layout;
 pub mod leadership;
 pub mod log;

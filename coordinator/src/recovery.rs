@@ -19,7 +19,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _};
 
 use crate::directory::{Directory, DirectoryError, LogStatus};
 use crate::raft::error::StartError;
-use crate::raft::identity::Claim;
+use crate::raft::directory_lock::Claim;
 use crate::raft::log::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::{

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use allhands_common::net::complaint::Complaint;
+use allhands_common::net::log_throttle::Complaint;
 
 use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;

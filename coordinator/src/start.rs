@@ -10,7 +10,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::{BindError, Endpoint};
 use allhands_common::net::issuing::Issuing;
-use allhands_common::net::place::{self, Place};
+use allhands_common::net::host_port::{self, Place};
 use allhands_common::net::renewal;
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -248,7 +248,7 @@ async fn reached_at(config: &Config) -> watch::Receiver<IpAddr> {
     let Some((_, place)) = own.cloned() else { return told };
     let note = move |tell: &watch::Sender<_>, addresses| {
         tell.send_replace(
-            place::reached_from(listen, addresses).first().map_or(listen, SocketAddr::ip),
+            host_port::reached_from(listen, addresses).first().map_or(listen, SocketAddr::ip),
         );
     };
     if let Ok(addresses) = place.addresses().await {

@@ -5,7 +5,7 @@ mod files;
 mod joining;
 mod log;
 mod server;
-mod spoil;
+mod mutate;
 mod values;
 
 use allhands_common::blob::Manifest;
@@ -33,7 +33,7 @@ pub use files::{segment_files, state_files};
 pub use joining::joining;
 pub use log::log;
 pub use server::server;
-pub use spoil::spoil;
+pub use mutate::spoil;
 pub use values::values;
 
 /// Reads any bytes.

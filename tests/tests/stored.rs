@@ -59,7 +59,7 @@ async fn stored_programs_run_as_they_should() {
         programs: directory.path().to_owned(),
         helper,
         users: allhands_worker::users::Users::One(user),
-        paths: allhands_common::wire::measured::Paths::Same,
+        paths: allhands_common::wire::measurement::Paths::Same,
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);

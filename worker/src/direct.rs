@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::outlet::Links;
+use crate::output_forwarder::Links;
 use crate::session::link::BUILD;
 
 /// Events that may wait for the worker's loop. Beyond that the links wait.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use allhands_common::wire::measured::DiskFault;
+use allhands_common::wire::measurement::DiskFault;
 use allhands_os::disk::is_full;
 use allhands_store::blobs::Store;
 use tokio::sync::{mpsc, oneshot};

@@ -18,7 +18,7 @@
 mod error;
 mod program;
 mod reporter;
-mod wants;
+mod holder_requests;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -47,7 +47,7 @@ use tokio::task::JoinSet;
 pub use error::FetchError;
 pub(crate) use program::ProgramFetch;
 use reporter::BlobReporter;
-use wants::Wants;
+use holder_requests::Wants;
 
 use crate::direct::DirectLinks;
 

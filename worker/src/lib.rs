@@ -18,7 +18,7 @@ mod disk;
 pub mod fetch;
 pub mod helper;
 mod idle;
-mod outlet;
+mod output_forwarder;
 pub mod platform;
 pub mod pool;
 mod programs;

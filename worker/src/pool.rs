@@ -49,7 +49,7 @@ use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
-use crate::outlet::Outlet;
+use crate::output_forwarder::Outlet;
 use crate::trees::Trees;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
 use handle::ExecutorHandle;

@@ -3,7 +3,7 @@
 //! Each missing program has a task, its [`download`]. The worker's loop carries the messages between those tasks and the leader.
 
 mod download;
-mod reach;
+mod reachability;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,8 +19,8 @@ use tokio::task::JoinSet;
 use crate::fetch::Fetcher;
 use download::Download;
 pub(crate) use download::Heard;
-pub(crate) use reach::Holders;
-use reach::Reach;
+pub(crate) use reachability::Holders;
+use reachability::Reach;
 
 /// The programs of a worker.
 #[derive(Debug)]

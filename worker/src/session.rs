@@ -15,7 +15,7 @@ use allhands_common::chain::chain;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::Event;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::net::roster::{Roster, Turnover};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};

@@ -16,7 +16,7 @@ use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent}
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS, WORKER_RESULTS_MAX};
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::{DiskFault, Measurement, Paths};
+use allhands_common::wire::measurement::{DiskFault, Measurement, Paths};
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
@@ -30,7 +30,7 @@ use crate::direct::DirectLinks;
 use crate::disk;
 use crate::fetch::Plane;
 use crate::idle::{Idle, Tie, Wish};
-use crate::outlet::Outlet;
+use crate::output_forwarder::Outlet;
 use crate::pool::meter::Meter;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};

@@ -31,7 +31,7 @@ use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, copy_variable, error_variable, libraries_variable,
     root_variable,
 };
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;

@@ -15,7 +15,7 @@
 //! [`wants`] says what must be at which path, and [`layout`] puts it there.
 
 mod layout;
-mod wants;
+mod requirements;
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -29,7 +29,7 @@ use allhands_common::options::environment::{
     WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::scratch::Directory;
@@ -38,7 +38,7 @@ use allhands_store::tree::{Style, is_of_system, within};
 
 use crate::trees::{Copied, Provided, blocking};
 use layout::Layout;
-use wants::{Want, Wants};
+use requirements::{Want, Wants};
 
 /// A workspace. The default has no directory: its executor uses the machine as it is.
 #[derive(Debug, Default)]

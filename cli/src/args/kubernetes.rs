@@ -7,7 +7,7 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::trust::is_name;
 use clap::{Args, Subcommand};
 
-use super::{NAME_VARIABLE, days, resource, voters};
+use super::{NAME_VARIABLE, days, units, voters};
 
 /// The names of pods begin with the release's and the pool's, and must be those of identities.
 const RELEASE_BYTES_MAX: usize = 20;
@@ -77,7 +77,7 @@ pub(crate) struct StartPod {
     #[arg(long, env = NAME_VARIABLE)]
     pub(crate) name: String,
     /// As given to `allhands scale`
-    #[arg(long, value_parser = resource::some_time)]
+    #[arg(long, value_parser = units::some_time)]
     pub(crate) start_timeout: Duration,
 }
 

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use allhands_common::net::place;
+use allhands_common::net::host_port;
 use clap::{Args, Subcommand};
 
-use super::{resource, voters};
+use super::{units, voters};
 
 #[derive(Debug, Args)]
 pub(crate) struct Up {
@@ -24,7 +24,7 @@ pub(crate) struct Up {
     #[arg(long)]
     pub(crate) dedicated: bool,
     /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last time]
-    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
     pub(crate) idle_timeout: Option<Duration>,
     /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp if that is a network mount; under
     /// Slurm TMPDIR]
@@ -69,7 +69,7 @@ impl FromStr for Destination {
         if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
             return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
-        if address.is_some_and(|address| place::check(&format!("{address}:1")).is_err()) {
+        if address.is_some_and(|address| host_port::check(&format!("{address}:1")).is_err()) {
             return Err(
                 "expected a host name or IP address without a port after `=`, as in 10.0.0.1 or [fd00::1]",
             );

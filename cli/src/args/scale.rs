@@ -5,7 +5,7 @@ use std::time::Duration;
 use allhands_common::trust::is_name;
 use clap::Args;
 
-use super::{Query, Resource, Spot, resource};
+use super::{Query, Resource, Spot, units};
 
 /// The longest name of a pool. Its workers' names are nine bytes longer, and must be those of identities.
 const POOL_BYTES_MAX: usize = 50;
@@ -22,14 +22,14 @@ pub(crate) struct Scale {
     #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
     pub(crate) pool: String,
     /// A worker exits after this long without a task
-    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = resource::some_time)]
+    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = units::some_time)]
     pub(crate) idle_timeout: Duration,
     /// Each worker's time limit; it stops taking tasks shortly before [default: the limit of its Slurm job]
-    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
     pub(crate) wall_time: Option<Duration>,
     /// How long to wait for a new worker to join, including its time in a batch queue [default: 1h; with --cloud
     /// 10min]
-    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
     start_timeout: Option<Duration>,
     /// How many tasks each worker runs at once [default: its number of cores; to learn that number, the pool starts with a single
     /// worker]

@@ -10,7 +10,7 @@ use allhands_common::role::Role;
 use allhands_common::trust::{JOINING, is_name};
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Query, addresses, resource};
+use super::{Query, addresses, units};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Token {
@@ -32,7 +32,7 @@ pub(crate) struct CreateToken {
     #[arg(long, value_name = "NAME", value_parser = name, required_if_eq("role", "client"))]
     pub(crate) name: Option<String>,
     /// How long the token is valid, as in `24h`
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = resource::time)]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = units::time)]
     pub(crate) ttl: Duration,
     /// How many times the token can be used, for example by the machines of an autoscaling group
     #[arg(
@@ -56,7 +56,7 @@ pub(crate) struct JoinScript {
     #[arg(long, value_name = "N", default_value = "1000", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) uses: u32,
     /// How long machines may join with the script, as in `30d`
-    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::time)]
     pub(crate) ttl: Duration,
     /// The URL of the release archive (built by `just dist`), for machines whose image lacks allhands
     #[arg(long, value_name = "URL")]

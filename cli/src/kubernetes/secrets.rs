@@ -17,7 +17,7 @@ use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::issuing::TOKEN_FILE;
 use allhands_common::net::join::JoinToken;
-use allhands_common::net::place::{ADDRESSES_FILE, ADMIN};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN};
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};

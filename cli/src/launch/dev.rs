@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Builder;
@@ -78,7 +78,7 @@ async fn serve(
 async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
     let identity = Identity::load(&dev_dir.dir().join(ADMIN))
         .context("cannot load the identity (certificate and key)")?;
-    let coordinators = place::resolve(&dev_dir.addresses().join(","))?;
+    let coordinators = host_port::resolve(&dev_dir.addresses().join(","))?;
     let operator = Operator::new(identity, coordinators, READY_DEADLINE)?;
     let names: BTreeSet<String> = dev_dir.worker_names().collect();
     let leader = tokio::select! {

@@ -17,7 +17,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN};
 use allhands_common::wire::admin::AdminRequest;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
@@ -112,7 +112,7 @@ fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
 /// Asks the coordinators as the identity `name`.
 fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
     let identity = Identity::load(&dir.join(STATE).join(name))?;
-    Ok(Operator::new(identity, place::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
+    Ok(Operator::new(identity, host_port::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
 }
 
 /// The address to listen on, for a host that is reached at `address`.

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 
 use allhands_history::Run;
-use allhands_history::words::count;
+use allhands_history::formatting::count;
 use serde::Serialize;
 
 use crate::output::{hanging, printable};

@@ -9,7 +9,7 @@ use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{Counts, Details, Excerpt, Summary};
 use allhands_common::wire::report::Exit;
 use allhands_history::progress::exit_text;
-use allhands_history::words::duration;
+use allhands_history::formatting::duration;
 use allhands_history::{Run, trace};
 use anyhow::Context as _;
 use serde::Serialize;

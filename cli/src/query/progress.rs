@@ -8,7 +8,7 @@ use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::now_ms;
 use allhands_history::progress::left_us;
-use allhands_history::words::duration;
+use allhands_history::formatting::duration;
 use serde::Serialize;
 
 use super::source::Source;

@@ -1,6 +1,6 @@
 //! The source of information about jobs: a cluster or, if none is named, the local history of programs that ran without one.
 
-use allhands_common::net::place::history_directory;
+use allhands_common::net::host_port::history_directory;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_history::programs::Programs;
 use anyhow::{Context as _, ensure};

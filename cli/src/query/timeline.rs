@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 use allhands_common::wire::admin::BatchPrefix;
 use allhands_common::wire::history::Span;
 use allhands_history::phase::{Bar, Phase, bars};
-use allhands_history::words::duration;
+use allhands_history::formatting::duration;
 use allhands_history::{Run, State};
 
 use super::record::{Record, waits};

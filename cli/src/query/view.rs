@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId, WorkerId};
 use allhands_common::wire::admin::{self, OwnView, WorkerDetails};
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 use serde::Serialize;
 
 use super::history::FinishedJobsView;

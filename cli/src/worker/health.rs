@@ -10,7 +10,7 @@ use axum::routing::get;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::service::worker_status;
+use crate::systemd::worker_status;
 
 /// Starts serving. `ask` leads to the worker's loop.
 pub(super) async fn start(

@@ -6,7 +6,7 @@ use allhands_agent::AgentConfig;
 use allhands_common::id::{BlobId, BootId, ClusterId, WorkerId};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::{local, place};
+use allhands_common::net::{local, host_port};
 use allhands_common::resources::Resources;
 use allhands_store::blobs::Store;
 use allhands_worker::blobs::Blobs;
@@ -85,7 +85,7 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
         std::fs::create_dir_all(own.join(part)).unwrap();
     }
     let places = std::fs::read_to_string(dir.join("cluster")).unwrap();
-    let places = place::resolve(places.trim()).unwrap();
+    let places = host_port::resolve(places.trim()).unwrap();
     let store = Store::open(&own.join("blobs"), identity.own().cluster, QUOTA_BYTES).unwrap();
     local::run(async move {
         let endpoint = Endpoint::bind_bulk(identity.clone(), ([127, 0, 0, 1], 0).into()).unwrap();
@@ -122,7 +122,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
             programs: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
             users: allhands_worker::users::Users::One(None),
-            paths: allhands_common::wire::measured::Paths::Same,
+            paths: allhands_common::wire::measurement::Paths::Same,
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),

@@ -7,7 +7,7 @@ mod support;
 
 mod blobs;
 mod containers;
-mod crowd;
+mod many_workers;
 mod daemons;
 mod dev;
 mod init;

@@ -8,7 +8,7 @@
 
 mod attribute;
 mod digest;
-mod enter;
+mod entry_point;
 mod signature;
 mod task;
 mod units;
@@ -137,7 +137,7 @@ pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// Works above and below `#[tokio::main]`. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
-    entered(enter::main, attribute.into(), item.into())
+    entered(entry_point::main, attribute.into(), item.into())
 }
 
 /// Replaces `#[test]` for tests that use allhands. Workers run the tasks in copies of the test
@@ -149,7 +149,7 @@ pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// `#[tokio::main(flavor = "current_thread")]` below it. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn test(attribute: TokenStream, item: TokenStream) -> TokenStream {
-    entered(enter::test, attribute.into(), item.into())
+    entered(entry_point::test, attribute.into(), item.into())
 }
 
 fn entered(

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::id::{BatchId, JobId, RequestId};
 use allhands_common::limit::READING_MAX;
 use allhands_common::program::ProgramId;

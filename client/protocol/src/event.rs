@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheResponse, CacheRequest};
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::{Awaited, Dependency, Given};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;

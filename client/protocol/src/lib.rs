@@ -15,7 +15,7 @@
 extern crate alloc;
 
 mod acknowledge;
-mod again;
+mod resubmission;
 mod attachment;
 mod awaits;
 mod batch;
@@ -23,21 +23,21 @@ mod cache;
 mod cancels;
 mod direct;
 mod event;
-mod keeps;
-mod names;
+mod pins;
+mod batch_ids;
 mod no_workers;
 mod offers;
 mod persist;
 mod receive;
 mod resident;
 mod send;
-mod wants;
+mod blob_requests;
 
-pub use again::Again;
+pub use resubmission::Again;
 pub use attachment::{AttachedJob, Purpose};
 pub use direct::{WorkerEvent, WorkerLink};
 pub use event::{Action, Event, Peer};
-pub use names::Names;
+pub use batch_ids::Names;
 
 use self::resident::Residents;
 
@@ -49,7 +49,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::caching::CacheRequest;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{
     BatchId, BlobId, ClusterId, CoordinatorId, JobId, RequestId, SessionId, Term,
@@ -69,7 +69,7 @@ use awaits::Awaits;
 use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
 use cancels::PendingCancel;
 use direct::Direct;
-use keeps::Keeps;
+use pins::Keeps;
 use no_workers::NoWorkers;
 use send::{SendQueue, Turn};
 

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::wire::client::{Appended, FromClient, ToClient};

@@ -4,7 +4,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::limit::{SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};

@@ -4,11 +4,11 @@
 mod attaching;
 mod cancels;
 mod direct;
-mod keeps;
-mod kept;
+mod pins;
+mod kept_batches;
 mod model;
 mod needs;
-mod wants;
+mod blob_requests;
 
 use alloc::vec;
 use alloc::vec::Vec;

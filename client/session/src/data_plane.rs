@@ -20,7 +20,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;

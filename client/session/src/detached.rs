@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::promise::{Outcome, Settled, error_text_of};
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;

@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::EmbeddedConfig;
-use crate::data::LocalWorker;
+use crate::blobs::LocalWorker;
 use crate::link::ClientChannel;
 use crate::program::SCRIPT;
 use history::History;

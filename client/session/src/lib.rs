@@ -9,9 +9,9 @@
 //! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
 mod append;
-mod asking;
+mod cache_requests;
 pub mod caller;
-pub mod data;
+pub mod blobs;
 pub mod data_plane;
 mod deliveries;
 pub mod detached;
@@ -59,9 +59,9 @@ use allhands_server::cache::{Found, Lookup};
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_protocol::{Event, Purpose, WorkerLink};
-use asking::Asking;
+use cache_requests::Asking;
 use data_plane::DialOrder;
 use detached::DetachedJobs;
 use direct::DirectEvent;

@@ -10,7 +10,7 @@ use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
 use allhands_calls::outputs::Receiver;
 use allhands_common::blob::BlobRef;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::Given;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};

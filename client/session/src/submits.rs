@@ -11,8 +11,8 @@
 //! `open` decides which batch a call joins.
 
 mod batch;
-mod foreign;
-mod open;
+mod requested;
+mod open_batches;
 mod resident;
 mod unobserved;
 
@@ -25,7 +25,7 @@ use allhands_calls::outbox::Called;
 use allhands_calls::promise::{Beginning, Promise, Settled};
 use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobId;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
@@ -44,8 +44,8 @@ use super::Session;
 use crate::notice::notice;
 
 pub(super) use batch::string_of;
-use foreign::Foreign;
-use open::OpenBatch;
+use requested::Foreign;
+use open_batches::OpenBatch;
 
 /// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
 const AHEAD_CALLS_MAX: usize = 1 << 17;

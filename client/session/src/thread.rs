@@ -10,7 +10,7 @@ use allhands_common::net::channel::Channel;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 
 pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
@@ -22,7 +22,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use super::data_plane::DataPlane;
 use super::program::{Executable, JOB_NAME, SCRIPT, program_name};
 use super::{Beginning, EmbeddedConfig, Session, link, run};
-use crate::data::Data;
+use crate::blobs::Data;
 use crate::notice::notice;
 
 /// How long a call waits for a leader before it fails. This is longer than any failover, but short enough for a waiting user.
@@ -316,7 +316,7 @@ async fn beside(
 pub fn start_beside<F: Future<Output = ()> + 'static>(
     coordinator: impl FnOnce(Channel<ToClient, FromClient>) -> F + Send + 'static,
 ) -> Running {
-    use super::data::NoWorker;
+    use super::blobs::NoWorker;
 
     let session = Arc::new(Session::default());
     let (alive, ended) = mpsc::sync_channel(1);

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use allhands_calls::error::Error as ClusterError;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::CACHE_BYTES_DEFAULT;
-use allhands_common::net::place::cache_directory;
+use allhands_common::net::host_port::cache_directory;
 use allhands_os::machine;
 use allhands_session::EmbeddedConfig;
 use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{Absence, Source, random_id, start};
 
 use super::Cluster;
-use crate::entered;
+use crate::init_check;
 use crate::error::Result;
 
 /// Options for an embedded cluster. [`start`](Self::start) starts it.
@@ -56,7 +56,7 @@ impl EmbeddedBuilder {
     /// # Errors
     /// The cluster cannot be started, or `init()` was not called.
     pub fn start(self) -> Result<Cluster> {
-        let arguments = entered::check()?;
+        let arguments = init_check::check()?;
         let slots = self.slots.unwrap_or_else(machine::cores);
         let cluster = ClusterId(random_id().map_err(ClusterError::thread)?);
         let config = EmbeddedConfig {

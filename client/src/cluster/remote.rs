@@ -11,7 +11,7 @@ use allhands_session::thread::LEADER_TIMEOUT;
 use allhands_session::thread::{Absence, JobSpec, Source, start};
 
 use super::{CONNECT_TIMEOUT, Cluster, resolve};
-use crate::entered;
+use crate::init_check;
 use crate::error::{Error, ErrorKind, Result};
 
 /// Options for a session with a real cluster. [`connect`](Self::connect) opens the session.
@@ -47,7 +47,7 @@ impl RemoteBuilder {
     /// # Errors
     /// As for [`Cluster::connect`].
     pub fn connect(self) -> Result<Cluster> {
-        entered::check()?;
+        init_check::check()?;
         let identity = Identity::load(&self.identity);
         let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::of(one, notice).is_empty());
         let places = resolve(&self.addresses, has_gateways)?;

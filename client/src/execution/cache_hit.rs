@@ -14,7 +14,7 @@ use allhands_common::segment::DONE;
 use serde::de::DeserializeOwned;
 
 use super::Untyped;
-use super::home::ClusterRef;
+use super::delivery::ClusterRef;
 use super::send::send;
 use crate::cluster::Cluster;
 use crate::function::call::Call;

@@ -10,12 +10,12 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use allhands_calls::promise::Promise;
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_common::execution::{Filling, Need};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::layers::{self, Layers};
+use super::type_probe::{self, Layers};
 use super::{Execution, Untyped, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
@@ -122,7 +122,7 @@ fn put<'a, C: Conversion>(
     need: Need,
 ) -> Result<(), EncodeError> {
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
-    match layers::of::<C::Reads>() {
+    match type_probe::of::<C::Reads>() {
         Layers::Value => {}
         // The parameter wants the inner execution. Pass a handle that follows the outer one, without waiting.
         Layers::Execution => {
@@ -147,7 +147,7 @@ fn put<'a, C: Conversion>(
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
     let of = promises.map(|promise| {
-        named::add(promise, need, place);
+        referenced::add(promise, need, place);
         promise.of().task
     });
     let of = of.collect();

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::referenced::NamedExecution;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Filling, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};

@@ -9,7 +9,7 @@ use allhands_executor::tasks::Awaiting;
 use serde::de::DeserializeOwned;
 
 use super::outcome::{kind_of_task, missing};
-use super::{Execution, home};
+use super::{Execution, delivery};
 use crate::error::TaskError;
 
 /// The future of an [`Execution`]'s result. Dropping it does not cancel the execution.
@@ -36,7 +36,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
         if missing(of.untyped.promise()).is_some() {
-            match home::is_polled() {
+            match delivery::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
                 Err(error) => return Poll::Ready(Err(of.untyped.error_of(kind_of_task(error)))),
@@ -51,7 +51,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
             *awaiting = None;
             return self.poll(context);
         } else if awaiting.is_none() {
-            *awaiting = home::awaiting([of.untyped.promise()].into_iter());
+            *awaiting = delivery::awaiting([of.untyped.promise()].into_iter());
         }
         result.map_or(Poll::Pending, Poll::Ready)
     }

@@ -4,14 +4,14 @@ use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_calls::promise::{Beginning, Promise};
 use allhands_common::execution::Awaited;
 use allhands_common::id::ClusterId;
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::home::{self, ClusterRef};
+use super::delivery::{self, ClusterRef};
 use super::{Execution, Untyped};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
@@ -27,7 +27,7 @@ impl Serialize for Bytes<'_> {
 impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let promise = self.untyped.to_pass_on();
-        named::note(promise);
+        referenced::note(promise);
         serializer.serialize_newtype_struct(NAME, &Bytes(&write(promise.of(), promise.cluster())))
     }
 }
@@ -92,7 +92,7 @@ pub(super) fn reading<R>(
     keep_alive: &ClusterRef,
     read: impl FnOnce() -> R,
 ) -> R {
-    if !named::is_needed() {
+    if !referenced::is_needed() {
         return read();
     }
     let origin = Origin { promise: Arc::clone(promise), keep_alive: keep_alive.clone() };
@@ -111,7 +111,7 @@ impl Drop for RestoreOrigin {
 
 /// Finds or creates the promise for a decoded handle.
 fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
-    named::begin();
+    referenced::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
     // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
     let near = |origin: &Origin| {
@@ -121,7 +121,7 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
     let (home, keep_alive, origin) = match origin.filter(near) {
         Some(Origin { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
         None => {
-            let (home, keep_alive) = home::of_read(cluster);
+            let (home, keep_alive) = delivery::of_read(cluster);
             (home, keep_alive, None)
         }
     };

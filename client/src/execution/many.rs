@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::once::Waiter;
+use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{Promise, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_MAX;
@@ -15,7 +15,7 @@ use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
 use super::outcome::{block, kind_of_task, open};
-use super::{Execution, home};
+use super::{Execution, delivery};
 use crate::cluster::Cluster;
 use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
 use crate::function::delayed::Delayed;
@@ -350,10 +350,10 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         if let Some(next) = self.poll(context.waker()) {
             return Poll::Ready(next);
         }
-        match home::is_polled() {
+        match delivery::is_polled() {
             Ok(true) => {
                 if self.awaiting.is_none() {
-                    self.awaiting = home::awaiting(self.of.iter().map(|one| one.untyped.promise()));
+                    self.awaiting = delivery::awaiting(self.of.iter().map(|one| one.untyped.promise()));
                 }
                 Poll::Pending
             }

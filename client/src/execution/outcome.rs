@@ -9,7 +9,7 @@ use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{FetchedValue, Outcome, Promise, Reference, Returned, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::resident::Resident;
@@ -21,8 +21,8 @@ use allhands_store::map::Map;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::home;
-use super::{Execution, Untyped, handle, layers};
+use super::delivery;
+use super::{Execution, Untyped, handle, type_probe};
 use crate::error::{TaskError, TaskErrorKind, error_of_end};
 use crate::function::entry::{self, Entry};
 use crate::payload::released::shape::{self, Shape};
@@ -71,7 +71,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
         Settled::Outcome(outcome) => outcome,
         Settled::Ended(end) => return Some(Err(kind_of(end))),
         Settled::Homeless => {
-            let error = home::homeless(promise.cluster());
+            let error = delivery::homeless(promise.cluster());
             return Some(Err(TaskErrorKind::Cluster(Arc::new(error))));
         }
     };
@@ -131,7 +131,7 @@ pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
         | TaskCallError::UnknownTask
         | TaskCallError::Ended
         | TaskCallError::TooManyCalls
-        | TaskCallError::NoThread => TaskErrorKind::Cluster(Arc::new(home::not_here(error))),
+        | TaskCallError::NoThread => TaskErrorKind::Cluster(Arc::new(delivery::not_here(error))),
     }
 }
 
@@ -162,7 +162,7 @@ pub(super) fn block<T>(
             if let Some(value) = poll(waker) {
                 return Ok(Some(value));
             }
-            if !home::park(signal, &mut open, deadline)? {
+            if !delivery::park(signal, &mut open, deadline)? {
                 return Ok(poll(waker));
             }
         }
@@ -215,7 +215,7 @@ struct Expected {
 impl Expected {
     fn of<R: DeserializeOwned>() -> Self {
         let name = std::any::type_name::<R>();
-        Self { name, shape: shape::of::<R>, is_result: layers::is_result::<R> }
+        Self { name, shape: shape::of::<R>, is_result: type_probe::is_result::<R> }
     }
 }
 
@@ -428,7 +428,7 @@ mod tests {
         let promise = Promise::new(Beginning {
             of: Awaited { task, follow: true },
             cluster: ClusterId([1; 16]),
-            home: home::nowhere(),
+            home: delivery::nowhere(),
             function: None,
             returns: Some(Returned { name: name.into(), shape }),
             origin: None,

@@ -9,7 +9,7 @@ use allhands_calls::promise::Promise;
 use allhands_calls::submission::{Key, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
-use allhands_os::moment::Moment;
+use allhands_os::env_snapshot::Moment;
 use allhands_protocol::Purpose;
 
 use crate::cluster::Cluster;

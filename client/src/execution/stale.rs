@@ -11,7 +11,7 @@ use allhands_common::segment::DONE;
 use allhands_executor as executor;
 
 use super::Untyped;
-use super::home::{self, ClusterRef};
+use super::delivery::{self, ClusterRef};
 use super::outcome::Read;
 use super::send::send;
 use crate::cluster::Cluster;
@@ -106,7 +106,7 @@ impl Untyped {
         let promise = Promise::new(Beginning {
             of: self.first.of(),
             cluster: self.first.cluster(),
-            home: home::nowhere(),
+            home: delivery::nowhere(),
             function: self.first.function(),
             returns: None,
             origin: None,

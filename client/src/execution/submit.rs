@@ -5,7 +5,7 @@ use std::sync::Arc;
 use allhands_executor as executor;
 use serde::de::DeserializeOwned;
 
-use super::home::ClusterRef;
+use super::delivery::ClusterRef;
 use super::send::{fail, send};
 use super::stale::Recheck;
 use super::{Execution, Untyped, cache_hit};
@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::error::{Reason, Result, unknown};
 use crate::function::call::{Call, inherited_given};
 use crate::function::delayed::Delayed;
-use crate::named;
+use crate::env_settings;
 use crate::payload::Codec;
 
 impl<R: DeserializeOwned> Delayed<R> {
@@ -109,7 +109,7 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
     }
     let own = call.take_cluster();
     let on = on.or(own.as_ref());
-    let named = named::by_variables();
+    let named = env_settings::by_variables();
     if !named.is_empty() && call.patch().is_none_or(|patch| patch.base.is_none()) {
         let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
         let base = named.for_single_call(&cluster, call.arguments.key().is_some())?;

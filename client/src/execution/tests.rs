@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_common::execution::Need;
 use allhands_common::id::{BatchId, ClusterId};
 
-use super::home;
+use super::delivery;
 use super::*;
 use crate::error::TaskErrorKind;
 use crate::parallel::tests::fake::{Manner, cluster, watched};
@@ -18,7 +18,7 @@ pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
     Execution::of(Untyped::of_promise(&Promise::new(Beginning {
         of: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
-        home: home::nowhere(),
+        home: delivery::nowhere(),
         function: None,
         returns: None,
         origin: None,
@@ -304,7 +304,7 @@ fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
         origin = Some(Promise::new(Beginning {
             of,
             cluster: ClusterId::default(),
-            home: home::nowhere(),
+            home: delivery::nowhere(),
             function: None,
             returns: None,
             origin,

@@ -6,10 +6,10 @@ use std::task::Waker;
 use std::time::Instant;
 
 use allhands_calls::promise::Promise;
-use allhands_calls::promise::once::Waiter;
+use allhands_calls::promise::wait_cell::Waiter;
 
 use super::outcome::block;
-use super::{Execution, home};
+use super::{Execution, delivery};
 use crate::error::Result;
 
 /// A set of executions, each with a number. Any thread may change the set, but only one may wait at a time.
@@ -64,7 +64,7 @@ impl Watch {
             state.waker = state.ended.is_empty().then(|| waker.clone());
             Some(std::mem::take(&mut state.ended)).filter(|ended| !ended.is_empty())
         };
-        block(open, deadline, ended).map_err(home::not_here)
+        block(open, deadline, ended).map_err(delivery::not_here)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -18,7 +18,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use allhands_calls::arrays::handles;
-use allhands_calls::promise::named::{self, NamedExecution};
+use allhands_calls::promise::referenced::{self, NamedExecution};
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
@@ -103,7 +103,7 @@ impl Call {
 
     /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were stored for this call.
     pub(crate) fn put_handles(&mut self, put: Put<'_>, stored_bytes: usize) {
-        let (written, needs) = named::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
+        let (written, needs) = referenced::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
         self.refer_to(handles::take(), needs);
         self.extra.get_or_insert_default().stored_bytes = stored_bytes;
         written.unwrap_or_else(|error| self.refuse(&error));
@@ -122,7 +122,7 @@ impl Call {
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
         is_given: bool,
     ) {
-        let ((), needs) = named::gather(|| match state_of(self.entry).cached() {
+        let ((), needs) = referenced::gather(|| match state_of(self.entry).cached() {
             Some(cached) => self.write_with_key(cached, &put, is_given),
             None => {
                 if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
@@ -145,7 +145,7 @@ impl Call {
         if let Err(error) = put(&mut writer) {
             return self.refuse(&error);
         }
-        if let Err(error) = key::write(self.entry, cached, named::places(), put, arguments) {
+        if let Err(error) = key::write(self.entry, cached, referenced::places(), put, arguments) {
             self.extra.get_or_insert_default().error = Some(error);
         }
     }
@@ -165,9 +165,9 @@ impl Call {
         extra.validation = memory.validation.clone();
         let Some(cached) = &memory.cached else { return };
         if extra.error.is_none() {
-            let named = named::places_of(&extra.needs);
+            let named = referenced::places_of(&extra.needs);
             let write = || key::write(self.entry, cached, named, put, &mut self.arguments);
-            extra.error = named::gather(write).0.err();
+            extra.error = referenced::gather(write).0.err();
         }
         extra.patch.cached = Some(Arc::clone(cached));
     }

@@ -12,8 +12,8 @@
 //! re-creating a function of size zero.
 #![expect(unsafe_code, reason = "reads the program's own records; see each block")]
 
-pub(crate) mod listed;
-mod own;
+pub(crate) mod extension;
+mod builtin;
 mod result;
 
 use std::any::{Any, TypeId, type_name};
@@ -29,14 +29,14 @@ use allhands_executor::program::{Begin, Callable};
 use thiserror::Error;
 
 use crate::error::NotInExecutable;
-use crate::function::judge::{self, Judge, RetryWhen};
+use crate::function::predicate::{self, Judge, RetryWhen};
 use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Codec, Echo, stand_ins_text};
 
 pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
 
-pub(crate) use own::{of_recurrence, of_return};
+pub(crate) use builtin::{of_recurrence, of_return};
 pub(crate) use result::{ResultType, write as write_result};
 
 /// Limit on the name of a result type. Names of generic types can have any length, and are stored in the log.
@@ -128,7 +128,7 @@ impl Entry {
 
     /// The codec of its calls.
     pub(crate) fn codec(&self) -> Codec {
-        if listed::name(self).is_some() { Codec::Bincode } else { Codec::Described }
+        if extension::name(self).is_some() { Codec::Bincode } else { Codec::Described }
     }
 
     /// The function's name between processes that run this program.
@@ -137,7 +137,7 @@ impl Entry {
     ///
     /// The function does not lie in the executable (a plugin, an extension module, a notebook cell).
     pub fn name(&'static self) -> Result<FunctionName, NotInExecutable> {
-        if let Some(name) = listed::name(self) {
+        if let Some(name) = extension::name(self) {
             return Ok(name);
         }
         let refused = || NotInExecutable { function: self.type_name() };
@@ -155,7 +155,7 @@ impl Entry {
     ///
     /// The name is not that of a record of this program.
     pub fn resolve(name: FunctionName) -> Result<&'static Self, UnknownFunction> {
-        listed::find(name).or_else(|| Self::find(name)).ok_or(UnknownFunction { name })
+        extension::find(name).or_else(|| Self::find(name)).ok_or(UnknownFunction { name })
     }
 
     fn find(name: FunctionName) -> Option<&'static Self> {
@@ -424,7 +424,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         // It is inhabited: the only way to this code, `judge_of`, was given a value. It is
         // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
-        let should_retry = judge::judged(strings).and_then(|judged| predicate.judge(codec, judged));
+        let should_retry = predicate::judged(strings).and_then(|judged| predicate.judge(codec, judged));
         match should_retry {
             // A failure that cannot be decoded is retried.
             Some(true) | None => CallStatus::Done,

@@ -11,7 +11,7 @@ use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
 use allhands_executor as executor;
-use allhands_session::data::Data;
+use allhands_session::blobs::Data;
 
 use super::Options;
 use super::run::Run;

@@ -67,7 +67,7 @@ impl<M: OnError> Parallel<M> {
         X: IntoArgs<A>,
     {
         let mut canonical = Arguments::for_key(0);
-        let keyed = allhands_calls::promise::named::gather(|| {
+        let keyed = allhands_calls::promise::referenced::gather(|| {
             arguments.put_all(&mut ArgWriter::new(&mut canonical)).map_err(|why| why.to_string())
         });
         let made = Initializer::of(call(f, arguments).call, keyed.0.map(|()| canonical));

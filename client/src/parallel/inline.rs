@@ -11,13 +11,13 @@ use allhands_calls::arrays::task;
 use allhands_calls::context;
 use allhands_calls::inbox::Wanted;
 use allhands_calls::outcomes::Outcomes;
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_common::failure::Cause;
 use allhands_common::id::BatchId;
 use allhands_common::limit::SEGMENT_BYTES_TARGET;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, ERROR, FAILED, Segment, SegmentBuilder};
-use allhands_executor::{judge, panics};
+use allhands_executor::{predicates, panics};
 use bytes::Bytes;
 
 use super::Options;
@@ -160,7 +160,7 @@ impl Inline {
         status: &Result<CallStatus, Cause>,
     ) -> bool {
         let when = policy.retry_when.and_then(|name| Entry::resolve(name).ok());
-        when.is_none_or(|when| !judge::is_for_good(when.call(), call.codec(), status, &self.out))
+        when.is_none_or(|when| !predicates::is_for_good(when.call(), call.codec(), status, &self.out))
     }
 
     fn call(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
@@ -174,7 +174,7 @@ impl Inline {
         let run = call.entry.call();
         drop(handles::take());
         // Ignore the executions that the result names: the result does not leave this process.
-        let (status, _) = named::gather(|| {
+        let (status, _) = referenced::gather(|| {
             task::run(
                 Vec::new(),
                 || {
@@ -195,7 +195,7 @@ impl Inline {
         self.named = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
-            Some(recurs) => judge::value_of(recurs.call(), call.codec(), status??, &mut self.out),
+            Some(recurs) => predicates::value_of(recurs.call(), call.codec(), status??, &mut self.out),
             None => status?,
         }
     }

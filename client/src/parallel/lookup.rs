@@ -10,7 +10,7 @@ use std::{iter, thread};
 
 use allhands_calls::inbox::Wanted;
 
-use super::earlier::Keyed;
+use super::previous_results::Keyed;
 use super::run::{Added, Run, check_in_parallel};
 use crate::error::Reason;
 use crate::function::call::{Call, validate};

@@ -18,7 +18,7 @@ use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
 use crate::function::call::{CallOptions, CallResources, Given, check_group, millis};
-use crate::named;
+use crate::env_settings;
 use crate::progress::{Callback, Display, Progress};
 
 /// How many tasks an executor gets at a time.
@@ -95,7 +95,7 @@ impl Options {
 
     /// Options with what the shell has named.
     fn named(call_options: CallOptions) -> Self {
-        let named = named::by_variables();
+        let named = env_settings::by_variables();
         let (env, outputs) = (named.env.clone(), named.outputs.clone());
         Self { env, files: named.existing_files(), outputs, ..Self::of(call_options) }
     }
@@ -114,7 +114,7 @@ impl Options {
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane()) {
-            named::name_files(&self.files, &self.outputs, &mut options)?;
+            env_settings::name_files(&self.files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {

@@ -5,7 +5,7 @@ use allhands_calls::arrays::mapping::lend_string;
 use allhands_calls::inbox::{Arrived, PendingSegment};
 use allhands_calls::promise::error_text_of;
 use allhands_common::codec;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{

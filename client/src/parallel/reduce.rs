@@ -5,7 +5,7 @@
 //! `tree` decides on the rounds, `flow` runs the calls of one level, and a `piece` is a result or its handle.
 //! `merged` has the calls that cannot go by range.
 
-mod flow;
+mod level_run;
 mod merged;
 mod piece;
 mod tree;

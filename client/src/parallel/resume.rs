@@ -16,7 +16,7 @@ use allhands_session::data_plane::trees::digest_files;
 use allhands_session::program;
 
 use super::Options;
-use super::earlier::{Earlier, plain_name};
+use super::previous_results::{Earlier, plain_name};
 use crate::cluster::Cluster;
 use crate::error::Reason;
 use crate::function::call::Call;

@@ -13,14 +13,14 @@ use allhands_calls::inbox::{Arrived, Inbox, Rules};
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
-use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::referenced::NamedExecution;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
 use allhands_common::id::WorkerId;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
-use allhands_session::data::Data;
+use allhands_session::blobs::Data;
 use allhands_session::plan;
 use bytes::Bytes;
 

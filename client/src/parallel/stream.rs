@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::inbox::Arrived;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use allhands_calls::arrays::handles;
 use allhands_calls::inbox::{Arrived, Wanted};
 use allhands_common::caching::CacheKey;
-use allhands_session::data::Data;
+use allhands_session::blobs::Data;
 use serde::Serialize;
 
 use super::gather::WINDOW_BYTES;

@@ -8,16 +8,16 @@ use std::mem::needs_drop;
 use std::sync::Arc;
 
 use allhands_calls::arrays::handles;
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_common::caching::CacheKey;
 use allhands_common::execution::{Filling, StandIn};
 use allhands_common::segment::ARITY_MAX;
-use allhands_os::room::room_for;
+use allhands_os::buffer::room_for;
 use serde::Serialize;
 
 use super::Arg;
 use super::described::rows::{self, Row};
-use super::once::{self, Once};
+use super::arc_cache::{self, Once};
 use super::{Codec, Encode, EncodeError, canonical, encoder, locks};
 
 /// The most arguments that a function may have.
@@ -126,7 +126,7 @@ fn encode_in_scratch(
     let mut scratch = SCRATCH.take();
     scratch.clear();
     make_room(&mut scratch, size);
-    handles::during(|| named::during(place, || locks::sending(|| encode(codec, &mut scratch))))?;
+    handles::during(|| referenced::during(place, || locks::sending(|| encode(codec, &mut scratch))))?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;
@@ -373,7 +373,7 @@ impl<'a> ArgWriter<'a> {
         type_name: &'static str,
     ) -> Result<(), EncodeError> {
         if size_of_val(value) <= size_of::<Arc<str>>()
-            && let Some(once) = once::write(self.arguments.codec, value, encode)?
+            && let Some(once) = arc_cache::write(self.arguments.codec, value, encode)?
         {
             return self.put_once(once, encode);
         }

@@ -24,7 +24,7 @@ mod names;
 mod parse;
 mod positional;
 mod read;
-mod reading;
+mod fallback;
 pub(super) mod rows;
 mod transcode;
 mod write;
@@ -32,7 +32,7 @@ mod write;
 pub(super) use compare::is_same;
 pub(super) use depth::with_stack;
 pub(super) use positional::decode as decode_bincode;
-pub(crate) use reading::{Echo, decode, echo, give_up, has_more_than_its_compact_form, note_echo};
+pub(crate) use fallback::{Echo, decode, echo, give_up, has_more_than_its_compact_form, note_echo};
 pub(super) use write::encode;
 
 /// A tag. Beyond a byte there are layouts with high numbers, and what the reader makes up.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
-use allhands_session::data::Data;
+use allhands_session::blobs::Data;
 use allhands_session::notice::notice;
 
 use crate::error::Result;

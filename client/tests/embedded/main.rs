@@ -9,7 +9,7 @@ mod builds;
 mod cache;
 mod caller;
 mod ending;
-mod equals;
+mod equal_calls;
 mod executions;
 mod first_contact;
 mod graphs;

@@ -14,7 +14,7 @@ use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::policy::BatchSpec;
 
 use super::inbox::{Inbox, Mail, Wanted};

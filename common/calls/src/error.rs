@@ -11,7 +11,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BlobId, ClusterId, JobId, TaskId};
 use allhands_common::wire::client::Placement;

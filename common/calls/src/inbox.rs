@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, is_value};
 use bytes::Bytes;

@@ -21,7 +21,7 @@ use super::writer::{Cut, Writer};
 use crate::arrays::handles;
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::{KeepAlive, KeepAlives};
-use crate::promise::named::NamedExecution;
+use crate::promise::referenced::NamedExecution;
 
 /// A batch, shared by its caller and the session.
 #[derive(Debug)]

@@ -5,7 +5,7 @@
 //! that was made after the file had arrived may replace it.
 
 pub mod archive;
-mod place;
+mod destination;
 #[cfg(test)]
 mod tests;
 
@@ -20,13 +20,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::names::Names;
+use allhands_common::result_refs::Names;
 use allhands_common::outputs::{Contents, Entry, Outputs};
 use allhands_common::segment::{Segment, SegmentError};
 
 use crate::arrays::mapping::Mapping;
 use crate::outcomes::rewritten;
-use place::Place;
+use destination::Place;
 
 /// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
 const ORIGINALS_MAX: usize = 256;

@@ -4,8 +4,8 @@
 //! task share a promise, or have promises that share one request. Dropping the last handle drops the promise and notifies its
 //! home.
 
-pub mod named;
-pub mod once;
+pub mod referenced;
+pub mod wait_cell;
 pub mod signal;
 
 use std::any::Any;
@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_common::resident::Resident;
@@ -23,7 +23,7 @@ use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
-use self::once::{Once, Waiter};
+use self::wait_cell::{Once, Waiter};
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
 

@@ -10,7 +10,7 @@ use crate::arrays::handles::NamedArray;
 use crate::keep_alive::KeepAlive;
 use crate::needs::ChunkNeeds;
 use crate::promise::Function;
-use crate::promise::named::NamedExecution;
+use crate::promise::referenced::NamedExecution;
 use crate::writer::{Cut, DEPENDENCY_BYTES, Writer};
 
 /// A call as it is submitted. It must fit into a segment.

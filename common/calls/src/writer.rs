@@ -10,7 +10,7 @@ use allhands_common::wire::needs::Needs;
 use bytes::Bytes;
 
 use super::needs::{ChunkNeeds, Gathering};
-use crate::promise::named::NamedExecution;
+use crate::promise::referenced::NamedExecution;
 
 /// Most bytes of one dependency in a command of the log.
 pub const DEPENDENCY_BYTES: usize = 26;

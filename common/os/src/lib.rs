@@ -17,7 +17,7 @@
 //!
 //! Only `abort_message`, `buffer`, `c_output`, `cell`, `children`, `futexes`, `interpose`, `journal`, `loaded`, `observe`, `stack`, `variables` and `view` use `unsafe`.
 
-pub mod asleep;
+pub mod blocked;
 pub mod c_output;
 pub mod cell;
 pub mod children;
@@ -34,15 +34,15 @@ pub mod abort_message;
 pub mod loaded;
 pub mod lock;
 pub mod machine;
-pub mod moment;
+pub mod env_snapshot;
 pub mod observe;
 pub mod open_files;
 pub mod own_threads;
-pub mod passing;
+pub mod fd_passing;
 pub mod printer;
 pub mod priority;
 pub mod proc;
-pub mod room;
+pub mod buffer;
 pub mod stack;
 pub mod variables;
 pub mod view;

@@ -12,12 +12,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
-use super::complaint::Complaint;
+use super::log_throttle::Complaint;
 use super::connection::Connection;
 use super::endpoint::{ConnectError, Endpoint, Expected};
 use super::handshake::{OpenError, open_link};
 use super::link::{Link, LinkError, LinkSender};
-use super::place::Place;
+use super::host_port::Place;
 use super::random;
 use crate::bulk::Carries;
 use crate::chain::chain;

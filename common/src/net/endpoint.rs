@@ -22,7 +22,7 @@ use super::connection::Connection;
 use super::identity::Identity;
 use super::join::Joiner;
 use super::peer::PeerIdentityError;
-use super::place::Place;
+use super::host_port::Place;
 use super::transport::{self, Traffic};
 use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};

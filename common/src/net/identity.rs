@@ -25,7 +25,7 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::authority::Validity;
-use super::complaint::Complaint;
+use super::log_throttle::Complaint;
 use super::peer::PeerIdentity;
 use super::revocations::Revocations;
 use super::tls;

@@ -30,7 +30,7 @@ use super::cause::{Cause, CloseCode};
 use super::endpoint::HANDSHAKE_DEADLINE;
 use super::identity::{Identity, IdentityFiles, unix_time};
 use super::issuing::{new_key, request};
-use super::place::Place;
+use super::host_port::Place;
 use super::{authority, random, tls};
 use crate::chain::chain;
 use crate::codec;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::frame::{Message, newest};
 
-mod carrying;
+mod with_bulk;
 mod error;
 mod pace;
 mod reader;

@@ -20,7 +20,7 @@ use super::issuing::{Issuing, request};
 use super::join::JoinRefusal;
 use super::link::Link;
 use super::peer::PeerIdentity;
-use super::place::Place;
+use super::host_port::Place;
 use crate::bulk::{Bulk, Carries};
 use crate::chain::chain;
 use crate::frame::{Kind, Message};

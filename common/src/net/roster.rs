@@ -3,7 +3,7 @@
 //! It is not known in advance which coordinator answers at which address. So a link to an address from the membership
 //! list may turn out to duplicate another link, and is then ended.
 
-use super::place::Place;
+use super::host_port::Place;
 use crate::id::{CoordinatorId, LogIndex, Term};
 use crate::wire::members::Members;
 

@@ -184,7 +184,7 @@ pub enum AdminResponse {
     /// To [`AdminRequest::Demand`]. `None` after [`AdminRequest::Dismiss`].
     Demand(Option<Demand>),
     /// To [`AdminRequest::Paths`]. A worker that has not said it is left out.
-    Paths(Vec<(WorkerId, super::measured::Paths)>),
+    Paths(Vec<(WorkerId, super::measurement::Paths)>),
     /// To [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
 }

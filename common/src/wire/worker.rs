@@ -27,7 +27,7 @@ use crate::trust::Revoked;
 use crate::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::history::Observation;
-use crate::wire::measured::Measurements;
+use crate::wire::measurement::Measurements;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::resident::{FromReader, ToReader, Value};

@@ -46,7 +46,7 @@ mod gather;
 mod in_use;
 mod index;
 mod layout;
-mod lent;
+mod lending;
 mod open;
 mod owner;
 mod put;

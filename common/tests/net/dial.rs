@@ -9,7 +9,7 @@ use allhands_common::net::authority::Authority;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Dialler, Down, Event};
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 
 use crate::support::{
     DEADLINE, Down as Back, Up, authority, both_ends, chain, identity, serve_echo, soon,

@@ -10,7 +10,7 @@ use allhands_common::net::endpoint::{AcceptError, Arrived, Endpoint};
 use allhands_common::net::identity::{Identity, IdentityFiles};
 use allhands_common::net::issuing::Issuing;
 use allhands_common::net::join::{JoinError, JoinReply, JoinToken, Newcomer};
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 
 use crate::support::raw::RawClient;
 use crate::support::*;

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use allhands_common::blob::{BlobId, BlobRef, ChunkId, Manifest, chunks_of};
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
-use allhands_os::passing;
+use allhands_os::fd_passing;
 use allhands_store::blobs::{InUse, Store};
 use allhands_store::scratch;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
@@ -198,7 +198,7 @@ fn respond(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
     let Some(Lent { manifest, file, stored }) = lender.lend(blob) else { return Ok(()) };
     let mut head = [u8::from(stored); HEAD_BYTES];
     head[1..].copy_from_slice(&manifest.bytes().to_le_bytes());
-    passing::send(&requester, &head, &[file.as_fd()])?;
+    fd_passing::send(&requester, &head, &[file.as_fd()])?;
     requester.write_all(&manifest.chunks().iter().flat_map(|chunk| chunk.0).collect::<Vec<_>>())
 }
 
@@ -207,7 +207,7 @@ fn ask(socket: &Path, silence: Duration, blob: BlobRef) -> io::Result<Option<Len
     let wrong = || io::Error::from(io::ErrorKind::InvalidData);
     let mut lender = connect(socket, silence)?;
     lender.write_all(&blob.id.0)?;
-    let (head, files) = passing::receive(&lender, HEAD_BYTES)?;
+    let (head, files) = fd_passing::receive(&lender, HEAD_BYTES)?;
     set_timeouts(&lender)?;
     let Some((stored, bytes)) = head.split_first() else { return Ok(None) };
     let is_right = bytes == blob.bytes.to_le_bytes();

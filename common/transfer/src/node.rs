@@ -10,9 +10,9 @@
 //! the next ones are received. The exchange bounds memory by limiting the chunks requested and being sent. If the loop falls
 //! behind, readers wait, and QUIC's flow control stops the sender.
 
-mod asking;
+mod holder_link;
 mod error;
-mod jobs;
+mod store_io;
 mod peers;
 mod pending;
 mod repair;
@@ -235,7 +235,7 @@ impl Transfer {
 
     async fn want(&self, fetch: Fetch, trails: bool) -> Result<Fetched, FetchError> {
         let blob = fetch.blob;
-        let local = jobs::open_existing(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
+        let local = store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
             .await
             .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
         let want = self.want_ids.next();
@@ -283,7 +283,7 @@ impl Transfer {
         endpoint: &Endpoint,
         holder: &Holder,
     ) -> Result<Connection, ConnectError> {
-        let connection = asking::dial(endpoint, &holder.node, &holder.addresses).await?;
+        let connection = holder_link::dial(endpoint, &holder.node, &holder.addresses).await?;
         self.adopt(connection.clone()).await;
         Ok(connection)
     }

@@ -6,7 +6,7 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Counts, Summary};
 use allhands_history::now_ms;
 use allhands_history::progress::left_us;
-use allhands_history::words::{count, duration, escaped, is_direction_mark};
+use allhands_history::formatting::{count, duration, escaped, is_direction_mark};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};

@@ -16,7 +16,7 @@ mod changes;
 mod draw;
 mod layout;
 mod listener;
-mod neighbours;
+mod concurrent_jobs;
 mod pages;
 mod site;
 

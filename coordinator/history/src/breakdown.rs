@@ -10,11 +10,11 @@ use allhands_common::id::WorkerId;
 use allhands_common::wire::history::{Event, QueuedFor};
 use allhands_common::wire::record::End;
 
-use crate::neighbour::Neighbour;
+use crate::concurrent_job::Neighbour;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
 use crate::tracks::Tracks;
-use crate::words::duration;
+use crate::formatting::duration;
 
 /// Attempts that run for less on average are short beside the time that it takes to hand them to a worker.
 const SHORT_US: u64 = 10_000;

@@ -13,7 +13,7 @@ pub mod breakdown;
 pub mod graph;
 mod history;
 mod journal;
-pub mod neighbour;
+pub mod concurrent_job;
 pub mod phase;
 pub mod programs;
 pub mod progress;
@@ -24,7 +24,7 @@ mod state;
 mod tests;
 pub mod trace;
 pub mod tracks;
-pub mod words;
+pub mod formatting;
 
 pub use history::{History, Stored, now_ms};
 pub use journal::{FileId, Listed, Retention};

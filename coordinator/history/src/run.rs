@@ -11,7 +11,7 @@ use allhands_common::wire::history::{
 use allhands_common::wire::note::Line;
 use allhands_common::wire::record::{End, Moment, Stretch};
 
-use crate::words::{count, duration, short};
+use crate::formatting::{count, duration, short};
 
 /// One job. All its moments are microseconds since it began, unless it is [in cluster time](Self::in_cluster_time).
 #[derive(Debug, Default)]

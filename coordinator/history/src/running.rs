@@ -7,7 +7,7 @@ use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use tokio::time::{Instant, sleep};
 
-use crate::words::duration;
+use crate::formatting::duration;
 
 /// How long stacks may take to arrive.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -26,7 +26,7 @@
 mod attempts;
 mod backlog;
 mod blobs;
-mod check;
+mod invariants;
 mod clients;
 mod effects;
 mod graph;

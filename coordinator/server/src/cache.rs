@@ -14,10 +14,10 @@
 //!
 //! For large results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as the table needs them (`ServiceEvent::BlobsChanged`). An embedded cluster keeps them in files next to the table, because its worker's store ends with the program.
 
-mod count;
+mod statistics;
 mod entry;
 mod evict;
-mod files;
+mod blob_files;
 mod large_results;
 mod lookup;
 mod outcomes;
@@ -42,7 +42,7 @@ use allhands_common::caching::{
     CacheResponse, CacheKey, CacheLimits, CacheRequest, CacheSelection, Caching, RUN_PREFIX,
 };
 use allhands_common::id::{BatchId, BlobId, LogIndex, SegmentId};
-use allhands_common::names::blobs_of;
+use allhands_common::result_refs::blobs_of;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::wire::client::ToClient;

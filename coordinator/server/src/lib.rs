@@ -17,7 +17,7 @@
 mod requester;
 pub mod cache;
 mod durability;
-mod entrance;
+mod handle;
 pub mod extent;
 pub mod log;
 pub mod peers;
@@ -27,7 +27,7 @@ mod start;
 
 pub use requester::Requester;
 pub use durability::Durability;
-pub use entrance::{ServerHandle, Transport};
+pub use handle::{ServerHandle, Transport};
 pub use shell::history::Recorder;
 pub use shell::programs::serve as piece_of_program;
 pub use shell::trust::revocation;

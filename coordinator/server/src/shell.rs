@@ -3,10 +3,10 @@
 //! The loop owns the replicated state, so entries are applied here and nowhere else, whether they come
 //! from raft or, in the embedded cluster, straight from the proposals.
 
-mod act;
+mod actions;
 mod admin;
 pub(crate) mod catch_up;
-mod direct;
+mod direct_links;
 pub(crate) mod history;
 mod link_events;
 pub(crate) mod links;

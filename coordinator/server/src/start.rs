@@ -12,7 +12,7 @@ use allhands_store::scratch::reserved_bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cache::{self, Cache};
-use crate::entrance::ServerHandle;
+use crate::handle::ServerHandle;
 use crate::log::{CoreRequest, Leadership, ReplicatedLog};
 use crate::peers::Others;
 use crate::segments::{AppendError, CACHE_BYTES, FILE_BYTES, OpenSegmentsError, Segments};

@@ -5,7 +5,7 @@ use std::io;
 use allhands_server::log::Leader;
 use openraft::errors::Fatal;
 
-use super::identity::ClaimError;
+use super::directory_lock::ClaimError;
 use super::log::OpenLogError;
 use super::types::{NodeId, TypeConfig};
 

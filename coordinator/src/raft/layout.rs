@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::bytes_in::BytesIn;
+use super::byte_reader::BytesIn;
 use super::types::{LeaderId, LogId, Member, Membership, Vote};
 
 pub(crate) const LOG_ID_BYTES: usize = 24;

@@ -32,7 +32,7 @@ use super::config::{self, Config};
 use super::error::{
     MembershipError, ProposeError, ReadIndexError, StartError, StoppedError, describe,
 };
-use super::identity::Claim;
+use super::directory_lock::Claim;
 use super::leadership;
 use super::log::{Extents, LogStore};
 use super::machine::Machine;

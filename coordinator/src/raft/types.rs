@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use allhands_common::id::{CoordinatorId, LogIndex, Term};
-use allhands_common::net::place::{self, Place};
+use allhands_common::net::host_port::{self, Place};
 use allhands_common::wire::members::{self, Members};
 use allhands_server::log::Leader;
 use bytes::Bytes;
@@ -94,7 +94,7 @@ impl Member {
     /// The address to dial: `name`, or the first address if `name` is not `HOST:PORT`.
     pub(crate) fn place(&self) -> String {
         match self.addresses.first() {
-            Some(address) if place::check(&self.name).is_err() => address.to_string(),
+            Some(address) if host_port::check(&self.name).is_err() => address.to_string(),
             _ => self.name.clone(),
         }
     }

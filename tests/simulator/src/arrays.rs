@@ -14,7 +14,7 @@ use allhands_common::wire::data::{Holder, Node};
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 
 use super::Violation;
-use super::climate::MS;
+use super::fault_rates::MS;
 use super::rng::{Rng, mix};
 use super::world::World;
 

@@ -2,16 +2,16 @@
 //!
 //! The oracle checks both the leader's messages ([`World::hear`]) and what reaches the callers ([`World::carry_out`]).
 
-mod absence;
+mod faults;
 mod attachment;
 mod detached;
-mod keeping;
+mod kept_batches;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use allhands_common::end;
+use allhands_common::batch_end;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, ClusterId, JobId, SessionId, TaskId, Term};
@@ -26,7 +26,7 @@ use allhands_protocol::{self as half, Action, Config, Event, Purpose};
 use bytes::Bytes;
 
 use super::Violation;
-use super::climate::{Climate, MS};
+use super::fault_rates::{Climate, MS};
 use super::connection::{ConnectionId, End, Message, Peer};
 use super::graph::dependencies;
 use super::oracle::broken;
@@ -35,7 +35,7 @@ use super::workload::{Plan, arguments, needs, program};
 use super::world::{Happening, World};
 use attachment::Attachment;
 use detached::Opens;
-use keeping::{forwards, make_graphs};
+use kept_batches::{forwards, make_graphs};
 
 /// How long a client waits for a leader: longer than any simulation.
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -654,11 +654,11 @@ impl World {
     }
 
     /// Tells a caller that its batch has ended.
-    fn call_ends(&mut self, number: usize, id: BatchId, end: end::End) -> Result<(), Violation> {
+    fn call_ends(&mut self, number: usize, id: BatchId, end: batch_end::End) -> Result<(), Violation> {
         let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
         let rest = match end {
-            end::End::Complete { rest } => rest,
-            end::End::Expired => return Ok(()),
+            batch_end::End::Complete { rest } => rest,
+            batch_end::End::Expired => return Ok(()),
             _ => return Err(broken("nothing proper is refused", format!("batch {id}: {end:?}"))),
         };
         let is_late = matches!(rest, Some(Failed { cause: Cause::DeadlinePassed { .. }, .. }));

@@ -13,7 +13,7 @@ use allhands_scheduler::{Command, Config, Dispatcher, Effect, Entry, Event, Stat
 use bytes::Bytes;
 
 use super::Violation;
-use super::climate::{MS, SECOND};
+use super::fault_rates::{MS, SECOND};
 use super::leader::Leader;
 use super::world::{Happening, REPLICAS, World};
 

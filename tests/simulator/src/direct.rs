@@ -17,7 +17,7 @@ use allhands_protocol::{Event, WorkerEvent, WorkerLink};
 use bytes::Bytes;
 
 use super::Violation;
-use super::climate::{MS, SECOND};
+use super::fault_rates::{MS, SECOND};
 use super::oracle::broken;
 use super::world::{Happening, World};
 

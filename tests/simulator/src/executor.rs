@@ -19,7 +19,7 @@ use allhands_common::segment::stub::DROPPED;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentBuilder};
 
 use super::Violation;
-use super::climate::MS;
+use super::fault_rates::MS;
 use super::oracle::ExecutionId;
 use super::scripts::Act;
 use super::workload::{Status, argument};

@@ -4,7 +4,7 @@ use allhands_agent::{AgentEvent, ExecutorEvent, ExecutorSample, Sample};
 use allhands_common::failure::Cause;
 
 use super::Violation;
-use super::climate::{MS, SECOND, Sickness};
+use super::fault_rates::{MS, SECOND, Sickness};
 use super::rng::{Rng, mix};
 use super::world::{Happening, World};
 

@@ -5,7 +5,7 @@
 
 mod detached;
 mod graphs;
-mod room;
+mod capacity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -25,9 +25,9 @@ use allhands_scheduler::{Effect, State};
 
 use super::Violation;
 use super::cache;
-use super::climate::{Climate, MS, SECOND, Sickness};
+use super::fault_rates::{Climate, MS, SECOND, Sickness};
 use super::executor::Running;
-use super::truth::{self, Truths};
+use super::committed_outcomes::{self, Truths};
 use super::workload::{Status, Plan};
 use crate::resident::Copied;
 
@@ -488,9 +488,9 @@ impl Oracle {
             };
             let id = TaskId { batch, index };
             let node = model.plan.nodes.get(index as usize);
-            if node.is_some() && truth::read(tag, bytes).as_ref() != self.truth(id) {
+            if node.is_some() && committed_outcomes::read(tag, bytes).as_ref() != self.truth(id) {
                 let what =
-                    format!("{:?}, the log has {:?}", truth::read(tag, bytes), self.truth(id));
+                    format!("{:?}, the log has {:?}", committed_outcomes::read(tag, bytes), self.truth(id));
                 return Err(wrong(&what));
             }
             counted += u32::from(tag == ERROR || tag == FAILED && policy.errors_count);

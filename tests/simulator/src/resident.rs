@@ -13,7 +13,7 @@ use allhands_scheduler::{TaskStatus, Place};
 use bytes::Bytes;
 
 use crate::Violation;
-use crate::climate::SECOND;
+use crate::fault_rates::SECOND;
 use crate::direct::{BREAKS, UNREACHABLE, holder};
 use crate::oracle::broken;
 use crate::world::{Happening, World};

@@ -15,7 +15,7 @@ use super::graph::{Node, Seen, Step, child_of};
 use super::oracle::ExecutionId;
 use super::workload::{Status, arguments};
 use super::world::{Happening, World};
-use super::{Violation, truth};
+use super::{Violation, committed_outcomes};
 
 /// Per mille of waits before which a task polls for the outcomes.
 const POLL_PER_MILLE: u32 = 200;
@@ -50,7 +50,7 @@ impl World {
         for named in node.names.iter().filter(|named| named.need.takes()) {
             let of = Awaited { task: named.on, follow: true };
             if let Some(handed) = handed.as_ref().filter(|handed| handed.of == of) {
-                seen.extend(truth::outcome(&handed.outcome.bytes).map(|truth| (of, truth.seen)));
+                seen.extend(committed_outcomes::outcome(&handed.outcome.bytes).map(|truth| (of, truth.seen)));
                 continue;
             }
             let Some(given) = given.iter().find(|given| given.of == of) else {

@@ -6,7 +6,7 @@ use allhands_scheduler::State;
 
 use super::connection::Message;
 use super::rng::mix;
-use crate::talk::Talk;
+use crate::transcript::Talk;
 
 #[derive(Debug)]
 pub(crate) struct Trace {

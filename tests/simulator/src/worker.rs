@@ -12,7 +12,7 @@ use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 
 use super::Violation;
 use super::arrays::Arrays;
-use super::climate::{MS, SECOND};
+use super::fault_rates::{MS, SECOND};
 use super::connection::{ConnectionId, End, Message, Peer};
 use super::executor::{Executor, Moment};
 use super::workload::platform;

@@ -16,7 +16,7 @@ use allhands_common::wire::needs::{BlobPart, Needs, RUNS_MAX, Run};
 use bytes::Bytes;
 
 use super::cache;
-use super::climate::{Climate, Fault, MS};
+use super::fault_rates::{Climate, Fault, MS};
 use super::direct::padding;
 use super::graph::{self, Nameable, Node};
 use super::rng::{Rng, mix};

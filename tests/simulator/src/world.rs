@@ -10,7 +10,7 @@ use allhands_scheduler::{Entry, Event};
 
 use super::cache::Says;
 use super::client::Client;
-use super::climate::{Climate, FAULTS, Fault, MS, SECOND};
+use super::fault_rates::{Climate, FAULTS, Fault, MS, SECOND};
 use super::connection::{Connection, ConnectionId, End, Message, Peer};
 use super::consensus::Replica;
 use super::direct::{LinkEvent, Links};

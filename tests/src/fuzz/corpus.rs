@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use allhands_common::blob::Manifest;
 use allhands_common::bulk::Carries;
 use allhands_common::frame::{Header, Kind};
-use allhands_simulator::talk::{Sent, Talk};
+use allhands_simulator::transcript::{Sent, Talk};
 
 use super::{KINDS, files, is_message, joining, log, values, write};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use allhands_common::bulk::{self, Carries};
 use allhands_common::net::channel::Channel;
 use allhands_server::cache;
-use allhands_simulator::talk::{Sent, Talk};
+use allhands_simulator::transcript::{Sent, Talk};
 use bytes::Bytes;
 use tokio::task::{LocalSet, spawn_local, yield_now};
 

@@ -24,7 +24,7 @@ mod direct;
 mod faults;
 mod files;
 mod firewall;
-mod full;
+mod full_disk;
 mod graphs;
 mod http;
 mod joining;
@@ -34,12 +34,12 @@ mod lifetimes;
 mod limits;
 mod load;
 mod lookups;
-mod lost;
+mod lost_directory;
 mod members;
 mod memory;
 mod operator;
 mod owners;
-mod places;
+mod locality;
 mod policy;
 mod printing;
 mod programs;
@@ -99,7 +99,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         scale::restarted_autoscaler_counts_workers_that_are_still_starting,
         scale::autoscaler_reports_a_worker_that_fails_to_start,
         scale::sigterm_to_the_script_of_the_autoscaler_drains_its_worker,
-        lost::coordinator_that_lost_its_data_does_not_vote,
+        lost_directory::coordinator_that_lost_its_data_does_not_vote,
         members::all_initial_coordinators_are_replaced_under_load,
         members::member_change_that_would_stop_the_cluster_is_refused,
         recover::cluster_recovers_from_one_coordinator,
@@ -107,10 +107,10 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         renewal::certificates_are_renewed_while_a_cluster_works,
         upgrade::consecutive_releases_run_together,
         upgrade::a_running_task_ends_before_its_worker_is_replaced,
-        full::coordinator_exits_when_its_segment_disk_is_full,
-        full::coordinator_exits_when_its_log_disk_is_full,
-        full::embedded_cluster_reports_a_full_disk_at_once,
-        full::worker_reports_a_full_disk,
+        full_disk::coordinator_exits_when_its_segment_disk_is_full,
+        full_disk::coordinator_exits_when_its_log_disk_is_full,
+        full_disk::embedded_cluster_reports_a_full_disk_at_once,
+        full_disk::worker_reports_a_full_disk,
         user::tasks_run_as_the_user_of_the_worker,
         user::tasks_of_one_identity_cannot_read_those_of_another,
         user::workers_get_the_current_content_of_declared_files_on_each_run,
@@ -161,7 +161,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         programs::workers_that_cannot_reach_each_other_get_a_program_from_the_relay,
         programs::workers_that_reach_only_the_leader_download_the_executable_from_it,
         programs::job_does_not_wait_for_a_worker_whose_download_hangs,
-        places::tasks_run_on_the_worker_that_holds_their_data,
+        locality::tasks_run_on_the_worker_that_holds_their_data,
         direct::large_task_data_bypasses_the_replicated_log,
         direct::coordinator_relays_task_data_for_an_unreachable_worker,
         direct::a_worker_that_reaches_only_the_leader_gets_its_arguments,
@@ -245,7 +245,7 @@ fn main() {
         tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         uploads::AS_NAMED => return uploads::be_named(&words[1]),
         resident::AS_LATE_READER => return resident::be_late_reader(),
-        full::AS_EMBEDDED => return full::be_embedded(),
+        full_disk::AS_EMBEDDED => return full_disk::be_embedded(),
         memory::AS_HEAVY => return memory::be_heavy(&words[1..]),
         memory::AS_PARENT => return memory::be_parent(),
         running::AS_CHURNER => return running::be_churner(&words[1]),

@@ -10,7 +10,7 @@ use allhands_common::net::dial::Dialler;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
-use allhands_common::net::{local, place};
+use allhands_common::net::{local, host_port};
 use allhands_common::trust::Change;
 use allhands_common::wire::admin::{AdminResponse, InspectRequest, MemberChange, AdminRequest};
 use serde_json::Value;
@@ -49,7 +49,7 @@ fn owners(user: &Path) -> [Vec<Value>; 2] {
 fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
     let identity = Identity::load(&user.join("client")).unwrap();
     let places =
-        place::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();
+        host_port::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();
     local::run(async move {
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
         let dialler =

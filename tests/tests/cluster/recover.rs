@@ -4,7 +4,7 @@ use allhands::JobId;
 use allhands::prelude::*;
 
 use crate::batch::{cluster, connect};
-use crate::lost::{HOUR, name, results, square};
+use crate::lost_directory::{HOUR, name, results, square};
 use crate::members::{Newcomers, member};
 use crate::support::{Dev, allhands, eventually, kill_9, output, run};
 

@@ -8,7 +8,7 @@ use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::identity::Identity;
 
 use crate::batch::{connect, connect_to};
-use crate::lost::{name, square};
+use crate::lost_directory::{name, square};
 use crate::support::{Dev, eventually, kill_9};
 
 /// Long enough for a cluster to start on a loaded machine.

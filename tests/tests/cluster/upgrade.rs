@@ -6,7 +6,7 @@ use allhands::prelude::*;
 use rustix::process::{Signal, kill_process};
 
 use crate::batch::{cluster, connect, wait_for};
-use crate::lost::name;
+use crate::lost_directory::name;
 use crate::members::Load;
 use crate::support::{Again, Dev, eventually};
 

@@ -51,7 +51,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
-use allhands_common::wire::measured::{DiskFault, Measurement};
+use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
 use allhands_common::wire::resident::{FromReplica, ToReplica};
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
@@ -70,7 +70,7 @@ use reports::Reports;
 use resident::Residents;
 use samples::Untold;
 
-use allhands_common::hashed::HashMap;
+use allhands_common::hash_map::HashMap;
 use allhands_common::sorted::SortedMap;
 pub use direct::{ClientEvent, JobClient};
 pub use resident::{ReplicaEvent, PeerLink};

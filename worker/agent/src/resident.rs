@@ -2,7 +2,7 @@
 //!
 //! | job | where |
 //! |---|---|
-//! | keeping values, within a share of the memory | [`shelf`] |
+//! | keeping values, within a share of the memory | [`value_store`] |
 //! | getting a new value a second replica before its outcome is reported | [`copies`] |
 //! | fetching the values that tasks here need | [`inputs`] |
 //!
@@ -10,7 +10,7 @@
 
 mod copies;
 mod inputs;
-mod shelf;
+mod value_store;
 
 use alloc::vec::Vec;
 
@@ -25,7 +25,7 @@ use allhands_common::wire::worker::FromWorker;
 
 use self::copies::Copies;
 use self::inputs::Inputs;
-use self::shelf::Shelf;
+use self::value_store::Shelf;
 use crate::{Agent, AgentAction, JobClient};
 
 /// Identifies a link that another worker has opened to this one.

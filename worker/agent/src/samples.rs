@@ -12,7 +12,7 @@ use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
 use allhands_common::segment::{ERROR, SegmentBuilder};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::usage::{Load, Running, TASKS_SHOWN_MAX, Used};
 use bytes::Bytes;
 

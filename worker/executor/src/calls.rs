@@ -16,7 +16,7 @@ use allhands_calls::inbox::Inbox;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Beginning, Function, Promise};
 use allhands_calls::submission::Submission;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, TaskId};
 use allhands_common::policy::BatchSpec;

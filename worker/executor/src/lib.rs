@@ -21,7 +21,7 @@ pub mod calls;
 mod collect;
 mod driver;
 pub mod initializer;
-pub mod judge;
+pub mod predicates;
 pub mod last_error;
 mod link;
 pub mod local;

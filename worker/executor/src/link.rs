@@ -14,7 +14,7 @@ use allhands_common::wire::executor::{
     read_header, write_frame,
 };
 use allhands_os::cell::Cell;
-use allhands_os::passing;
+use allhands_os::fd_passing;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::net::sockopt::set_socket_send_buffer_size;
@@ -47,7 +47,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let mut writer = Writer { stream: stream.try_clone()?, head: Vec::new(), bulk: Vec::new() };
     let release = env!("CARGO_PKG_VERSION").to_owned();
     writer.write(&mut FromExecutor::Hello { version: VERSION, release })?;
-    let (first, files) = passing::receive(&stream, READ_BYTES)?;
+    let (first, files) = fd_passing::receive(&stream, READ_BYTES)?;
     let mut reader = Reader { stream, ready: first.into(), buffer: Vec::new() };
     let Some(ToExecutor::Welcome { version, worker, lanes }) = reader.next()? else {
         return Err(io::Error::other("the handshake got no reply: see the worker's log"));

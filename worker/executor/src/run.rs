@@ -8,7 +8,7 @@
 //! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
 
 pub(crate) mod call;
-mod fill;
+mod stand_ins;
 mod futures;
 mod lanes;
 mod load;

@@ -13,7 +13,7 @@ use allhands_common::blob::{BlobId, BlobRef, Content};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::names::contents_of;
+use allhands_common::result_refs::contents_of;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_store::blobs::Blob;

@@ -24,7 +24,7 @@ use allhands_common::wire::executor::{
 };
 use allhands_common::wire::history::Observation;
 use allhands_os::cell::LANES_MAX;
-use allhands_os::passing;
+use allhands_os::fd_passing;
 use allhands_store::map::FileRange;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -73,13 +73,13 @@ pub(super) async fn serve(
     let mut crowded = blobs.crowded();
     loop {
         let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
-            passing::receive(socket, BLOB_REQUEST_BYTES_MAX)
+            fd_passing::receive(socket, BLOB_REQUEST_BYTES_MAX)
         });
         let received = tokio::select! {
             received = receiving => received,
             Ok(()) = crowded.changed() => {
                 // If the send fails, the previous notice is still unread, which is enough.
-                _ = passing::send_now(&blob_socket, CROWDED, &[]);
+                _ = fd_passing::send_now(&blob_socket, CROWDED, &[]);
                 continue;
             }
         };
@@ -245,7 +245,7 @@ fn send_reply(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result
     let mut message = Vec::new();
     codec::encode(reply, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = file.into_iter().map(AsFd::as_fd).collect();
-    passing::send_now(to, &message, &files).map(drop)
+    fd_passing::send_now(to, &message, &files).map(drop)
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@ use allhands_agent::Spawn;
 use allhands_common::options::environment::VIEW;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 use allhands_os::proc::OWN_EXECUTABLE;
-use allhands_os::{moment, open_files};
+use allhands_os::{env_snapshot, open_files};
 use allhands_store::spool;
 
 use super::{PoolConfig, gpus};
@@ -143,7 +143,7 @@ impl PoolConfig {
                 }
                 match &own.environment {
                     Environment::Inherited => {
-                        is_restored = moment::restore(&spawn.options.env, &mut command)
+                        is_restored = env_snapshot::restore(&spawn.options.env, &mut command)
                     }
                     Environment::Cleared(variables) => {
                         command.env_clear().envs(variables.iter().cloned());

@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handle::{ExecutorHandle, StartedTask};
 use super::output::{Stream, Tail};
-use crate::outlet::Outlet;
+use crate::output_forwarder::Outlet;
 
 /// Lines that become notes, per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;

@@ -2,7 +2,7 @@
 //!
 //! `/proc` is read on a blocking thread: that may stall when memory is short.
 
-mod computing;
+mod cpu_bound;
 mod descendants;
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 use super::Launch;
-use computing::Computing;
+use cpu_bound::Computing;
 use descendants::{Descendants, SEARCH_EVERY};
 
 /// Bounds of the pause between two samples. It is short when the executors could soon fill the memory.

@@ -19,7 +19,7 @@ use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor, VERSION, write_frame};
 use allhands_common::wire::note::Note;
 use allhands_os::cell::monotonic_us;
-use allhands_os::{machine, open_files, passing, stack};
+use allhands_os::{machine, open_files, fd_passing, stack};
 use allhands_store::scratch::Directory;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::Interest;
@@ -40,7 +40,7 @@ use super::spawner::Spawner;
 use super::template::{Fork, Kin, kind_of};
 use super::timeouts::{self, TimeoutCheck};
 use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
-use crate::outlet::Outlet;
+use crate::output_forwarder::Outlet;
 use crate::trees::{Provided, Trees};
 use crate::workspace::Workspace;
 
@@ -406,9 +406,9 @@ impl Supervisor {
         let (worker, lanes) = (self.config.worker, self.handle.lanes);
         let mut message = ToExecutor::Welcome { version: VERSION, worker, lanes };
         write_frame(&mut message, &mut head, &mut bulk).map_err(io::Error::other)?;
-        let (blob_socket, theirs) = passing::pair()?;
+        let (blob_socket, theirs) = fd_passing::pair()?;
         let files = [self.handle.cell.as_fd(), theirs.as_fd()];
-        if passing::send(stream, &head, &files)? != head.len() {
+        if fd_passing::send(stream, &head, &files)? != head.len() {
             return Err(io::ErrorKind::WriteZero.into());
         }
         let (handle, blobs) = (Rc::clone(&self.handle), self.config.blobs.clone());

@@ -21,7 +21,7 @@ use allhands_agent::Spawn;
 use allhands_common::id::ExecutorId;
 use allhands_common::options::BatchOptions;
 use allhands_common::options::variables::Variables;
-use allhands_os::passing;
+use allhands_os::fd_passing;
 use allhands_os::proc::Stat;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::Interest;
@@ -156,7 +156,7 @@ impl Template {
         let mut state = self.0.lock().await;
         let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
         let process = server.child.as_ref()?.id();
-        let response = match passing::send_now(&server.socket, request, files) {
+        let response = match fd_passing::send_now(&server.socket, request, files) {
             Ok(_) => timeout(RESPONSE_TIMEOUT, server.read_response()).await.ok().and_then(Result::ok),
             Err(_) => None,
         };
@@ -173,7 +173,7 @@ impl Server {
         (mut command, _workspace): (Command, Workspace),
         mark: PathBuf,
     ) -> io::Result<Self> {
-        let (socket, theirs) = passing::pair()?;
+        let (socket, theirs) = fd_passing::pair()?;
         rustix::io::ioctl_fionbio(&socket, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
@@ -188,7 +188,7 @@ impl Server {
     }
 
     async fn read_response(&self) -> io::Result<i32> {
-        let receive = |socket: &OwnedFd| passing::receive(socket, size_of::<i32>());
+        let receive = |socket: &OwnedFd| fd_passing::receive(socket, size_of::<i32>());
         let (bytes, _) = self.socket.async_io(Interest::READABLE, receive).await?;
         Ok(i32::from_le_bytes(bytes.try_into().map_err(|_| io::ErrorKind::UnexpectedEof)?))
     }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 
 use super::Step;
-use super::reach::{Holders, Reach};
+use super::reachability::{Holders, Reach};
 use crate::fetch::{Fetcher, ProgramFetch};
 
 /// How many holders in a row may deliver nothing before the leader is asked for the chunks.

@@ -4,7 +4,7 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{Dialler, Event};
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc;
 

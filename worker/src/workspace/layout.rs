@@ -22,7 +22,7 @@ use allhands_store::tree::within;
 use rustix::process::geteuid;
 
 use super::make_directories;
-use super::wants::{Want, Wants};
+use super::requirements::{Want, Wants};
 
 /// Fills the root of a workspace.
 pub(super) struct Layout<'a> {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use allhands_common::id::JobId;
-use allhands_common::net::place::ADMIN;
+use allhands_common::net::host_port::ADMIN;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use tokio::time::{Instant, sleep};
 

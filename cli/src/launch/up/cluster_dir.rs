@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use allhands_common::net::place::{ADDRESSES_FILE, ADMIN, CLIENT, CLUSTER_VARIABLE};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN, CLIENT, CLUSTER_VARIABLE};
 use allhands_common::net::tunnel::GATEWAYS_FILE;
 use allhands_common::net::{issuing, random};
 use anyhow::{Context, ensure};

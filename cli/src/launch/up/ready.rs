@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use allhands_common::net::identity::Identity;
-use allhands_common::net::place::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest, Status};
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
@@ -31,7 +31,7 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN))?;
-        let places = place::parse(&cluster_dir.addresses().join(","))?;
+        let places = host_port::parse(&cluster_dir.addresses().join(","))?;
         let operator = Operator::new(identity, places, REQUEST_TIMEOUT)?;
         let (start, mut joined) = (Instant::now(), 0);
         let mut coordinators_left = cluster_dir.saved.coordinators.len();

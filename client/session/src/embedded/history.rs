@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
 use allhands_common::id::JobId;
-use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
+use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::{Exit, Report};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use allhands_calls::outbox::{Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::writer::Cut;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::id::{BatchId, SessionId};
 use allhands_common::options::environment::{DETACHED, SESSION};
 use allhands_common::outputs::Outputs;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::blob::BlobRef;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};

@@ -1,7 +1,7 @@
 //! A session's loop without a cluster: when waiters are woken, and that it sleeps otherwise.
 
 use allhands_calls::inbox::{Inbox, Rules};
-use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::referenced::NamedExecution;
 use allhands_common::execution::Need;
 use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
@@ -21,7 +21,7 @@ fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {
         Beginning {
             config,
             executable,
-            data: Data::local(cluster, crate::data::NoWorker),
+            data: Data::local(cluster, crate::blobs::NoWorker),
             peers,
             links,
         },

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use allhands_common::net::place::builds_directory;
+use allhands_common::net::host_port::builds_directory;
 use allhands_common::program::Piece;
 use allhands_common::wire::client::FromClient;
 use allhands_store::program::builds::Builds;

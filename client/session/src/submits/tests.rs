@@ -1,12 +1,12 @@
 //! What callers do, and what the loop would see of it: there is none here.
 
-use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::referenced::NamedExecution;
 use allhands_common::execution::Need;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
 use allhands_common::time::Instant;
 
-use super::open::{IDLE, OPEN_MAX};
+use super::open_batches::{IDLE, OPEN_MAX};
 use super::*;
 
 pub(crate) fn spec() -> BatchSpec {

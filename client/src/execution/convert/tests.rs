@@ -137,7 +137,7 @@ fn vec_returned_by_a_dependency_can_be_passed_to_a_slice_parameter() {
 fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
-    let needs = |call: &[named::NamedExecution]| -> Vec<(TaskId, Need)> {
+    let needs = |call: &[referenced::NamedExecution]| -> Vec<(TaskId, Need)> {
         call.iter().map(|named| (named.promise.of().task, named.need)).collect()
     };
     assert_eq!(handle.call.arguments.stand_ins(), 0);

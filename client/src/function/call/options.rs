@@ -11,7 +11,7 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_BYTES_MAX, Policy, Prefer};
 use allhands_common::resources::Resources;
 
-use crate::function::judge::Judge;
+use crate::function::predicate::Judge;
 
 /// When, where and how often a call runs. `None` means that the option is not set.
 ///

@@ -10,7 +10,7 @@ use allhands_common::resources::Resources;
 use super::Delayed;
 use crate::function::call::{CallResources, Validation, millis};
 use crate::function::entry;
-use crate::function::judge::{Recurs, RetryWhen};
+use crate::function::predicate::{Recurs, RetryWhen};
 use crate::payload::Decoder;
 
 impl<R> Delayed<R> {

@@ -3,7 +3,7 @@
 use std::any::{TypeId, type_name};
 
 use allhands_calls::arrays::handles;
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_executor::last_error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -69,7 +69,7 @@ pub(crate) fn write<R: Serialize>(
 fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     let start = out.len();
     // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
-    named::during(0, || handles::during(|| encode(codec, out))).map_err(|error| {
+    referenced::during(0, || handles::during(|| encode(codec, out))).map_err(|error| {
         out.truncate(start);
         error.to_string()
     })

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use allhands_calls::writer::CALL_BYTES_MAX;
 
-use super::flow::Flow;
+use super::level_run::Flow;
 use super::merged::{PassOn, pass_on};
 use super::piece::Piece;
 use crate::error::Result;

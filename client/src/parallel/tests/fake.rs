@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use allhands_calls::context;
-use allhands_calls::promise::named;
+use allhands_calls::promise::referenced;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Dependency, Given, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
@@ -410,7 +410,7 @@ impl Batch {
             let ran = filled(&strings[..arity], stand_ins, codec, &dependencies, outcomes);
             let ran = ran.and_then(|strings| {
                 let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
-                let (ran, _) = named::gather(|| panics::catch(|| call(codec, &strings, &mut out)));
+                let (ran, _) = referenced::gather(|| panics::catch(|| call(codec, &strings, &mut out)));
                 ran
             });
             let tag = match ran {

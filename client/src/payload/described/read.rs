@@ -14,7 +14,7 @@ use self::access::{Elements, Entries, Variant};
 use super::depth::Levels;
 use super::error::{Error, Result};
 use super::parse::{Cursor, Items, Layout, NAME, Parser};
-use super::reading::Reading;
+use super::fallback::Reading;
 use super::{
     BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE, SOME, STRUCT, TEXT,
     TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows, width,

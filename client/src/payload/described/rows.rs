@@ -6,7 +6,7 @@
 
 use std::any::{Any, TypeId, type_name};
 
-use allhands_os::room::room_for;
+use allhands_os::buffer::room_for;
 use bytemuck::Pod;
 
 use super::{F32, F64, I8, I16, I32, I64, I128, ROW, Tag, U8, U16, U32, U64, U128, put_count};

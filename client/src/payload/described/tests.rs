@@ -119,7 +119,7 @@ fn tagged_enums_need_no_second_reading() {
     }
     let only = |inner| Adjacent::Struct { inner: Tagged::Only { inner: Some(inner) } };
     let written = bytes(&[Adjacent::Unit, only(None), only(Some([10, 0, 0, 1].into()))]);
-    assert_eq!(echo::<[Adjacent; 3]>(&written, Some(reading::Reading::Usual)), Some(written));
+    assert_eq!(echo::<[Adjacent; 3]>(&written, Some(fallback::Reading::Usual)), Some(written));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use allhands_common::wire::executor::{
     BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, STORE_VARIABLE, WRITERS_MAX,
 };
 use allhands_os::own_threads;
-use allhands_os::passing;
+use allhands_os::fd_passing;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{
@@ -43,7 +43,7 @@ fn evict_when_crowded(socket: &'static OwnedFd) {
     STARTED.call_once(|| {
         let thread = thread::Builder::new().name("allhands-maps".into()).stack_size(64 << 10);
         let listen = move || {
-            while let Ok((message, _)) = passing::receive(socket, CROWDED.len())
+            while let Ok((message, _)) = fd_passing::receive(socket, CROWDED.len())
                 && message == CROWDED
             {
                 cache::clear();
@@ -273,17 +273,17 @@ fn send_request(
     request: &BlobRequest,
     file: Option<&OwnedFd>,
 ) -> io::Result<OwnedFd> {
-    let (mine, theirs) = passing::pair()?;
+    let (mine, theirs) = fd_passing::pair()?;
     let mut message = Vec::new();
     codec::encode(request, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = [Some(&theirs), file].into_iter().flatten().map(AsFd::as_fd).collect();
-    passing::send(socket, &message, &files)?;
+    fd_passing::send(socket, &message, &files)?;
     // `theirs` is closed here. Otherwise this process would wait for ever if the worker died.
     Ok(mine)
 }
 
 fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
-    let (response, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
+    let (response, files) = fd_passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
     if response.is_empty() {
         return Err(io::Error::other("the worker closed the connection without a reply"));
     }

@@ -17,7 +17,7 @@ use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::SESSION_KEEPS_MAX;
-use allhands_common::net::place::CLUSTER_VARIABLE;
+use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_common::wire::client::Keep;
 use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};

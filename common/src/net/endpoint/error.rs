@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crate::net::cause::Cause;
 use crate::net::hint;
 use crate::net::peer::PeerIdentityError;
-use crate::net::place::PlaceError;
+use crate::net::host_port::PlaceError;
 use crate::net::tls::TlsError;
 
 /// Why an endpoint could not be bound.

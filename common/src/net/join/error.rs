@@ -11,7 +11,7 @@ use crate::frame::FrameError;
 use crate::net::authority::AuthorityError;
 use crate::net::cause::Cause;
 use crate::net::identity::IdentityError;
-use crate::net::place::PlaceError;
+use crate::net::host_port::PlaceError;
 use crate::net::tls::TlsError;
 
 /// Why joining failed.

@@ -9,7 +9,7 @@ use alloc::string::String;
 use super::Demand;
 use crate::id::WorkerId;
 use crate::resources::Resources;
-use crate::wire::measured::Paths;
+use crate::wire::measurement::Paths;
 use crate::wire::named_fields::named_fields;
 
 named_fields! {

@@ -54,7 +54,7 @@ mod tests {
     use crate::id::WorkerId;
     use crate::resources::Resources;
     use crate::wire::admin::Demand;
-    use crate::wire::measured::Paths;
+    use crate::wire::measurement::Paths;
 
     #[test]
     fn only_protocol_18_gets_the_separate_requests() {

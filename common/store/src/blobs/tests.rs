@@ -9,7 +9,7 @@ mod external;
 mod faults;
 mod gather;
 mod in_use;
-mod lent;
+mod lending;
 mod model;
 
 mod put;

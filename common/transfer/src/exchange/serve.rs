@@ -3,7 +3,7 @@
 //! A chunk that was just sent is not sent again: later requesters are redirected to earlier ones, forming a binary tree (see `redirects`). So a chunk that all nodes want leaves this node about once a second. A request for a chunk that this node is still fetching is *parked* until the chunk arrives.
 
 mod adverts;
-mod recent;
+mod redirects;
 #[cfg(test)]
 mod tests;
 
@@ -13,7 +13,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 
 use self::adverts::Adverts;
-use self::recent::Recent;
+use self::redirects::Recent;
 use super::machine::Violation;
 use super::{Action, Config, Peer, Refused, Ticket};
 

@@ -12,7 +12,7 @@ use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 use tokio::sync::{mpsc, oneshot};
 
-use super::jobs::{self, Store};
+use super::store_io::{self, Store};
 use super::shell::{Input, NewWant};
 use super::{Fetch, WantIds};
 
@@ -76,9 +76,9 @@ async fn fetch(
     want_ids: &WantIds,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let Some(manifest) = jobs::manifest(Arc::clone(&store), blob).await? else { return Ok(()) };
+    let Some(manifest) = store_io::manifest(Arc::clone(&store), blob).await? else { return Ok(()) };
     let bytes = manifest.range_of(chunk);
-    let local = jobs::open_existing(store, blob, bytes.clone()).await?;
+    let local = store_io::open_existing(store, blob, bytes.clone()).await?;
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();
     let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], within: WITHIN };

@@ -1,7 +1,7 @@
 //! The node's event loop: it feeds events to the exchange, and carries out its actions.
 
-mod act;
-mod expected;
+mod actions;
+mod expected_clients;
 mod idle;
 mod input;
 
@@ -22,11 +22,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::expected::ExpectedClients;
+use self::expected_clients::ExpectedClients;
 use self::idle::Sweeper;
-use super::asking::{HolderResponse, HolderLinkError};
+use super::holder_link::{HolderResponse, HolderLinkError};
 use super::error::FetchError;
-use super::jobs::{Opened, Store, WriteResult};
+use super::store_io::{Opened, Store, WriteResult};
 use super::peers::Peers;
 use super::pending::Requests;
 use super::repair::Repairs;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use allhands_history::graph::Relation;
-use allhands_history::words::count;
+use allhands_history::formatting::count;
 use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::{GraphLabel, LabelPos, Point};
 use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};

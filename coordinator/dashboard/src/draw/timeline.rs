@@ -10,7 +10,7 @@ use allhands_common::wire::history::QueuedFor;
 use allhands_history::Run;
 use allhands_history::phase::{Bar, Phase};
 use allhands_history::tracks::Tracks;
-use allhands_history::words::{count, duration, short};
+use allhands_history::formatting::{count, duration, short};
 use maud::{Markup, html};
 
 use super::colour::Colour;

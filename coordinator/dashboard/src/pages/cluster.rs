@@ -7,7 +7,7 @@ use std::sync::Arc;
 use allhands_common::caching::{CacheResponse, CacheRequest};
 use allhands_common::wire::admin::{AdminResponse, OwnView, AdminRequest, Status};
 use allhands_coordinator::Observer;
-use allhands_history::words::{count, duration};
+use allhands_history::formatting::{count, duration};
 use axum::Extension;
 use axum::extract::State;
 use bytesize::ByteSize;

@@ -1,6 +1,6 @@
 //! The errors of a job: grouped by their cause, or all of one group. A page at a time.
 
-use allhands_history::words::count;
+use allhands_history::formatting::count;
 use allhands_history::{ErrorGroup, Run};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::wire::history::Span;
 use allhands_history::Run;
 use allhands_history::graph::{self, Edge};
-use allhands_history::words::{count, short};
+use allhands_history::formatting::{count, short};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 

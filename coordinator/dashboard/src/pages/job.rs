@@ -6,7 +6,7 @@ use allhands_common::id::JobId;
 use allhands_common::wire::admin::AdminRequest;
 use allhands_history::Run;
 use allhands_history::progress::exit_text;
-use allhands_history::words::count;
+use allhands_history::formatting::count;
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::header::CONTENT_DISPOSITION;

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use allhands_common::net::place::{HISTORY_VARIABLE, history_directory};
+use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::progress::exit_text;
-use allhands_history::words::{count, headline, short};
+use allhands_history::formatting::{count, headline, short};
 use axum::Extension;
 use axum::extract::{Query, State};
 use maud::{Markup, html};

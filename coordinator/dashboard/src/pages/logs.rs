@@ -3,7 +3,7 @@
 use allhands_common::id::TaskId;
 use allhands_common::wire::note::Line;
 use allhands_history::Run;
-use allhands_history::words::{count, duration};
+use allhands_history::formatting::{count, duration};
 use maud::{Markup, html};
 use serde::Deserialize;
 

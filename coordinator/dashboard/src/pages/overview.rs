@@ -7,9 +7,9 @@ use allhands_common::resources::Size;
 use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
-use allhands_history::neighbour::Neighbour;
+use allhands_history::concurrent_job::Neighbour;
 use allhands_history::tracks::Tracks;
-use allhands_history::words::{count, duration, short};
+use allhands_history::formatting::{count, duration, short};
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
@@ -21,7 +21,7 @@ use crate::draw::timeline::{draw, track_rows};
 use crate::layout::{
     Page, Problem, counted, percent, progress, task_link, tasks_unit, wrapping_table,
 };
-use crate::neighbours::Neighbours;
+use crate::concurrent_jobs::Neighbours;
 use crate::site::{Site, Viewer};
 
 /// Causes with a smaller share are not shown.

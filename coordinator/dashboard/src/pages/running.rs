@@ -7,7 +7,7 @@ use allhands_common::resources::Size;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
-use allhands_history::words::{duration, short};
+use allhands_history::formatting::{duration, short};
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};

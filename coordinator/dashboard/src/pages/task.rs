@@ -7,7 +7,7 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{QueuedFor, Span};
 use allhands_history::phase::bars;
-use allhands_history::words::{count, headline};
+use allhands_history::formatting::{count, headline};
 use allhands_history::{Run, State};
 use axum::Extension;
 use axum::extract::{self, Path};

@@ -9,7 +9,7 @@ use allhands_common::wire::history::Span;
 use allhands_history::Run;
 use allhands_history::phase::bars;
 use allhands_history::tracks::Tracks;
-use allhands_history::words::count;
+use allhands_history::formatting::count;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! Attempts: ranges of tasks that are assigned to one worker each, from their start to the commit of their outcomes.
 
 pub(super) mod cancel;
-mod give;
+mod assign;
 mod outcomes;
 mod reconcile;
 pub(super) mod report;

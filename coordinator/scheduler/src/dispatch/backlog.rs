@@ -1,7 +1,7 @@
 //! The backlog: which tasks of each batch wait, which are assigned, and which batch is next.
 
 pub(super) mod cap;
-mod check;
+mod invariants;
 mod demand;
 pub(super) mod queue;
 
@@ -10,7 +10,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::{Ordering, Reverse};
 
 use allhands_common::function::FunctionName;
-use allhands_common::hashed::HashMap;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, JobId, LogIndex, TaskId};
 use allhands_common::policy::Prefer;
 use allhands_common::program::ProgramId;

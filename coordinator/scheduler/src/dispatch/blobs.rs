@@ -4,11 +4,11 @@
 //!
 //! A response lists a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that has asked is listed for later requesters, because it will have chunks soon. If a complete holder exists, one is always listed: all partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
 
-mod calls;
-mod check;
+mod call_claims;
+mod invariants;
 mod claims;
-mod jobs;
-mod keeps;
+mod job_claims;
+mod replication;
 mod locations;
 pub(super) mod needs;
 mod offers;
@@ -24,7 +24,7 @@ use core::ops::Bound;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
 use allhands_common::limit::{HOLDERS_NAMED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
-use allhands_common::names::blobs_of;
+use allhands_common::result_refs::blobs_of;
 use allhands_common::role::Role;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::sorted::{SortedMap, SortedSet};
@@ -37,7 +37,7 @@ use bytes::Bytes;
 use super::clients::Clients;
 use super::handlers::BlobHandler;
 use crate::{Action, Requester};
-use keeps::ClaimedBlob;
+use replication::ClaimedBlob;
 use locations::ChunkLocations;
 use needs::Needs;
 

@@ -5,12 +5,12 @@
 //! inventories, and is told again by clients.
 
 pub(super) mod chains;
-pub(super) mod check;
+pub(super) mod invariants;
 pub(super) mod cycles;
 pub(super) mod deadlocks;
-pub(super) mod defers;
+pub(super) mod deferred_calls;
 pub(super) mod failures;
-mod unheard;
+mod unknown_tasks;
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -37,7 +37,7 @@ use super::workers::Workers;
 use crate::state::{Batch, TaskStatus, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
-use unheard::Unheard;
+use unknown_tasks::Unheard;
 
 /// Weighted size of an `Order::Give` without its outcome.
 const GIVE_BYTES: usize = 4 * 80;

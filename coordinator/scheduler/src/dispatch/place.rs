@@ -27,7 +27,7 @@ pub(super) mod limits;
 mod load;
 mod locality;
 pub(super) mod memory;
-mod pump;
+mod assign;
 pub(super) mod retries;
 pub(super) mod shares;
 pub(super) mod size;

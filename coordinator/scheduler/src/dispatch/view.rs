@@ -3,9 +3,9 @@
 pub(super) mod explain;
 pub(super) mod history;
 pub(super) mod messages;
-pub(super) mod observed;
+pub(super) mod history_buffer;
 pub(super) mod record;
-pub(super) mod recorded;
+pub(super) mod record_pages;
 pub(super) mod usage;
 
 use alloc::string::ToString as _;
@@ -18,7 +18,7 @@ use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerDetails,
     WorkerView, shown,
 };
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 
 use super::Dispatcher;
 use crate::State;

@@ -1,7 +1,7 @@
 //! The capacity and load of workers. `roster` handles their registration and silence, `losses` their loss.
 
 mod batches;
-mod check;
+mod invariants;
 pub(super) mod classes;
 mod disks;
 mod leaving;
@@ -10,7 +10,7 @@ mod messages;
 mod orders;
 mod pools;
 mod roster;
-mod starts;
+mod cold_starts;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -20,14 +20,14 @@ use core::time::Duration;
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
-use allhands_common::hashed::HashMap;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::resident::Replica;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::Paths;
+use allhands_common::wire::measurement::Paths;
 use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
 

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BatchId, BlobId, JobId, SessionId};
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
-use allhands_common::names::blobs_of;
+use allhands_common::result_refs::blobs_of;
 use allhands_common::range::RangeSet;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::sorted::SortedMap;

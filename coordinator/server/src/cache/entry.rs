@@ -10,7 +10,7 @@
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
-use allhands_common::names::blobs_of;
+use allhands_common::result_refs::blobs_of;
 use allhands_common::segment::SegmentBuilder;
 
 /// Bytes before the names and the value.

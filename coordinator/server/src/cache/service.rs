@@ -2,7 +2,7 @@
 //! it, even one that is not written yet.
 
 mod copy;
-mod logged;
+mod log_links;
 mod spools;
 
 use std::collections::{BTreeMap, HashMap};
@@ -21,7 +21,7 @@ use allhands_common::caching::{
 use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::id::{BatchId, BlobId, SegmentId};
-use allhands_common::names::Names;
+use allhands_common::result_refs::Names;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::ARITY_MAX;
 use allhands_common::wire::client::ToClient;
@@ -35,7 +35,7 @@ use super::outcomes::Outcomes;
 use super::refresh::PendingRefresh;
 use super::stale::Stale;
 use super::table::{Changes, Reader, Removal, Table, function_id};
-use super::{ServiceEvent, Config, Owner, Request, Rows, count, evict, is_young_enough};
+use super::{ServiceEvent, Config, Owner, Request, Rows, statistics, evict, is_young_enough};
 use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
@@ -77,7 +77,7 @@ pub(super) struct Service {
     /// Large results of an embedded cluster.
     large_results: LargeResults,
     spools: BTreeMap<BatchId, Spool>,
-    links: logged::Links,
+    links: log_links::Links,
     unpublished: Arc<AtomicUsize>,
     events: UnboundedSender<ServiceEvent>,
 }
@@ -122,7 +122,7 @@ impl Service {
             stale: Stale::default(),
             large_results: LargeResults::default(),
             spools: BTreeMap::new(),
-            links: logged::Links::default(),
+            links: log_links::Links::default(),
             unpublished,
             events,
         }
@@ -312,7 +312,7 @@ impl Service {
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
                 let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);
                 responder.respond(match self.opened().and_then(read) {
-                    Ok(all) => count::summarize(all.into_values().filter(is_theirs), now_ms),
+                    Ok(all) => statistics::summarize(all.into_values().filter(is_theirs), now_ms),
                     Err(cause) => CacheResponse::Failed { cause },
                 });
             }

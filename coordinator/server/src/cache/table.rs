@@ -24,11 +24,11 @@ use allhands_store::table::{self, OpenError};
 
 use super::entry::{self, Head, Outcome};
 use super::evict::Hours;
-use super::files::Files;
+use super::blob_files::Files;
 
 mod blobs;
 mod copy;
-mod logged;
+mod logged_values;
 
 use blobs::manifest_of;
 pub(crate) use copy::Page;
@@ -63,7 +63,7 @@ pub(crate) struct Table {
     blobs: Database<Bytes, Bytes>,
     notes: Database<Bytes, Bytes>,
     files: Files,
-    logged: logged::Logged,
+    logged: logged_values::Logged,
     /// Number of writes that must still fail.
     #[cfg(test)]
     pub(super) refuses: std::sync::atomic::AtomicU32,
@@ -285,7 +285,7 @@ impl Table {
             blobs,
             notes,
             files,
-            logged: logged::Logged::new(place.with_file_name("logged"), places),
+            logged: logged_values::Logged::new(place.with_file_name("logged"), places),
             #[cfg(test)]
             refuses: std::sync::atomic::AtomicU32::new(0),
         })

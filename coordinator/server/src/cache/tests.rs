@@ -10,13 +10,13 @@ use allhands_common::caching::{
 };
 use allhands_common::codec;
 use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::names::Names;
+use allhands_common::result_refs::Names;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, FAILED, STORED, Segment, SegmentBuilder};
 
 use super::*;
 
-mod logged;
+mod logged_values;
 
 const BATCH: BatchId = BatchId([1; 16]);
 

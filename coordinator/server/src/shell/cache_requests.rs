@@ -7,7 +7,7 @@ use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSe
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
-use allhands_common::names::blobs_of;
+use allhands_common::result_refs::blobs_of;
 use allhands_common::options::CacheStep;
 use allhands_common::policy::Policy;
 use allhands_common::range::{RangeSet, TaskRange};

@@ -20,7 +20,7 @@ use openraft::storage::IOFlushed;
 use raft_log::codeq::{Decode, Encode};
 use tokio::sync::{oneshot, watch};
 
-use crate::raft::bytes_in::BytesIn;
+use crate::raft::byte_reader::BytesIn;
 use crate::raft::layout::{self, LOG_ID_BYTES, VOTE_BYTES};
 use crate::raft::types::{ENTRY_BYTES_MAX, LogId, Payload, Proposal, TypeConfig, Vote};
 

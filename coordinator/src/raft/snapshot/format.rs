@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use allhands_common::id::SegmentId;
 
-use crate::raft::bytes_in::BytesIn;
+use crate::raft::byte_reader::BytesIn;
 use crate::raft::layout;
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 

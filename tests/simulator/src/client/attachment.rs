@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allhands_common::end;
+use allhands_common::batch_end;
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
@@ -11,10 +11,10 @@ use allhands_common::wire::client::{FromClient, JobBatch};
 use allhands_protocol::{AttachedJob, Event, Purpose};
 use bytes::Bytes;
 
-use super::keeping::forwards;
+use super::kept_batches::forwards;
 use super::{Client, half_of, session};
 use crate::Violation;
-use crate::climate::{Climate, MS, SECOND};
+use crate::fault_rates::{Climate, MS, SECOND};
 use crate::connection::End;
 use crate::oracle::broken;
 use crate::rng::Rng;
@@ -469,11 +469,11 @@ impl World {
         &mut self,
         number: usize,
         id: BatchId,
-        end: end::End,
+        end: batch_end::End,
         events: &mut Vec<Event>,
     ) -> Result<(), Violation> {
         // The loss of the job is reported once, not per batch.
-        let end::End::Complete { rest } = end else { return Ok(()) };
+        let batch_end::End::Complete { rest } = end else { return Ok(()) };
         let Some(reading) =
             self.attachment(number).and_then(|attachment| attachment.reading.remove(&id))
         else {

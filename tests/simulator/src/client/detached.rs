@@ -10,7 +10,7 @@ use allhands_protocol::{self as half, Event};
 use super::Client;
 use super::attachment::Attachment;
 use crate::Violation;
-use crate::climate::{Climate, MS, SECOND};
+use crate::fault_rates::{Climate, MS, SECOND};
 use crate::rng::Rng;
 use crate::world::{Happening, World};
 

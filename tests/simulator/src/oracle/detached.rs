@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Oracle, broken};
 use crate::Violation;
-use crate::climate::{MS, SECOND};
+use crate::fault_rates::{MS, SECOND};
 
 /// Without faults, how long a job may outstay its retention: the time to commit its removal.
 const FORGETTING: u64 = 3 * SECOND;

@@ -1,11 +1,11 @@
 //! Who is told of which holders of a blob.
 
 mod calls;
-mod changed;
+mod changed_files;
 mod jobs;
-mod keeps;
+mod claims;
 mod lost;
-mod passing;
+mod relaying;
 mod random;
 mod sessions;
 

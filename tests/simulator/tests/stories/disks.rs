@@ -2,7 +2,7 @@
 
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
-use allhands_common::wire::measured::{DiskFault, Measurement};
+use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::worker::{FromWorker, Order};
 
 use crate::support::*;

@@ -7,7 +7,7 @@ use allhands_common::options::Isolation;
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event, TaskStatus, Located};
 use bytes::Bytes;

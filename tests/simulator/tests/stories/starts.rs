@@ -3,7 +3,7 @@
 use allhands_common::id::{AttemptId, JobId};
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::Action;
 

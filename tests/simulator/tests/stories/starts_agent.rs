@@ -8,7 +8,7 @@ use allhands_common::id::{BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
 use bytes::Bytes;
 

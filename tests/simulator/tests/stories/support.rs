@@ -3,11 +3,11 @@
 mod fleet;
 mod graph;
 mod leader;
-mod words;
+mod builders;
 mod worker;
 
 pub(crate) use fleet::{Fleet, Try};
 pub(crate) use graph::*;
 pub(crate) use leader::{Leader, delivered, full_runs, orders, runs, told};
-pub(crate) use words::*;
+pub(crate) use builders::*;
 pub(crate) use worker::TestWorker;

@@ -5,7 +5,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{ExecutorId, JobId};
 use allhands_common::policy::Policy;
 use allhands_common::segment::Segment;
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{FromWorker, RangeEnd, ToWorker};
 
 use crate::memory_agent::Host;

@@ -16,7 +16,7 @@ use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, DEPENDENCY_BYTES};
 use allhands_common::codec;
-use allhands_common::end::End;
+use allhands_common::batch_end::End;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;

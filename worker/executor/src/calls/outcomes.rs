@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
 use allhands_calls::arrays::mapping;
-use allhands_calls::promise::once::Waiter;
+use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Home, FetchedValue, Promise, Reference, Settled, outcome_of};
 

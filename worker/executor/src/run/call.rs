@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::handles;
 use allhands_calls::arrays::task;
-use allhands_calls::promise::named::{self, NamedExecution};
+use allhands_calls::promise::referenced::{self, NamedExecution};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::codec::{self, EncodeError};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
-use allhands_common::names::{NAMES_MAX, Names};
+use allhands_common::result_refs::{NAMES_MAX, Names};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::{
     AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, STORED,
@@ -19,11 +19,11 @@ use allhands_common::segment::{
 };
 use allhands_common::wire::executor::Common;
 
-use super::fill::{Filled, GivenOutcomes};
+use super::stand_ins::{Filled, GivenOutcomes};
 use super::tasks;
 use crate::program::{self, Begin, CallFn, CallStatus, Callable, Codec};
 use crate::workspace::Collected;
-use crate::{judge, panics};
+use crate::{predicates, panics};
 
 /// Longest encoded result, in bytes, that goes through the log: an outcome segment of one task must fit an entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
@@ -108,7 +108,7 @@ impl Functions {
     ) -> Result<CallStatus, Cause> {
         match &self.recurs {
             None => Ok(status),
-            Some(recurs) => judge::value_of(recurs.clone()?, codec, status, out),
+            Some(recurs) => predicates::value_of(recurs.clone()?, codec, status, out),
         }
     }
 
@@ -116,7 +116,7 @@ impl Functions {
     #[inline]
     fn is_for_good(&self, codec: u8, result: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
         match (&self.retry_when, Codec::from_byte(codec)) {
-            (Some(Ok(when)), Some(codec)) => judge::is_for_good(*when, codec, result, out),
+            (Some(Ok(when)), Some(codec)) => predicates::is_for_good(*when, codec, result, out),
             _ => false,
         }
     }
@@ -151,7 +151,7 @@ pub(super) fn run(
     // Arrays that an earlier task serialized are not part of this result.
     drop(handles::take());
     let mut strings = [&[][..]; ARITY_MAX];
-    let (result, named) = named::gather(|| {
+    let (result, named) = referenced::gather(|| {
         let damaged = |message: &str| Cause::Program { message: message.to_owned() };
         let (tag, arity) = segment.row(row, &mut strings).ok_or_else(|| {
             damaged("the encoding of the task's arguments is invalid; this is a bug in allhands")

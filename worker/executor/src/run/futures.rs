@@ -15,12 +15,12 @@ use std::thread::{self, Thread};
 
 use allhands_calls::arrays::handles;
 use allhands_calls::arrays::task::Carried;
-use allhands_calls::promise::named::{self, NamedExecution};
+use allhands_calls::promise::referenced::{self, NamedExecution};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 
 use super::call::{self, Call, Completion};
-use super::fill::Filled;
+use super::stand_ins::Filled;
 use super::lanes::ActiveLoad;
 use super::tasks::{Current, Handle, TaskCallError};
 use super::threads::Executor;
@@ -185,7 +185,7 @@ impl FutureTask {
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
         let functions = current.active().load.functions();
-        let (result, named) = named::gather(|| {
+        let (result, named) = referenced::gather(|| {
             let poll = || {
                 let _runtime = driver::runtime().enter();
                 current.polling(|| future.as_mut().poll(&mut context))

@@ -22,7 +22,7 @@ use allhands_store::spool;
 use bytes::Bytes;
 
 use super::call::{self, Completion, Functions, Identity};
-use super::fill::GivenOutcomes;
+use super::stand_ins::GivenOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
 use super::tasks::Current;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::wire::executor::{Begun, FromExecutor};
-use allhands_os::asleep::Asleep;
+use allhands_os::blocked::Asleep;
 use allhands_os::cell::{Running, SLOTS, monotonic_us};
 use allhands_os::own_threads;
 use rustix::process::Pid;

@@ -9,7 +9,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use allhands_common::wire::executor::Begun;
-use allhands_os::asleep::{self, Asleep};
+use allhands_os::blocked::{self, Asleep};
 use allhands_os::own_threads;
 
 use super::seats::Seat;
@@ -113,7 +113,7 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<Begun, Asleep>) -> Seen {
             && executor.stalls.any_waits()
             && let Some(on) = Asleep::of(held.state.thread)
             && (on.is_on_static()
-                || *are_all_asleep.get_or_insert_with(|| asleep::are_all(&SERVANTS)))
+                || *are_all_asleep.get_or_insert_with(|| blocked::are_all(&SERVANTS)))
         {
             if suspects.get(&held.task) == Some(&on) {
                 held.stick(on);

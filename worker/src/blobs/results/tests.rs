@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use allhands_common::codec;
 use allhands_common::id::{ClusterId, Term};
-use allhands_common::names::Names;
+use allhands_common::result_refs::Names;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
 use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_add_seals, memfd_create};

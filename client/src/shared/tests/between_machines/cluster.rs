@@ -17,7 +17,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::local;
-use allhands_common::net::place::Place;
+use allhands_common::net::host_port::Place;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminResponse, Blobs, AdminRequest};
@@ -303,7 +303,7 @@ fn config(
             helper: "/proc/self/exe".into(),
             users: allhands_worker::users::Users::One(None),
             variables: Vec::new(),
-            paths: allhands_common::wire::measured::Paths::Same,
+            paths: allhands_common::wire::measurement::Paths::Same,
         }),
         scratch: dir.join("scratch").join("x"),
         output: tokio::sync::mpsc::channel(1).0,

@@ -9,14 +9,14 @@ use allhands_common::wire::data::{DataResponse, Ask, FAILED_MAX, HAVE_OTHERS_MAX
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::super::asking::HolderResponse;
+use super::super::holder_link::HolderResponse;
 use super::super::error::FetchError;
-use super::super::jobs::{self, Opened, WriteResult};
+use super::super::store_io::{self, Opened, WriteResult};
 use super::super::pending::{Expecting, Paged, Pending};
 use super::super::repair;
 use super::super::serving::{self, Outgoing};
 use super::super::{Fetched, Report};
-use super::expected::ExpectedClients;
+use super::expected_clients::ExpectedClients;
 use super::{Input, NewWant, Shell, Waiter};
 use crate::exchange::{Event, LocalChunks, Peer, Refused, Request, Ticket, Want, Wanted};
 use crate::store::{Found, StoreError};
@@ -267,7 +267,7 @@ impl Shell {
         self.tell(Event::Came { request });
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
-            let kept = jobs::keep_chunk(store, blob, chunk, id, pieces).await;
+            let kept = store_io::keep_chunk(store, blob, chunk, id, pieces).await;
             // Fails only if the loop has ended.
             let _ = inputs.send(Input::ChunkKept { request, blob, chunk, kept }).await;
         });
@@ -306,7 +306,7 @@ impl Shell {
                         self.tell(Event::Came { request: Request(request) });
                         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
                         self.tasks.spawn(async move {
-                            let kept = jobs::keep_manifest(store, blob, bytes, ids).await;
+                            let kept = store_io::keep_manifest(store, blob, bytes, ids).await;
                             let request = Request(request);
                             // Fails only if the loop has ended.
                             let _ = inputs.send(Input::ManifestKept { request, blob, kept }).await;
@@ -369,7 +369,7 @@ impl Shell {
                 let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 let (ticket, link) = (Ticket { peer, request }, responses.downgrade());
                 self.tasks.spawn(async move {
-                    let page = jobs::manifest_page(store, blob, first).await;
+                    let page = store_io::manifest_page(store, blob, first).await;
                     // Fails only if the loop has ended.
                     let _ = inputs.send(Input::ManifestRead { ticket, link, first, page }).await;
                 });

@@ -6,19 +6,19 @@
 use alloc::vec::Vec;
 
 use allhands_common::failure::Cause;
-use allhands_common::hashed::HashMap;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
-use super::give::occupied;
+use super::assign::occupied;
 use super::report::Origin;
 use super::{Attempt, Hold};
 use crate::Action;
 use crate::dispatch::handlers::AttemptHandler;
-use crate::dispatch::view::observed::SpanPlacement;
+use crate::dispatch::view::history_buffer::SpanPlacement;
 
 impl AttemptHandler<'_> {
     /// Compares an inventory with the worker's attempts. `processed` is `None` for the inventory of a registration.

@@ -10,7 +10,7 @@ use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::wire::worker::NeededBy;
 
 use super::Blobs;
-use super::keeps::{ClaimedBlob, KeepOrders};
+use super::replication::{ClaimedBlob, KeepOrders};
 use crate::dispatch::handlers::BlobHandler;
 
 /// Number of workers that are asked to keep a blob of a cached result.

@@ -2,7 +2,7 @@
 //!
 //! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost with the leader. A batch that maps nothing has no entry and costs one lookup. Needs of a batch that is never opened are bounded, and are dropped with the session.
 
-mod check;
+mod invariants;
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

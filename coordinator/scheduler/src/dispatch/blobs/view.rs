@@ -10,7 +10,7 @@ use allhands_common::wire::admin::{
 
 use super::super::Dispatcher;
 use super::BlobEntry;
-use super::keeps::ClaimedBlob;
+use super::replication::ClaimedBlob;
 
 impl Dispatcher {
     /// Blobs that some node has, offers or wants.

@@ -13,7 +13,7 @@ use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
 use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
 
-use super::observed::{Observed, SpanPlacement};
+use super::history_buffer::{Observed, SpanPlacement};
 use super::record::Records;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempts;

@@ -12,7 +12,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, Dependency};
-use allhands_common::hashed::HashMap;
+use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
@@ -23,7 +23,7 @@ use allhands_common::wire::record::{
 };
 use smallvec::SmallVec;
 
-use super::observed::{Observed, SpanPlacement};
+use super::history_buffer::{Observed, SpanPlacement};
 use crate::dispatch::attempts::report::Origin;
 use crate::state::Batch;
 

@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use allhands_common::id::WorkerId;
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::DiskFault;
+use allhands_common::wire::measurement::DiskFault;
 
 use super::classes::ClassId;
 use super::{Worker, Workers};

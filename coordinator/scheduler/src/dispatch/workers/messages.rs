@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::WorkerId;
 use allhands_common::time::Instant;
-use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, Held};
 

@@ -3,7 +3,7 @@
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::wire::worker::{ChildCall, Order};
 
-use super::keeps::{drain, words};
+use super::claims::{drain, words};
 use super::*;
 
 /// A leader with workers of one slot each, the first of which runs the only task of kept batch 0.

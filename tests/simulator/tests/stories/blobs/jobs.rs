@@ -3,13 +3,13 @@
 use allhands_common::codec;
 use allhands_common::id::{JobId, WorkerId};
 use allhands_common::limit::JOB_BLOBS_MAX;
-use allhands_common::names::Names;
+use allhands_common::result_refs::Names;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
 use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_common::wire::worker::Order;
 
-use super::keeps::{WHY, drain, words};
+use super::claims::{WHY, drain, words};
 use super::*;
 
 const JOB: JobId = JobId(0);

@@ -7,14 +7,14 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::measured::{DiskFault, Measurement};
+use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::note::TaskMessage;
 use allhands_common::wire::usage::{Load, Running};
 use allhands_common::wire::worker::{FromWorker, Held, Order, RangeEnd};
 use allhands_scheduler::Action;
 
 use super::leader::{Leader, orders, told};
-use super::words::*;
+use super::builders::*;
 
 /// The step of time, in milliseconds.
 const STEP_MS: u64 = 5;

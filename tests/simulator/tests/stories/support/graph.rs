@@ -13,7 +13,7 @@ use allhands_scheduler::{Action, Located};
 use bytes::Bytes;
 
 use super::leader::{Leader, orders};
-use super::words::*;
+use super::builders::*;
 
 /// A task of the `sequence`-th batch of [`SESSION`].
 pub(crate) fn task(sequence: u32, index: u32) -> TaskId {

@@ -17,7 +17,7 @@ use allhands_common::wire::worker::{Ended, FromWorker, Held, Order, RangeEnd, Ru
 use allhands_scheduler::{Action, Command, Config, Dispatcher, Effect, Entry, Event, State};
 use bytes::Bytes;
 
-use super::words::*;
+use super::builders::*;
 
 /// A leader, what it has stored, and what it has proposed.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 use allhands_scheduler::Action;
 
 use super::leader::Leader;
-use super::words::*;
+use super::builders::*;
 
 /// An agent with executors that run a load as soon as they are told to.
 #[derive(Debug)]

@@ -1,0 +1,87 @@
+//! Reports a daemon's state to systemd (`Type=notify`, `WatchdogSec=`). Does nothing unless `NOTIFY_SOCKET` is set.
+//!
+//! The state is queried from the daemon's own loop, so a hung daemon stops feeding the watchdog.
+
+use std::time::Duration;
+
+use allhands_coordinator::Observer;
+use allhands_worker::WorkerStatus;
+use sd_notify::NotifyState;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{MissedTickBehavior, interval};
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_cli::service";
+
+/// The polling interval, unless the watchdog needs a shorter one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
+
+/// Reports a coordinator's state until it ends. It counts as ready even without a majority: the others may be started only
+/// after it is ready.
+pub(crate) async fn report_coordinator(observer: Observer) {
+    let poll = || async {
+        let (health, part) = (observer.health().await, observer.part());
+        let status = match (health, part.leader) {
+            (Err(why), _) => format!("waits: {why}"),
+            (Ok(()), _) if part.leads => "leads".to_owned(),
+            (Ok(()), Some(leader)) => format!("follows coordinator {leader}"),
+            (Ok(()), None) => "waiting for a leader".to_owned(),
+        };
+        observer.is_responsive().await.then_some((true, status))
+    };
+    report(poll).await;
+}
+
+/// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
+pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
+    let poll = || async {
+        let status = worker_status(&ask).await?;
+        Some((status.has_joined, status.to_string()))
+    };
+    report(poll).await;
+}
+
+/// Asks a worker's loop for its state. `None` if it has ended.
+pub(crate) async fn worker_status(ask: &mpsc::Sender<oneshot::Sender<WorkerStatus>>) -> Option<WorkerStatus> {
+    let (reply, status) = oneshot::channel();
+    ask.send(reply).await.ok()?;
+    status.await.ok()
+}
+
+/// Calls `poll` regularly for readiness and a status text, and reports them, until it returns `None`.
+async fn report<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L) {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return;
+    }
+    let watchdog = sd_notify::watchdog_enabled();
+    let mut ticks = interval(watchdog.map_or(POLL_INTERVAL, |within| (within / 3).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut told = (false, String::new());
+    loop {
+        ticks.tick().await;
+        let Some(seen) = poll().await else { return };
+        let mut news = Vec::from_iter(watchdog.map(|_| NotifyState::Watchdog));
+        if seen.0 && !told.0 {
+            news.push(NotifyState::Ready);
+        }
+        if seen.1 != told.1 {
+            news.push(NotifyState::Status(&seen.1));
+        }
+        if !news.is_empty() {
+            tell(&news);
+        }
+        told = seen;
+    }
+}
+
+/// Reports that the daemon is stopping.
+pub(crate) fn report_stopping() {
+    tell(&[NotifyState::Stopping]);
+}
+
+fn tell(news: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(news) {
+        tracing::warn!(target: LOG_TARGET, "cannot notify systemd of the daemon's state: {error}");
+    }
+}

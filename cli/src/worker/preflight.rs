@@ -1,0 +1,81 @@
+//! Finds at a worker's start what would make its tasks fail, or escape it.
+
+use std::ops::{Range, RangeInclusive};
+use std::path::Path;
+
+use allhands_os::proc;
+use anyhow::ensure;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::thread::{CapabilitySet, capabilities};
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_cli::worker::fitness";
+
+/// Rejects a `--dir` whose `programs` directory is on a file system that is mounted `noexec`.
+pub(super) fn check_programs(programs: &Path) -> anyhow::Result<()> {
+    // It may not exist yet.
+    let programs = std::path::absolute(programs)?;
+    let disk = programs.ancestors().find_map(|directory| statvfs(directory).ok());
+    ensure!(
+        !disk.is_some_and(|disk| disk.f_flag.contains(StatVfsMountFlags::NOEXEC)),
+        "cannot run programs in {}: its file system is mounted noexec; give another --dir",
+        programs.display()
+    );
+    Ok(())
+}
+
+/// Checks that the worker can become the `users` and `groups` that `flag` names, and watch their processes.
+pub(super) fn check_ids(
+    flag: &str,
+    [users, groups]: [RangeInclusive<u32>; 2],
+) -> anyhow::Result<()> {
+    let is_other = *users.end() != rustix::process::geteuid().as_raw();
+    for (wanted, mapped) in [users, groups].iter().zip(proc::mapped_ids().into_iter().flatten()) {
+        let Some(lack) = lack(wanted, &mapped) else { continue };
+        let has: Vec<_> =
+            mapped.iter().map(|ids| format!("{}-{}", ids.start, ids.end - 1)).collect();
+        let cause = format!(
+            "the worker's user namespace, as of a rootless container, has only the ids {}; choose among those",
+            has.join(", ")
+        );
+        ensure!(lack == Lack::Some, "cannot use {flag}: {cause}");
+        tracing::warn!(target: LOG_TARGET, "with this {flag}, the tasks of some identities will fail: {cause}");
+        break;
+    }
+    let lacks_ptrace =
+        |own: rustix::thread::CapabilitySets| !own.effective.contains(CapabilitySet::SYS_PTRACE);
+    if is_other && capabilities(None).is_ok_and(lacks_ptrace) {
+        tracing::warn!(target: LOG_TARGET, 
+            "the worker lacks CAP_SYS_PTRACE, so with {flag} the daemons of a cancelled task survive, and memory that forks \
+             share counts for each; add it to CapabilityBoundingSet= of its unit, or use `docker run --cap-add SYS_PTRACE`"
+        );
+    }
+    Ok(())
+}
+
+#[derive(Debug, PartialEq)]
+enum Lack {
+    Some,
+    All,
+}
+
+/// Which of the `wanted` ids are not `mapped`. The kernel lets no two of those ranges overlap.
+fn lack(wanted: &RangeInclusive<u32>, mapped: &[Range<u64>]) -> Option<Lack> {
+    let (start, end) = (u64::from(*wanted.start()), u64::from(*wanted.end()) + 1);
+    match mapped.iter().map(|ids| ids.end.min(end).saturating_sub(ids.start.max(start))).sum() {
+        0u64 => Some(Lack::All),
+        count => (count < end - start).then_some(Lack::Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_of_ids_may_span_several_mappings() {
+        let lacks = [0..=65_536, 60_000..=65_537, 65_537..=79_999]
+            .map(|ids| lack(&ids, &[0..1, 1..65_537]));
+        assert_eq!(lacks, [None, Some(Lack::Some), Some(Lack::All)]);
+    }
+}

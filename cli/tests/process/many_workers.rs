@@ -1,0 +1,64 @@
+//! A thousand workers dial the leader at once, as after an election.
+
+use std::time::Duration;
+
+use allhands_common::net::access::Purpose;
+use allhands_common::net::dial::{Dialler, Event};
+use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::{local, host_port};
+use allhands_common::wire::worker::{FromWorker, ToWorker};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::support::{Dev, eventually};
+
+const WORKERS: usize = 1000;
+
+/// Fifty connections share a socket, so that the test needs few open files.
+const SOCKETS: usize = 20;
+
+/// Only against a hang.
+const DEADLINE: Duration = Duration::from_secs(120);
+
+#[test]
+#[ignore = "slow"]
+fn thousand_workers_connect_at_once_without_causing_a_leader_change() {
+    let dev = Dev::start(&["--coordinators", "3", "--workers", "1"]);
+    let leadership = || {
+        let status = eventually("a leader", || dev.status());
+        [&status["leader"], &status["term"]].map(|number| number.as_u64().unwrap())
+    };
+    let before = leadership();
+    let identity = Identity::load(&dev.dir().join("worker-1")).unwrap();
+    let places = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let places = host_port::resolve(places.trim()).unwrap();
+    let crowd = async move {
+        let bind = |_| Endpoint::bind_to_dial(identity.clone(), &places).unwrap();
+        let endpoints: Vec<Endpoint> = (0..SOCKETS).map(bind).collect();
+        // Unbounded, so that a slow test holds back no dial. The number of dials bounds it.
+        let ((tell, mut events), mut links) = (mpsc::unbounded_channel(), JoinSet::new());
+        for number in 0..WORKERS {
+            let endpoint = endpoints[number % SOCKETS].clone();
+            let place = places[before[0] as usize - 1].clone();
+            let dialler = Dialler { endpoint, place, purpose: Purpose::Worker, build: "test" };
+            let tell = tell.clone();
+            let tell = move |event| std::future::ready(tell.send((number, event)).is_ok());
+            links.spawn(async move { dialler.keep::<FromWorker, ToWorker, _>(tell).await });
+        }
+        // A link stays open while its queue is kept. It counts once the leader's loop has greeted it.
+        let (mut queues, mut admitted) = (Vec::new(), [false; WORKERS]);
+        while admitted.contains(&false) {
+            match events.recv().await.unwrap() {
+                (_, Event::Up { out, .. }) => queues.push(out),
+                (number, Event::Received(ToWorker::Leader { leader, .. })) => {
+                    assert_eq!(leader.0, before[0]);
+                    admitted[number] = true;
+                }
+                (_, Event::Received(_) | Event::Down(_)) => {}
+            }
+        }
+    };
+    local::run(async move { tokio::time::timeout(DEADLINE, crowd).await }).unwrap().unwrap();
+    assert_eq!(leadership(), before, "{}", dev.logged());
+}

@@ -1,0 +1,93 @@
+//! Requests to the result cache, and the callers that wait for the responses.
+
+use std::collections::BTreeMap;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
+use allhands_common::caching::{CacheResponse, CacheRequest};
+use allhands_common::batch_end::End;
+use allhands_protocol::Event;
+
+use super::Session;
+
+/// A hit ends for the cluster with the next log entry. One that takes longer is being computed after all.
+const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The open requests of this process.
+#[derive(Debug, Default)]
+pub(super) struct Asking {
+    table: Mutex<Table>,
+    response_ready: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    next: u64,
+    responses: BTreeMap<u64, CacheResponse>,
+    /// Events that the loop has not seen.
+    events: Vec<Event>,
+    ended: Option<End>,
+}
+
+impl Asking {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn take_events(&self) -> Vec<Event> {
+        std::mem::take(&mut self.table().events)
+    }
+
+    pub(super) fn deliver(&self, request: u64, response: CacheResponse) {
+        self.table().responses.insert(request, response);
+        self.response_ready.notify_all();
+    }
+
+    pub(super) fn ended(&self, end: &End) {
+        self.table().ended = Some(end.clone());
+        self.response_ready.notify_all();
+    }
+}
+
+impl Session {
+    /// Asks the cluster's result cache, and waits for its response.
+    ///
+    /// # Errors
+    /// No response arrives in time, the cache reports a failure, or the session has ended.
+    pub fn ask_cache(&self, request: CacheRequest, timeout: Duration) -> Result<CacheResponse> {
+        if matches!(request, CacheRequest::Reduce { .. }) {
+            // The leader checks the cache again when a call is committed. Wait for that, or it would run calls whose results this request has removed.
+            self.wait_for_hits(HIT_COMMIT_TIMEOUT);
+        }
+        let asked = Instant::now();
+        let mut table = self.asking.table();
+        let request = table.next;
+        table.next += 1;
+        table.events.push(Event::AskCache { request, request });
+        self.bell.notify_one();
+        loop {
+            match table.responses.remove(&request) {
+                Some(CacheResponse::Failed { cause }) => {
+                    return Err(Error::new(ErrorKind::Cache { cause }));
+                }
+                Some(response) => return Ok(response),
+                None => {}
+            }
+            if let Some(end) = &table.ended {
+                return Err(error_of_end(end).unwrap_or_else(|| Error::new(ErrorKind::Closed)));
+            }
+            let waited = asked.elapsed();
+            let Some(left) = timeout.checked_sub(waited).filter(|left| !left.is_zero()) else {
+                let cause = format!(
+                    "no reply for {:.0} s: either the cluster has no leader (see `allhands \
+                     status`), or it is still busy clearing the cache (see `allhands cache stat`)",
+                    waited.as_secs_f64()
+                );
+                return Err(Error::new(ErrorKind::Cache { cause }));
+            };
+            let woken = self.asking.response_ready.wait_timeout(table, left);
+            table = woken.unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+}

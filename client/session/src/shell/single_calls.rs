@@ -1,0 +1,152 @@
+//! A `Parallel` of one task joins an open batch, as a submitted call does. Its caller sees no difference: its inbox gets one
+//! outcome and its end. Cancelling the call cancels its task in the batch.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use allhands_calls::needs::ChunkNeeds;
+use allhands_calls::outbox::{Destination, Outbox, Taken};
+use allhands_calls::outcomes::Outcomes;
+use allhands_calls::submission::Submission;
+use allhands_calls::writer::Cut;
+use allhands_common::batch_end::End;
+use allhands_common::id::BatchId;
+use allhands_common::policy::{BatchSpec, Policy, Prefer};
+use allhands_common::range::TaskRange;
+use allhands_common::segment::{ARITY_MAX, Segment, SegmentError};
+use allhands_common::time::Instant;
+use allhands_protocol::Event;
+use bytes::Bytes;
+
+use super::calls::Call;
+use super::{Opened, Shell};
+
+/// The calls of one batch that wait for their outcomes.
+#[derive(Debug)]
+pub(super) struct Singles {
+    spec: Arc<BatchSpec>,
+    /// By task index, from `first` on.
+    calls: VecDeque<Option<Arc<Outbox>>>,
+    first: u32,
+    /// The number of delivered outcome segments.
+    pub(super) held: u32,
+}
+
+/// The specification of the shared batch that this call can join, or `None` if it needs its own. Concurrency, range size and
+/// failure limit mean nothing for one task, so they are normalized.
+pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
+    let (spec, context) = taken.open.as_ref()?;
+    let lone = |cut: &Cut| cut.tasks == 1 && cut.dependencies.is_empty();
+    let one_task = taken.sealed && matches!(&taken.segments[..], [only] if lone(only));
+    let alone = one_task && outbox.inbox.is_of_one_part();
+    let Policy { deadline_ms, prefer, batch_size, .. } = &spec.policy;
+    let whole = deadline_ms.is_some() || *prefer == Prefer::Threads;
+    if !alone || whole || !context.is_empty() || taken.cancel.is_some() {
+        return None;
+    }
+    let policy = Policy {
+        n_jobs: -1,
+        fail_after: None,
+        errors_count: false,
+        batch_size: batch_size.map(|_| 1),
+        ..spec.policy.clone()
+    };
+    Some(BatchSpec { policy, ..spec.clone() })
+}
+
+impl Singles {
+    fn new(spec: &BatchSpec) -> Self {
+        Self { spec: Arc::new(spec.clone()), calls: VecDeque::new(), first: 0, held: 0 }
+    }
+
+    /// The remaining calls, as if each had a batch of its own.
+    pub(super) fn into_calls(self, now: Instant) -> Vec<Call> {
+        let call = |outbox| Call::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
+        self.calls.into_iter().flatten().map(call).map(Call::of_one_task).collect()
+    }
+
+    /// Removes a call, with or without its outcome. Returns `None` if it was already removed.
+    fn leave(&mut self, task: u32) -> Option<Arc<Outbox>> {
+        let at = task.checked_sub(self.first)? as usize;
+        let call = self.calls.get_mut(at)?.take();
+        while let Some(None) = self.calls.front() {
+            self.calls.pop_front();
+            self.first += 1;
+        }
+        call
+    }
+
+    /// The call of `task`, unless it was removed.
+    pub(super) fn call(&self, task: u32) -> Option<&Arc<Outbox>> {
+        let at = task.checked_sub(self.first)? as usize;
+        self.calls.get(at)?.as_ref()
+    }
+
+    /// Gives each call its outcome.
+    ///
+    /// # Errors
+    /// A row cannot be extracted from `outcomes`.
+    pub(super) fn deliver(
+        &mut self,
+        range: TaskRange,
+        outcomes: &Outcomes,
+    ) -> Result<(), SegmentError> {
+        self.held += 1;
+        for (row, task) in (range.start..range.end).enumerate() {
+            let row = u32::try_from(row).unwrap_or(u32::MAX);
+            let one = match range.len() {
+                1 => outcomes.clone(),
+                _ => outcomes.one(row)?,
+            };
+            if let Some(call) = self.leave(task) {
+                call.inbox.finish(call.part, one);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all remaining calls.
+    pub(super) fn end(self, end: &End) {
+        for call in self.calls.into_iter().flatten() {
+            call.inbox.end(call.part, end.clone());
+        }
+    }
+}
+
+impl Shell {
+    /// Adds the single call in `cut` to the open batch for `spec`.
+    pub(super) fn join_singles(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: Cut) {
+        let Ok(arguments) = Segment::parse(cut.segment) else {
+            let end = End::Unreadable(
+                "the call was never sent, because a bug in allhands damaged its arguments".into(),
+            );
+            return call.inbox.end(call.part, end);
+        };
+        let mut strings = [&[][..]; ARITY_MAX];
+        // This process wrote the segment, so the row is valid.
+        let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
+        let submission = Submission {
+            maps: cut.needs.and_then(|needs| ChunkNeeds::of_first(&needs)),
+            ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
+        };
+        // Cannot fail: `begin_submits` runs before the loop.
+        let Some(task) = self.session.join(submission, &|| spec.clone()) else { return };
+        call.set_destination(Destination::Task(task.batch, task.index));
+        let opened = self.batches.entry(task.batch);
+        if let Opened::Singles(singles) =
+            opened.or_insert_with(|| Opened::Singles(Singles::new(spec)))
+        {
+            singles.calls.push_back(Some(call));
+        }
+    }
+
+    /// Cancels one single call.
+    pub(super) fn leave_singles(&mut self, batch: BatchId, task: u32) {
+        if let Some(Opened::Singles(singles)) = self.batches.get_mut(&batch)
+            && singles.leave(task).is_some()
+        {
+            let range = TaskRange::new(task, task + 1);
+            self.events.push(Event::CancelTasks { batch, range });
+        }
+    }
+}

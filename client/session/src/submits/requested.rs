@@ -1,0 +1,127 @@
+//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks. Also large results, which are fetched when their value is needed. Each is requested once, however many promises wait for it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::outcomes::Fetched;
+use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, outcome_of};
+use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::chain::chain;
+use allhands_common::batch_end::End;
+use allhands_common::execution::{Awaited, Given};
+use allhands_protocol::Event;
+
+use crate::Session;
+use crate::blobs::Data;
+use crate::fetching::FetchedResult;
+
+/// The promises that wait for each requested outcome.
+#[derive(Debug, Default)]
+pub(super) struct Foreign(BTreeMap<Awaited, Vec<Weak<Promise>>>);
+
+impl Foreign {
+    /// Adds a promise. Returns whether it is the first for its outcome.
+    fn add(&mut self, promise: &Arc<Promise>) -> bool {
+        let waiting = self.0.entry(promise.of()).or_default();
+        waiting.push(Arc::downgrade(promise));
+        waiting.len() == 1
+    }
+
+    /// Removes the dropped promises for `of`. Returns whether that was the last one.
+    fn remove(&mut self, of: Awaited) -> bool {
+        let Some(waiting) = self.0.get_mut(&of) else { return false };
+        waiting.retain(|promise| promise.strong_count() > 0);
+        let last = waiting.is_empty();
+        if last {
+            self.0.remove(&of);
+        }
+        last
+    }
+
+    fn take(&mut self, of: Awaited) -> Vec<Weak<Promise>> {
+        self.0.remove(&of).unwrap_or_default()
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<Weak<Promise>> {
+        std::mem::take(&mut self.0).into_values().flatten().collect()
+    }
+}
+
+impl Session {
+    /// Requests the outcome of `promise`.
+    pub fn await_outcome(&self, promise: &Arc<Promise>) {
+        let mut table = self.submits.table();
+        if let Some(end) = table.ended.clone() {
+            drop(table);
+            return promise.settle(Settled::Ended(end));
+        }
+        table.cut(promise.of().task.batch);
+        if table.foreign.add(promise) {
+            table.events.push(Event::Await(vec![promise.of()]));
+            self.note_submits(table);
+        }
+    }
+
+    /// Withdraws the request for `of`, if its last promise was dropped.
+    pub fn unawait(&self, of: Awaited) {
+        let mut table = self.submits.table();
+        if table.foreign.remove(of) {
+            table.events.push(Event::Unawait(vec![of]));
+            self.note_submits(table);
+        }
+    }
+
+    /// Settles the promises of requested outcomes.
+    pub(crate) fn submits_given(&self, given: Vec<(Given, Vec<Arc<Mapping>>)>) {
+        for (Given { of, outcome, .. }, arrays) in given {
+            let promises = self.submits.table().foreign.take(of);
+            let settled = match outcome_of(&outcome.bytes) {
+                Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
+                None => Settled::Ended(End::Unreadable("the data is damaged".into())),
+            };
+            for promise in promises.iter().filter_map(Weak::upgrade) {
+                if settled.resident().is_some() {
+                    let mut table = self.submits.table();
+                    table.expect_value(&promise, &settled, true);
+                    self.note_submits(table);
+                }
+                promise.settle(settled.clone());
+            }
+        }
+    }
+
+    /// Fetches the large result `reference` into `promise`.
+    pub fn fetch_large(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
+        let Some(data_plane) = data.data_plane() else {
+            let gone = "the worker that ran the task no longer has its result";
+            let here = data.result(&reference.id).map(|blob| FetchedValue::Here(blob, None));
+            return promise.put_large(here.ok_or_else(|| gone.into()));
+        };
+        let mut table = self.submits.table();
+        let waiting = table.fetching.entry(reference.id).or_default();
+        waiting.push(Arc::downgrade(promise));
+        let first = waiting.len() == 1;
+        drop(table);
+        if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
+            let why = chain(&error);
+            self.submits_fetched(reference.id, &Err(why));
+        }
+    }
+
+    /// Whether a promise waits for this large result.
+    pub(crate) fn submits_fetch(&self, blob: &BlobId) -> bool {
+        self.submits.table().fetching.contains_key(blob)
+    }
+
+    /// Passes a finished fetch to the promises that wait for it.
+    pub(crate) fn submits_fetched(&self, blob: BlobId, result: &FetchedResult) {
+        let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
+        for promise in waiting.iter().filter_map(Weak::upgrade) {
+            promise.put_large(result.clone().and_then(|received| match received.blob().cloned() {
+                Some(blob) => Ok(FetchedValue::Here(blob, Some(received))),
+                None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
+            }));
+        }
+    }
+}

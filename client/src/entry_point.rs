@@ -1,0 +1,140 @@
+//! Entering the executor: the first statement of `main`, or of a test.
+
+use std::fmt::Debug;
+use std::process::ExitCode;
+
+use allhands_common::function::FunctionName;
+use allhands_common::id::BatchId;
+use allhands_common::wire::report::Exit;
+use allhands_executor as executor;
+use allhands_executor::program::{Callable, Program};
+use allhands_session::plan::exit_with;
+
+use crate::init_check;
+use crate::function::entry::Entry;
+use crate::env_settings;
+use crate::parallel::map::forget_context;
+use crate::payload::forget_what_was_read;
+
+/// The functions of this program, for its executors.
+#[derive(Debug)]
+pub(crate) struct ThisProgram;
+
+impl Program for ThisProgram {
+    fn find(&self, name: FunctionName) -> Result<&'static dyn Callable, String> {
+        Entry::resolve(name).map(|entry| entry as _).map_err(|error| error.to_string())
+    }
+
+    fn forget_arguments(&self, batch: BatchId) {
+        forget_what_was_read();
+        forget_context(batch);
+    }
+}
+
+/// Becomes an executor, and never returns, if a worker started this process to be one.
+pub fn enter_if_executor() {
+    executor::enter_if_executor(&ThisProgram);
+}
+
+/// Lets workers run this program's tasks. Call it first in `main`.
+///
+/// If a worker started this process as an executor, `init` runs tasks and never returns. Otherwise
+/// it returns at once.
+///
+/// [`#[allhands::main]`](macro@crate::main) calls `init` for you, and calls
+/// [`shutdown`](crate::shutdown) at the end.
+pub fn init() {
+    enter_if_executor();
+    allhands_session::libraries::note_loaded();
+    env_settings::by_variables();
+    init_check::note(|| std::env::args_os().skip(1).collect());
+}
+
+/// Calls [`init`], and returns a guard for the rest of `main`.
+pub fn enter_main() -> Entered {
+    init();
+    Entered
+}
+
+/// Calls `shutdown` when `main` ends, with any result.
+#[derive(Debug)]
+#[must_use = "keep this guard until `main` ends: dropping it disconnects the program from the cluster"]
+pub struct Entered;
+
+impl Drop for Entered {
+    fn drop(&mut self) {
+        crate::shutdown();
+    }
+}
+
+/// What `main` may return, as far as it is known what that means.
+pub trait MainOutput {
+    fn exit(&self) -> Exit;
+}
+
+impl MainOutput for () {
+    fn exit(&self) -> Exit {
+        Exit::Succeeded
+    }
+}
+
+impl MainOutput for ExitCode {
+    fn exit(&self) -> Exit {
+        match (1..=u8::MAX).find(|status| Self::from(*status) == *self) {
+            Some(status) => Exit::Failed(format!("the program exited with status {status}")),
+            None => Exit::Succeeded,
+        }
+    }
+}
+
+impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
+    fn exit(&self) -> Exit {
+        match self {
+            Ok(output) => output.exit(),
+            Err(error) => Exit::Failed(format!("main returned an error: {error:?}")),
+        }
+    }
+}
+
+/// The value of `main`. `(&Returned(&value)).tell()` tells the cluster how the program ends. It finds [`Known`] for a
+/// `MainOutput`, and else [`Unknown`]: a type with its own `Termination` does not say what it means before it is consumed.
+#[derive(Debug)]
+pub struct Returned<'a, T>(pub &'a T);
+
+pub trait Known {
+    fn tell(&self);
+}
+
+impl<T: MainOutput> Known for Returned<'_, T> {
+    fn tell(&self) {
+        exit_with(Some(self.0.exit()));
+    }
+}
+
+pub trait Unknown {
+    fn tell(&self) {}
+}
+
+impl<T> Unknown for &Returned<'_, T> {}
+
+/// Like [`init`], for the test `path`. Executors are started with arguments that run only that test.
+pub fn enter_test(path: &str) {
+    enter_if_executor();
+    init_check::note(|| init_check::test_arguments(path));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn return_value_of_main_sets_the_exit_status() {
+        let failed = |text: &str| Exit::Failed(text.into());
+        assert_eq!(Ok::<_, u8>(ExitCode::SUCCESS).exit(), Exit::Succeeded);
+        assert_eq!(
+            Ok::<_, u8>(ExitCode::from(3)).exit(),
+            failed("the program exited with status 3")
+        );
+        assert_eq!(Err::<(), _>("no file").exit(), failed("main returned an error: \"no file\""));
+    }
+}

@@ -1,0 +1,152 @@
+//! The home of an execution delivers its outcome: the session in a program, the executor in a task.
+//!
+//! This module chooses between the two for the rest of [`execution`](super).
+
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
+
+use allhands_calls::promise::wait_cell::Waiter;
+use allhands_calls::promise::signal::Signal;
+use allhands_calls::promise::{Home, Promise, Reference, Settled};
+
+use allhands_common::execution::Awaited;
+use allhands_common::id::{ClusterId, TaskId};
+use allhands_executor as executor;
+use allhands_executor::calls;
+use allhands_executor::tasks::{self, Awaiting, TaskCallError};
+use allhands_session::thread::has_sessions;
+
+use crate::cluster::Cluster;
+use crate::init_check;
+use crate::error::{Error, ErrorKind};
+
+/// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches for a session again on each use.
+#[derive(Debug)]
+struct Nowhere;
+
+impl Home for Nowhere {
+    fn ask(&self, promise: &Arc<Promise>) {
+        match Cluster::by_id(promise.cluster()) {
+            Some(cluster) => cluster.session().await_outcome(promise),
+            None => promise.settle(Settled::Homeless),
+        }
+    }
+
+    fn find(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
+        Err(false)
+    }
+
+    fn forget(&self, _: &Promise) {}
+
+    fn release(&self, _: TaskId) {}
+
+    fn cancel(&self, promise: &Promise) -> bool {
+        Cluster::by_id(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
+    }
+
+    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
+        allhands_session::caller::fetch(promise, reference);
+    }
+}
+
+/// The home for executions without a session.
+pub(super) fn nowhere() -> Arc<dyn Home> {
+    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(Nowhere));
+    Arc::clone(&HOME)
+}
+
+/// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last `Cluster` handle.
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterRef(Option<Cluster>);
+
+impl ClusterRef {
+    /// Keeps `cluster` alive.
+    pub(crate) const fn to(cluster: Cluster) -> Self {
+        Self(Some(cluster))
+    }
+
+    /// Keeps nothing alive.
+    pub(crate) const fn none() -> Self {
+        Self(None)
+    }
+
+    pub(crate) const fn cluster(&self) -> Option<&Cluster> {
+        self.0.as_ref()
+    }
+}
+
+/// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
+pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
+    if executor::is_executor() {
+        return (calls::caller(), ClusterRef::none());
+    }
+    match Cluster::by_id(cluster) {
+        Some(running) => (Arc::clone(running.session()) as _, ClusterRef::to(running)),
+        None => (nowhere(), ClusterRef::none()),
+    }
+}
+
+/// The error for a task that cannot call or wait.
+pub(super) fn not_here(error: TaskCallError) -> Error {
+    Error::new(ErrorKind::InTask(error.to_string()))
+}
+
+/// Blocks until `signal` is set for one of the outcomes `on`. Returns `false` if `deadline` passes first.
+///
+/// # Errors
+/// The task of this thread cannot wait, or was cancelled.
+pub(crate) fn park(
+    signal: &Arc<Signal>,
+    on: impl FnOnce() -> Vec<Awaited>,
+    deadline: Option<Instant>,
+) -> Result<bool, TaskCallError> {
+    if executor::is_executor() {
+        let on = on();
+        // An empty list means that the data is already on its way, so there is nothing to request.
+        if !on.is_empty() {
+            return calls::park(signal, on, deadline);
+        }
+    }
+    Ok(signal.wait(deadline))
+}
+
+/// In a task, registers that a future awaits `promises`, so that the task can free its slot. The registration ends when
+/// the returned guard is dropped.
+pub(super) fn awaiting<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
+    let of = |promise: &'a Arc<Promise>| {
+        promise.outer().into_iter().chain([promise]).map(|promise| promise.of())
+    };
+    executor::is_executor().then(|| tasks::awaiting(promises.flat_map(of).collect::<Vec<_>>()))
+}
+
+/// Whether a pending future on this thread is polled again when its outcome arrives. If not, the thread must block.
+///
+/// # Errors
+/// The task was cancelled, or this thread of an executor runs no task.
+pub(crate) fn is_polled() -> Result<bool, TaskCallError> {
+    if executor::is_executor() { tasks::is_polled() } else { Ok(true) }
+}
+
+/// Calls `run` when the outcome of `promise` has arrived.
+pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
+    if executor::is_executor() {
+        calls::when_done(promise, run);
+    } else {
+        promise.tell(Waiter::Run(run));
+    }
+}
+
+/// Call this before a non-blocking check of `promise`: a task has to ask for the outcome first.
+pub(super) fn glance(promise: &Arc<Promise>) {
+    if executor::is_executor() {
+        calls::glance(promise);
+    }
+}
+
+/// The error for an execution whose cluster this process has no session with.
+pub(super) fn homeless(cluster: ClusterId) -> Error {
+    match init_check::check() {
+        Err(error) => error,
+        Ok(_) => Error::new(ErrorKind::Homeless { cluster, others: has_sessions() }),
+    }
+}

@@ -1,0 +1,65 @@
+//! Records of this library's own functions: one unwraps the result of a recurrent task, one returns a cached result.
+
+use std::any::{TypeId, type_name};
+use std::marker::PhantomData;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{CallFn, CallStatus, Entry, MAGIC, NotATask, ResultType};
+use crate::function::predicate::{self, Judge, Recurs};
+
+impl Entry {
+    /// The record of a library function that `call` runs. `F` gives its display name, and `W` is its result type.
+    pub(crate) const fn own<F: 'static, W: Serialize + DeserializeOwned>(call: CallFn) -> Self {
+        Self {
+            magic: MAGIC,
+            call,
+            rewrite: |_, _, _, _| Ok(()),
+            echoes: &[],
+            result: ResultType::of::<W>(),
+            text: |_, _, _| String::new(),
+            names: &[],
+            task: None,
+            type_name: type_name::<F>,
+            type_id: TypeId::of::<F>,
+            arity: 1,
+        }
+    }
+}
+
+/// Holds the record of the function that unwraps the result of a recurrent task.
+struct Recurrence<R>(PhantomData<R>);
+
+impl<R: Recurs> Recurrence<R> {
+    const ENTRY: &'static Entry = &Entry::own::<R, R::Value>(predicate::call_recurs::<R>);
+}
+
+/// The entry of the function that unwraps an `R`.
+pub(crate) const fn of_recurrence<R: Recurs>() -> Judge {
+    Judge(Recurrence::<R>::ENTRY)
+}
+
+/// The record of the identity function on encoded bytes.
+static RETURNS: Entry = Entry {
+    magic: MAGIC,
+    call: |_, args, out| {
+        out.extend_from_slice(args.first().copied().unwrap_or_default());
+        CallStatus::Done
+    },
+    rewrite: |_, _, _, _| Ok(()),
+    echoes: &[],
+    // No name, so that it is never compared with the type that a caller expects.
+    result: ResultType { name: || "", ..ResultType::of::<()>() },
+    text: |_, _, _| String::new(),
+    names: &[],
+    task: None,
+    type_name: || "a result that was cached",
+    type_id: TypeId::of::<NotATask>,
+    arity: 1,
+};
+
+/// The entry of the identity function on encoded bytes.
+pub(crate) const fn of_return() -> &'static Entry {
+    &RETURNS
+}

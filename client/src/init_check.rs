@@ -1,0 +1,74 @@
+//! Tracks whether this program can become an executor, so that workers may start it.
+//!
+//! A worker starts the user's program again to get an executor. In such a process, the first statement of `main` (or of
+//! a test) never returns. Without that statement, each slot would run a copy of the whole program. So the client checks
+//! a flag before it lets anything be started.
+
+use std::ffi::OsString;
+use std::sync::OnceLock;
+
+use allhands_os::{command_line, env_snapshot};
+use allhands_session::libraries;
+use allhands_session::program::SCRIPT;
+
+use crate::error::{Error, ErrorKind, Result};
+
+/// The paths of this binary's `#[allhands::test]` functions.
+#[linkme::distributed_slice]
+pub static TESTS: [&'static str];
+
+/// The command-line arguments with which a copy of this program reaches the entry statement.
+static ENTERED: OnceLock<Vec<OsString>> = OnceLock::new();
+
+/// Records that this process has passed the entry statement, and the arguments with which a copy reaches it.
+pub(crate) fn note(arguments: impl FnOnce() -> Vec<OsString>) {
+    ENTERED.get_or_init(arguments);
+}
+
+/// The harness arguments that run only the test `path`. The harness names tests without their crate.
+pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
+    let name = path.split_once("::").map_or(path, |(_, name)| name);
+    let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
+    ["--exact", name].into_iter().chain(flags).map(OsString::from).collect()
+}
+
+/// Returns the arguments with which a copy of this program becomes an executor. From now on, calls carry them.
+///
+/// # Errors
+/// The program has no entry statement, or this process is itself an executor.
+pub(crate) fn check() -> Result<Vec<OsString>> {
+    allhands_executor::refuse_cluster_api();
+    if allhands_executor::is_executor() {
+        return Err(Error::new(ErrorKind::InExecutor));
+    }
+    let by_a_test = || TESTS.first().map(|path| test_arguments(path));
+    let arguments = ENTERED.get().cloned().or_else(by_a_test);
+    let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
+    if SCRIPT.get().is_none() {
+        libraries::note_loaded();
+        command_line::set(&arguments);
+        env_snapshot::follow();
+    }
+    Ok(arguments)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn libtest_filter_for_a_test_is_its_path_without_the_crate_name() {
+        let arguments = test_arguments("my_crate::tests::inner::works");
+        assert_eq!(arguments[..2], ["--exact", "tests::inner::works"]);
+    }
+
+    #[test]
+    fn error_for_a_missing_init_call_suggests_a_fix() {
+        let error = check().unwrap_err().to_string();
+        assert!(error.contains("allhands::init() was not called"), "{error}");
+        assert!(
+            error.contains("#[allhands::main]") && error.contains("#[allhands::test]"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,354 @@
+//! Large values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
+//!
+//! This applies only to arrays of numbers and to texts: they can be large, and cannot change while the `Arc` is held. A large [row](rows) that was moved into a call is also kept here until it is encoded.
+
+use std::any::{Any, TypeId};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+
+use allhands_calls::arrays::mapping::Stored;
+use allhands_calls::arrays::task::lent_at;
+use allhands_common::blob::Content;
+use allhands_common::id::ClusterId;
+use allhands_os::buffer::room_for;
+
+use super::described::rows::{self, Row};
+use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};
+
+/// Shorter values are encoded each time: that is as fast as the lookup.
+const BYTES_MIN: usize = 64 << 10;
+
+/// Values that an executor keeps decoded: the most recently read ones.
+const READ_MAX: usize = 4;
+
+/// A large argument, with its encoded, canonical and stored forms.
+pub(crate) struct Once {
+    bytes: OnceLock<Vec<u8>>,
+    /// The encoded length, known even before encoding.
+    length: usize,
+    /// The canonical form, once a cache key has needed it.
+    canonical: OnceLock<Vec<u8>>,
+    /// The hash of the encoded value, once the key of a named run has needed it.
+    digest: OnceLock<[u8; 32]>,
+    /// The blob that holds the encoded value, while that blob is in use.
+    stored: Mutex<Option<Weak<Stored>>>,
+    value: OnceLock<Value>,
+}
+
+/// The original value.
+enum Value {
+    /// A clone of the `Arc`. It keeps the address from being reused for another value.
+    Arc(#[expect(dead_code, reason = "it is held")] Box<dyn Any + Send + Sync>),
+    /// A vector of numbers that was moved here. It is encoded when its call is sent.
+    Row(Box<dyn Any + Send + Sync>),
+}
+
+impl Once {
+    /// A placeholder for a vector whose encoding will have `length` bytes.
+    pub(super) fn awaited(length: usize) -> Self {
+        let (bytes, canonical) = (OnceLock::new(), OnceLock::new());
+        let digest = OnceLock::new();
+        Self { bytes, length, canonical, digest, stored: Mutex::default(), value: OnceLock::new() }
+    }
+
+    /// Fills the placeholder with the numbers of `vector`.
+    pub(super) fn give(&self, vector: &mut dyn Any) {
+        if let Some(row) = rows::take(vector) {
+            _ = self.value.set(Value::Row(row));
+        }
+    }
+
+    /// The value, encoded.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.bytes.get_or_init(|| {
+            let row = match self.value.get() {
+                Some(Value::Row(vector)) => Row::of_any(&**vector),
+                Some(Value::Arc(_)) | None => None,
+            };
+            debug_assert!(row.is_some(), "what is not written is here");
+            row.map(Row::encoded).unwrap_or_default()
+        })
+    }
+
+    /// The hash of the encoded value. It is numbers or text, which have only one encoding.
+    pub(crate) fn digest(&self) -> &[u8; 32] {
+        self.digest.get_or_init(|| blake3::hash(self.bytes()).into())
+    }
+
+    /// Whether the value is behind an `Arc`, and so may be in many calls.
+    pub(crate) fn is_shared(&self) -> bool {
+        matches!(self.value.get(), Some(Value::Arc(_)))
+    }
+
+    /// The encoded length.
+    pub(super) const fn length(&self) -> usize {
+        self.length
+    }
+
+    /// Appends the canonical form to `out`. The first call computes it.
+    pub(super) fn put_canonical(
+        &self,
+        encode: Encode<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), EncodeError> {
+        if self.canonical.get().is_none() {
+            let mut canonical = Vec::new();
+            encode(Codec::Canonical, &mut canonical)?;
+            // Another thread may have set the same bytes already.
+            _ = self.canonical.set(canonical);
+        }
+        out.extend_from_slice(self.canonical.get().map_or(&[], Vec::as_slice));
+        Ok(())
+    }
+
+    /// The value as a blob of `cluster`. Calls `store` unless the blob exists. Also returns whether it was stored now.
+    pub(crate) fn stored<E>(
+        &self,
+        cluster: ClusterId,
+        store: impl FnOnce(&[u8]) -> Result<Arc<Stored>, E>,
+    ) -> Result<(Arc<Stored>, bool), E> {
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(existing) = stored.as_ref().and_then(Weak::upgrade)
+            && existing.cluster() == cluster
+        {
+            return Ok((existing, false));
+        }
+        let new = store(self.bytes())?;
+        *stored = Some(Arc::downgrade(&new));
+        Ok((new, true))
+    }
+}
+
+impl std::fmt::Debug for Once {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Once({} bytes)", self.length)
+    }
+}
+
+/// An `Arc` of a supported type.
+struct Recognised {
+    address: usize,
+    bytes: usize,
+    clone: Box<dyn Any + Send + Sync>,
+}
+
+fn lookup(value: &dyn Any) -> Option<Recognised> {
+    let kind = value.type_id();
+    macro_rules! arcs {
+        ($value:ident: $($arc:ty),*) => {$(
+            if kind == TypeId::of::<$arc>() {
+                let arc = $value.downcast_ref::<$arc>()?;
+                let (address, bytes) = (Arc::as_ptr(arc).cast::<()>().addr(), size_of_val(&arc[..]));
+                return Some(Recognised { address, bytes, clone: Box::new(Arc::clone(arc)) });
+            }
+        )*};
+    }
+    macro_rules! arrays {
+        ($value:ident: $($element:ty),*) => {$(
+            arcs!($value: Arc<Vec<$element>>, Arc<[$element]>);
+        )*};
+    }
+    arrays!(value: u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64, bool, char);
+    arcs!(value: Arc<String>, Arc<str>);
+    None
+}
+
+/// The identity of an encoded value: its `Arc`'s address and type, and the codec.
+type Key = (usize, TypeId, Codec);
+
+/// Encoded values that a call may still hold.
+static WRITTEN: Mutex<Vec<(Key, Weak<Once>)>> = Mutex::new(Vec::new());
+
+/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is short or of another
+/// type. For the canonical codec, this only finds an existing encoding, in any codec.
+pub(super) fn write(
+    codec: Codec,
+    value: &dyn Any,
+    encode: Encode<'_>,
+) -> Result<Option<Arc<Once>>, EncodeError> {
+    let Some(recognised) = lookup(value).filter(|recognised| recognised.bytes >= BYTES_MIN) else {
+        return Ok(None);
+    };
+    let key = (recognised.address, value.type_id(), codec);
+    let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
+    written.retain(|(_, once)| once.strong_count() > 0);
+    let is_for_key = codec == Codec::Canonical;
+    let is_it = |other: &Key| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
+    let found = written.iter().find(|(other, _)| is_it(other));
+    if let Some(once) = found.and_then(|(_, once)| once.upgrade()) {
+        return Ok(Some(once));
+    }
+    drop(written);
+    if is_for_key {
+        return Ok(None);
+    }
+    let mut bytes = room_for(recognised.bytes + 16);
+    encode(codec, &mut bytes)?;
+    let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
+    let value = Value::Arc(recognised.clone).into();
+    let once = Arc::new(Once {
+        bytes: bytes.into(),
+        length,
+        canonical,
+        digest: OnceLock::new(),
+        stored,
+        value,
+    });
+    let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
+    written.push((key, Arc::downgrade(&once)));
+    Ok(Some(once))
+}
+
+/// A decoded value, and the content that it came from.
+struct Read {
+    content: Content,
+    codec: Codec,
+    value: Box<dyn Any + Send + Sync>,
+}
+
+impl Read {
+    fn is(&self, content: Content, codec: Codec, kind: TypeId) -> bool {
+        self.content == content && self.codec == codec && (*self.value).type_id() == kind
+    }
+}
+
+/// Recently decoded values, the newest last.
+static READ: Mutex<Vec<Read>> = Mutex::new(Vec::new());
+
+/// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry the blob share one value.
+#[inline]
+pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
+    match lent_at(bytes) {
+        Some(content) => read_lent(content, codec, bytes),
+        None => decode_argument(codec, bytes),
+    }
+}
+
+#[cold]
+fn read_lent<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
+    if let Some(value) = find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
+    {
+        return Ok(*value);
+    }
+    let value = decode_argument::<T>(codec, bytes)?;
+    remember(content, codec, &value);
+    Ok(value)
+}
+
+/// Another handle on the value of type `kind` that was decoded from `content`.
+fn find_decoded(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + Send + Sync>> {
+    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
+    let at = all.iter().position(|read| read.is(content, codec, kind))?;
+    all[at..].rotate_left(1);
+    Some(lookup(&*all.last()?.value)?.clone)
+}
+
+/// Keeps a handle on `value`, if it is a supported `Arc`.
+fn remember(content: Content, codec: Codec, value: &dyn Any) {
+    let Some(recognised) = lookup(value) else { return };
+    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
+    // Another lane may have read it meanwhile.
+    if all.iter().any(|read| read.is(content, codec, value.type_id())) {
+        return;
+    }
+    let oldest = (all.len() >= READ_MAX).then(|| all.remove(0));
+    all.push(Read { content, codec, value: recognised.clone });
+    // Freeing a large value takes time, so release the lock first.
+    drop(all);
+    drop(oldest);
+}
+
+/// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
+pub(crate) fn forget_what_was_read() {
+    let forgotten = std::mem::take(&mut *READ.lock().unwrap_or_else(PoisonError::into_inner));
+    drop(forgotten);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Serialize;
+
+    use super::*;
+    use crate::payload::{decode, encode, encoder};
+
+    fn write<T: Serialize + 'static>(
+        codec: Codec,
+        value: &T,
+    ) -> Result<Option<Arc<Once>>, EncodeError> {
+        super::write(codec, value, &encoder(value))
+    }
+
+    #[test]
+    fn clones_of_an_arc_argument_are_serialized_only_once() {
+        let array = Arc::new(vec![7u64; 10_000]);
+        let first = write(Codec::Described, &array).unwrap().unwrap();
+        let again = write(Codec::Described, &Arc::clone(&array)).unwrap().unwrap();
+        assert!(Arc::ptr_eq(&first, &again));
+        assert_eq!(decode::<Vec<u64>>(Codec::Described, first.bytes()).unwrap(), *array);
+        let other = write(Codec::Bincode, &array).unwrap().unwrap();
+        assert!(!Arc::ptr_eq(&first, &other));
+        let equal = write(Codec::Described, &Arc::new(vec![7u64; 10_000])).unwrap().unwrap();
+        assert!(!Arc::ptr_eq(&first, &equal), "equal is not the same");
+    }
+
+    #[test]
+    fn arc_argument_is_hashed_only_once_for_cache_keys() {
+        let array = Arc::new(vec![7u64; 10_000]);
+        assert!(write(Codec::Canonical, &array).unwrap().is_none(), "nothing was written");
+        let once = write(Codec::Bincode, &array).unwrap().unwrap();
+        let for_key = write(Codec::Canonical, &array).unwrap().unwrap();
+        assert!(Arc::ptr_eq(&once, &for_key));
+        let (mut plain, mut first, mut again) = (Vec::new(), Vec::new(), Vec::new());
+        encode(Codec::Canonical, &*array, &mut plain).unwrap();
+        once.put_canonical(&encoder(&array), &mut first).unwrap();
+        assert_eq!(first, plain);
+        // The second value is ignored.
+        once.put_canonical(&encoder(&0u8), &mut again).unwrap();
+        assert_eq!(again, plain);
+    }
+
+    #[test]
+    fn arc_argument_is_stored_only_once_per_cluster() {
+        let array = Arc::new(vec![7u8; BYTES_MIN]);
+        let once = write(Codec::Described, &array).unwrap().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let [one, other] = [1, 2].map(|name| ClusterId([name; 16]));
+        let store = allhands_store::blobs::Store::open(dir.path(), one, 16 << 20).unwrap();
+        let times = std::cell::Cell::new(0);
+        let stored = |cluster: ClusterId| {
+            let put = |bytes: &[u8]| {
+                times.set(times.get() + 1);
+                let blob = store.put_bytes(bytes).unwrap();
+                Ok::<_, std::convert::Infallible>(Arc::new(Stored::here(cluster, blob)))
+            };
+            once.stored(cluster, put).unwrap().0
+        };
+        let (first, again) = (stored(one), stored(one));
+        assert!(Arc::ptr_eq(&first, &again));
+        assert_eq!((first.reference().bytes, times.get()), (once.bytes().len() as u64, 1));
+        stored(other);
+        assert_eq!(times.get(), 2, "another cluster has its own");
+    }
+
+    #[test]
+    fn new_arc_at_a_reused_memory_address_is_serialized_afresh() {
+        let mut last = None;
+        for number in 0..50u64 {
+            // As a rule the allocator gives the address that was just freed.
+            let array: Arc<[u64]> = vec![number; 10_000].into();
+            let once = write(Codec::Described, &array).unwrap().unwrap();
+            drop(array);
+            let read = decode::<Vec<u64>>(Codec::Described, once.bytes()).unwrap();
+            assert_eq!(read[9_999], number);
+            last = (number % 3 == 0).then_some(once);
+        }
+        drop(last);
+    }
+
+    #[test]
+    fn serialized_argument_is_not_cached_if_it_is_small_or_mutable_or_not_in_an_arc() {
+        assert!(write(Codec::Described, &Arc::new(vec![1u8; 100])).unwrap().is_none());
+        let inner = Arc::new(Mutex::new(vec![1u8; 100_000]));
+        assert!(write(Codec::Described, &inner).unwrap().is_none());
+        assert!(write(Codec::Described, &vec![1u8; 100_000]).unwrap().is_none());
+    }
+}

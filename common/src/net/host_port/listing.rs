@@ -1,0 +1,154 @@
+//! Addresses printed by a command, `exec:COMMAND`, for example of cloud machines found by a tag.
+//!
+//! `sh` runs the command, which prints `HOST:PORT` of all coordinators, separated by commas, blanks or newlines. The
+//! first run fixes the number of addresses. Later runs only replace addresses.
+
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{PlaceError, check};
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_common::net::place::listing";
+
+/// The prefix that marks a list as a command.
+const PREFIX: &str = "exec:";
+
+/// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are dialled once a second.
+const REFRESH_AFTER: Duration = Duration::from_secs(10);
+
+/// How long to wait for the command before its previous output is used.
+const DEADLINE: Duration = Duration::from_secs(10);
+
+/// The command of a list, if it is one.
+pub fn command_of(list: &str) -> Option<&str> {
+    list.trim().strip_prefix(PREFIX)
+}
+
+/// A command and its current addresses.
+#[derive(Debug)]
+pub(super) struct Listing {
+    command: String,
+    /// One address for each `Place`.
+    addresses: Mutex<Vec<String>>,
+    /// When it was last run; locked while it runs.
+    ran: Mutex<Instant>,
+}
+
+impl Listing {
+    /// Runs the command.
+    pub(super) fn begin(command: &str) -> Result<Arc<Self>, PlaceError> {
+        let (command, ran) = (command.to_owned(), Instant::now());
+        let addresses = Mutex::new(run(&command)?);
+        Ok(Arc::new(Self { command, addresses, ran: Mutex::new(ran) }))
+    }
+
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The current address at `index`. Falls back to the previous one if the command fails or takes too long.
+    pub(super) async fn address(self: &Arc<Self>, index: usize) -> Option<String> {
+        let (done, is_done) = oneshot::channel();
+        let listing = Arc::clone(self);
+        // The thread is detached, so the process can exit while a command hangs.
+        let thread = std::thread::Builder::new().name("allhands-listing".into());
+        let refresh = move || {
+            listing.refresh();
+            // The caller may have timed out.
+            _ = done.send(());
+        };
+        if thread.spawn(refresh).is_ok() {
+            _ = timeout(DEADLINE, is_done).await;
+        }
+        self.addresses().get(index).cloned()
+    }
+
+    fn refresh(&self) {
+        let mut ran = self.ran.lock().unwrap_or_else(PoisonError::into_inner);
+        if ran.elapsed() < REFRESH_AFTER {
+            return;
+        }
+        match run(&self.command) {
+            Ok(listed) => {
+                reassign(
+                    &mut self.addresses.lock().unwrap_or_else(PoisonError::into_inner),
+                    &listed,
+                );
+            }
+            Err(error) => {
+                let error = crate::chain::chain(&error);
+                tracing::warn!(target: LOG_TARGET, 
+                    error,
+                    "cannot refresh the coordinators' addresses; using the previous ones"
+                );
+            }
+        }
+        *ran = Instant::now();
+    }
+}
+
+fn run(command: &str) -> Result<Vec<String>, PlaceError> {
+    let failed = |cause: String| PlaceError::Command { command: command.to_owned(), cause };
+    let ended = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).output();
+    let ended = ended.map_err(|error| failed(error.to_string()))?;
+    if !ended.status.success() {
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        return Err(failed(match stderr.trim() {
+            "" => ended.status.to_string(),
+            stderr => format!("{}: {stderr}", ended.status),
+        }));
+    }
+    let printed = String::from_utf8_lossy(&ended.stdout);
+    let mut listed: Vec<String> = Vec::new();
+    for name in printed.split([',', ' ', '\t', '\r', '\n']).filter(|name| !name.is_empty()) {
+        check(name)?;
+        if !listed.iter().any(|other| other == name) {
+            listed.push(name.to_owned());
+        }
+    }
+    if listed.is_empty() { Err(failed("the command printed nothing".into())) } else { Ok(listed) }
+}
+
+/// Addresses that are still listed keep their index, whatever the printed order. New addresses replace the others. So
+/// no coordinator is dialled twice.
+fn reassign(addresses: &mut [String], listed: &[String]) {
+    let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
+    let left = addresses.iter_mut().filter(|name| !listed.contains(name));
+    left.zip(new).for_each(|(address, name)| *address = name);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(list: &str) -> Vec<String> {
+        list.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn known_coordinators_keep_their_indices_when_their_addresses_are_rediscovered() {
+        let mut addresses = names("a:1 b:1 c:1");
+        reassign(&mut addresses, &names("c:1 d:1 a:1"));
+        assert_eq!(addresses, names("a:1 d:1 c:1"));
+        reassign(&mut addresses, &names("a:1"));
+        assert_eq!(addresses, names("a:1 d:1 c:1"), "who is not listed may come back");
+    }
+
+    #[test]
+    fn discovery_command_yields_addresses_or_a_clear_error() {
+        assert_eq!(run("printf 'a:1, b:1\\na:1\\n'").unwrap(), names("a:1 b:1"));
+        for (command, says) in [
+            ("true", "printed nothing"),
+            ("echo no tag >&2; exit 3", "no tag"),
+            ("echo a", "\"a\" is not an address"),
+        ] {
+            let error = run(command).unwrap_err().to_string();
+            assert!(error.contains(says), "{error}");
+        }
+    }
+}

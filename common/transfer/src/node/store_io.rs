@@ -1,0 +1,162 @@
+//! Blocking work, run on the blocking pool: calls into the store, and hashing.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use allhands_common::blob::{BlobId, ChunkId, Manifest};
+use allhands_common::chain::chain;
+use allhands_common::wire::data::{ChunkSet, MANIFEST_PAGE_IDS_MAX};
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::Fetched;
+use crate::store::{ChunkStore, Found, Hold, StoreError, Verified};
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_transfer::node::jobs";
+
+pub(super) type Store = Arc<dyn ChunkStore>;
+
+/// A blob in the store, with room for the wanted bytes, and the chunks that are already present.
+#[derive(Debug)]
+pub(super) struct Opened {
+    pub(super) manifest: Arc<Manifest>,
+    pub(super) present: ChunkSet,
+    /// Keeps the wanted bytes in the store.
+    pub(super) hold: Hold,
+}
+
+fn open(
+    store: &dyn ChunkStore,
+    manifest: Arc<Manifest>,
+    bytes: Option<Range<u64>>,
+) -> Result<Opened, StoreError> {
+    let bytes = bytes.unwrap_or_else(|| 0..manifest.bytes());
+    let (present, hold) = store.gather(&manifest, bytes)?;
+    Ok(Opened { manifest, present, hold })
+}
+
+/// The result of verifying and storing a chunk or manifest.
+#[derive(Debug)]
+pub(super) enum WriteResult<T> {
+    Written(T),
+    /// Verification failed.
+    Wrong,
+    Failed(StoreError),
+}
+
+async fn blocking<T: Send + 'static>(
+    job: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    tokio::task::spawn_blocking(job).await.unwrap_or_else(|error| {
+        // The panic hook has printed the details. Tokio's task number would read as a user's task.
+        let what = match error.is_panic() {
+            true => "the data store panicked (this is a bug in allhands)",
+            false => "the data store is shutting down",
+        };
+        Err(StoreError { what: what.to_owned(), retry_can_help: false, source: None })
+    })
+}
+
+/// The blob's manifest, if the store has it.
+pub(super) async fn manifest(
+    store: Store,
+    blob: BlobId,
+) -> Result<Option<Arc<Manifest>>, StoreError> {
+    blocking(move || store.manifest(blob)).await
+}
+
+/// Opens a blob and reserves room for `bytes`. Returns `None` if the store lacks the manifest.
+pub(super) async fn open_existing(
+    store: Store,
+    blob: BlobId,
+    bytes: Option<Range<u64>>,
+) -> Result<Option<Opened>, StoreError> {
+    blocking(move || {
+        let Some(manifest) = store.manifest(blob)? else { return Ok(None) };
+        open(&*store, manifest, bytes).map(Some)
+    })
+    .await
+}
+
+/// Joins the pieces of a chunk, verifies it and writes it.
+pub(super) async fn keep_chunk(
+    store: Store,
+    blob: BlobId,
+    chunk: u32,
+    id: ChunkId,
+    pieces: Vec<Bytes>,
+) -> WriteResult<()> {
+    let kept = blocking(move || match Verified::join(&pieces, &id) {
+        Some(verified) => store.write(blob, chunk, &verified).map(Some),
+        None => Ok(None),
+    });
+    match kept.await {
+        Ok(Some(())) => WriteResult::Written(()),
+        Ok(None) => WriteResult::Wrong,
+        Err(error) => WriteResult::Failed(error),
+    }
+}
+
+/// Makes room for these bytes of a blob whose manifest has come.
+pub(super) async fn reserve(
+    store: Store,
+    manifest: Arc<Manifest>,
+    bytes: Option<Range<u64>>,
+) -> Result<Opened, StoreError> {
+    blocking(move || open(&*store, manifest, bytes)).await
+}
+
+/// Verifies a manifest and keeps it.
+pub(super) async fn keep_manifest(
+    store: Store,
+    blob: BlobId,
+    bytes: u64,
+    ids: Vec<ChunkId>,
+) -> WriteResult<Fetched> {
+    let kept = blocking(move || {
+        let Ok(manifest) = Manifest::new(bytes, ids) else { return Ok(None) };
+        if manifest.id() != blob {
+            return Ok(None);
+        }
+        let hold = store.open(&manifest)?;
+        Ok(Some(Fetched { manifest: Arc::new(manifest), hold }))
+    });
+    match kept.await {
+        Ok(Some(kept)) => WriteResult::Written(kept),
+        Ok(None) => WriteResult::Wrong,
+        Err(error) => WriteResult::Failed(error),
+    }
+}
+
+/// Reads a chunk for a requester. A read error counts as absent.
+pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found {
+    let read = blocking(move || store.read(blob, chunk)).await;
+    read.unwrap_or_else(|error| {
+        tracing::warn!(target: LOG_TARGET, %blob, chunk, error = chain(&error), "cannot send a chunk to a peer");
+        Found::Absent
+    })
+}
+
+/// The chunks of a blob that this node can serve.
+pub(super) async fn present(store: Store, blob: BlobId) -> ChunkSet {
+    blocking(move || store.present(blob)).await.unwrap_or_else(|error| {
+        tracing::warn!(target: LOG_TARGET, %blob, error = chain(&error), "cannot list the stored chunks of a blob");
+        ChunkSet::new()
+    })
+}
+
+/// Reads a page of a manifest for a requester: the blob's length, and chunk ids from `first` on.
+pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Option<(u64, Bytes)> {
+    let page = blocking(move || {
+        let Some(manifest) = store.manifest(blob)? else { return Ok(None) };
+        let ids = manifest.chunks().get(first as usize..).unwrap_or_default();
+        let ids = &ids[..ids.len().min(MANIFEST_PAGE_IDS_MAX as usize)];
+        let mut page = BytesMut::with_capacity(ids.len() * 32);
+        ids.iter().for_each(|id| page.put_slice(&id.0));
+        Ok(Some((manifest.bytes(), page.freeze())))
+    });
+    page.await.unwrap_or_else(|error| {
+        tracing::warn!(target: LOG_TARGET, %blob, error = chain(&error), "cannot read a blob's list of chunks");
+        None
+    })
+}

@@ -1,0 +1,75 @@
+//! Loads the jobs that ran beside a job, to tell when they had the slots that it waited for.
+
+use allhands_common::id::JobId;
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::history::{Live, Summary};
+use allhands_history::concurrent_job::{Neighbour, overlap};
+use allhands_history::{Run, Stored};
+
+use crate::site::{Site, Viewer};
+
+/// Limit on the finished jobs that are considered, newest first.
+const FINISHED_MAX: usize = 1000;
+
+/// Limit on the running jobs that are read. Each is a request to the leader.
+const RUNNING_MAX: usize = 16;
+
+/// Limit on the details that are read, of all of them: a quarter of the longest job's.
+const BYTES_MAX: u64 = 8 << 20;
+
+/// Each job, and where its attempts are if they are to be read.
+#[derive(Debug, Default)]
+pub(crate) struct Neighbours(Vec<(Summary, Option<Attempts>)>);
+
+type Attempts = (Stored, Option<Live>);
+
+impl Neighbours {
+    pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
+        let history = site.history();
+        let mut all = match site.ask(viewer, AdminRequest::Running).await {
+            Ok(AdminResponse::Summaries(running)) => running.jobs,
+            _ => Vec::new(),
+        };
+        let own = match all.iter().find(|one| one.job == job) {
+            Some(own) => Some(own.clone()),
+            None => history.over(1, move |one| one.job == job).await.jobs.pop(),
+        };
+        let Some(own) = own.filter(|own| viewer.sees(own)) else { return Self::default() };
+        all.retain(|other| overlap(&own, other));
+        let mut lives = Vec::new();
+        for other in all.iter().take(RUNNING_MAX) {
+            lives.push(
+                site.ask(viewer, AdminRequest::Live(other.job)).await.ok().and_then(AdminResponse::into_live),
+            );
+        }
+        if !lives.is_empty() {
+            site.catch_up().await;
+        }
+        let running: Vec<_> = all.iter().map(|one| one.job).collect();
+        let unasked = lives.len()..running.len();
+        let is_wanted =
+            move |other: &Summary| overlap(&own, other) && !running.contains(&other.job);
+        all.extend(history.over(FINISHED_MAX, is_wanted).await.jobs);
+        let (mut found, mut lives, mut room) = (Vec::new(), lives.into_iter(), BYTES_MAX);
+        for (place, other) in all.into_iter().enumerate() {
+            let (stored, live) = (history.stored(other.job).await, lives.next().flatten());
+            let is_read = stored.bytes() <= room && !unasked.contains(&place);
+            room -= if is_read { stored.bytes() } else { 0 };
+            found.push((other, is_read.then_some((stored, live))));
+        }
+        Self(found)
+    }
+
+    /// Reads the disk.
+    pub(crate) fn read(self, run: &Run, viewer: &Viewer) -> Vec<Neighbour> {
+        let each = self.0.into_iter().map(|(summary, attempts)| {
+            let mut neighbour = match attempts.and_then(|(stored, live)| stored.run(live)) {
+                Some(other) => Neighbour::of(&other, run),
+                None => Neighbour::unread(&summary, run),
+            };
+            neighbour.name.take_if(|_| !viewer.sees(&summary));
+            neighbour
+        });
+        each.collect()
+    }
+}

@@ -1,0 +1,164 @@
+//! Claims on arrays that tasks pass to the tasks they call. The arrays are kept until those calls are over.
+//!
+//! If the program has put an array, its session is told to hold it, even after dropping its own handles. An array made by a
+//! task is kept by a worker, like one that a session claims. It is copied only if its only holder leaves. The claims are in
+//! the log, so a new leader knows them. It learns the holders as for [jobs](super::jobs).
+
+use alloc::vec::Vec;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::{BlobId, SessionId, WorkerId};
+use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::wire::client::ToClient;
+
+use super::Blobs;
+use super::claims::{Claim, Owner};
+use super::replication::{ClaimedBlob, KeepOrders, ReplicaState};
+use crate::dispatch::handlers::BlobHandler;
+use crate::{Action, State};
+
+impl Blobs {
+    pub(super) fn is_offered_by(&self, session: SessionId, blob: &BlobId) -> bool {
+        self.directory.get(blob).is_some_and(|entry| entry.offered.contains(&session))
+    }
+
+    /// Adds one call's claim on a blob. Returns the number of calls that claim it.
+    fn claim_for_call(&mut self, holder: Option<SessionId>, blob: BlobRef) -> u32 {
+        let claims = &mut self.claims_on(blob).claims;
+        let claim = claims.entry(Owner::Calls(holder)).or_insert(Claim::replicas(0));
+        claim.calls += 1;
+        claim.calls
+    }
+}
+
+impl BlobHandler<'_> {
+    /// Restores the claims of calls for a new leader. Replicas are chosen once holders register.
+    pub(in crate::dispatch) fn claim_for_all_calls(&mut self, state: &State) {
+        let mut orders = KeepOrders::default();
+        for (holder, blob) in state.arrays_of_calls() {
+            self.blobs.claim_for_call(holder, *blob);
+            self.plan_replicas(blob.id, &mut orders);
+        }
+        self.send_keep_orders(orders);
+    }
+
+    /// Handles a call that a task on `worker` made with handles on `arrays`. Each array comes with whether the worker has
+    /// all of it. `new` is false for a repeated call.
+    pub(in crate::dispatch) fn called_with(
+        &mut self,
+        holder: Option<SessionId>,
+        worker: WorkerId,
+        arrays: &[(BlobRef, bool)],
+        new: bool,
+        out: &mut Vec<Action>,
+    ) {
+        let (mut orders, mut held) = (KeepOrders::default(), Vec::new());
+        for (BlobRef { id, bytes }, whole) in arrays {
+            if new {
+                let is_first =
+                    self.blobs.claim_for_call(holder, BlobRef { id: *id, bytes: *bytes }) == 1;
+                let is_held = |by: &SessionId| is_first && self.blobs.is_offered_by(*by, id);
+                held.extend(holder.filter(is_held).map(|_| *id));
+            }
+            if *whole {
+                self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, new, &mut orders);
+            }
+            self.plan_replicas(*id, &mut orders);
+        }
+        self.send_keep_orders(orders);
+        self.tell_holder(holder, &held, ToClient::Hold, out);
+    }
+
+    /// Makes a worker with the complete blob a replica if too few replicas have it, even if the worker has not reported the blob. Replicas that are still fetching do not count: they may find no source. For a repeated call no replica counts, because its caller may be running again after a replica has died unnoticed.
+    fn keep_where_it_is(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobRef,
+        new: bool,
+        orders: &mut KeepOrders,
+    ) {
+        let wanted = self.blobs.wanted(&blob.id);
+        let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
+        let has = |(id, replica_state): &(&WorkerId, &ReplicaState)| {
+            new && **replica_state == ReplicaState::Has
+                && self.workers.get(id).is_some_and(|worker_state| worker_state.usable())
+        };
+        if kept.replicas.iter().filter(has).count() < wanted && !kept.replicas.contains_key(&worker) {
+            kept.unable.remove(&worker);
+            self.blobs.add_replica(worker, blob.id, ReplicaState::Has);
+            orders.add(worker, blob);
+        }
+    }
+
+    /// Releases the claims of a finished call on `arrays`.
+    pub(in crate::dispatch) fn calls_ended(
+        &mut self,
+        holder: Option<SessionId>,
+        arrays: &[BlobId],
+        out: &mut Vec<Action>,
+    ) {
+        let (mut orders, mut free) = (KeepOrders::default(), Vec::new());
+        for blob in arrays {
+            let Some(kept) = self.blobs.claimed.get_mut(blob) else { continue };
+            let Some(claim) = kept.claims.get_mut(&Owner::Calls(holder)) else { continue };
+            claim.calls -= 1;
+            if claim.calls > 0 {
+                continue;
+            }
+            free.extend(holder.filter(|by| self.blobs.is_offered_by(*by, blob)).map(|_| *blob));
+            self.unclaim(*blob, Owner::Calls(holder), &mut orders);
+        }
+        self.send_keep_orders(orders);
+        self.tell_holder(holder, &free, ToClient::Release, out);
+    }
+
+    /// Reconciles a session's offer with the claims of calls. `holds` says whether the session holds the blob on a leader's
+    /// order; it is corrected if needed. While the session holds the blob, no worker needs to keep it.
+    pub(super) fn holder_has_come(
+        &mut self,
+        session: SessionId,
+        blob: BlobId,
+        holds: bool,
+        out: &mut Vec<Action>,
+    ) {
+        let kept = self.blobs.claimed.get(&blob);
+        let is_for_calls =
+            kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Calls(Some(session))));
+        match (is_for_calls, holds) {
+            (true, false) => self.tell_holder(Some(session), &[blob], ToClient::Hold, out),
+            (false, true) => self.tell_holder(Some(session), &[blob], ToClient::Release, out),
+            (true, true) | (false, false) => {}
+        }
+        if is_for_calls {
+            self.plan_one(blob);
+        }
+    }
+
+    /// Handles a session's withdrawal of offers.
+    pub(in crate::dispatch) fn withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
+        self.blobs.remove_offers(session, blobs);
+        let is_for_calls =
+            |blob: &&BlobId| self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_for_calls);
+        let lent: Vec<BlobId> = blobs.iter().filter(is_for_calls).copied().collect();
+        lent.into_iter().for_each(|blob| self.plan_one(blob));
+    }
+
+    fn plan_one(&mut self, blob: BlobId) {
+        let mut orders = KeepOrders::default();
+        self.plan_replicas(blob, &mut orders);
+        self.send_keep_orders(orders);
+    }
+
+    fn tell_holder(
+        &mut self,
+        holder: Option<SessionId>,
+        blobs: &[BlobId],
+        message: impl Fn(Vec<BlobId>) -> ToClient,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(session) = holder else { return };
+        for some in blobs.chunks(BLOB_NEWS_MAX) {
+            self.clients.tell(session, message(some.to_vec()), out);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Blobs that detached jobs need: their claims, and telling the client when workers keep them.
+//!
+//! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
+//! workers. Replicas chosen by an earlier leader keep the blobs in the meantime.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::{BlobId, JobId, SessionId};
+use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::sorted::SortedMap;
+use allhands_common::wire::client::{Placement, ToClient};
+
+use super::claims::{Claim, Owner};
+use super::replication::{KeepOrders, ReplicaState};
+use crate::dispatch::handlers::BlobHandler;
+use crate::{Action, State};
+
+/// Clients that wait until workers keep a blob.
+#[derive(Debug, Default)]
+pub(super) struct Persistence {
+    /// The last placement that was sent to each client.
+    told: SortedMap<SessionId, Option<Placement>>,
+    /// The last reason why a worker could not keep the blob.
+    refusal: Option<String>,
+}
+
+impl Persistence {
+    pub(super) fn is_empty(&self) -> bool {
+        self.told.is_empty()
+    }
+
+    /// Notes that a worker could not keep the blob.
+    pub(super) fn refused(&mut self, why: String) {
+        if !self.is_empty() {
+            self.refusal = Some(why);
+        }
+    }
+}
+
+impl BlobHandler<'_> {
+    /// Restores the claims of jobs for a new leader. Replicas are chosen once workers register.
+    pub(in crate::dispatch) fn claim_for_all_jobs(&mut self, state: &State) {
+        for (id, job) in &state.jobs {
+            let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
+            let blobs: Vec<BlobId> = needed.map(|(blob, _)| *blob).collect();
+            self.claim_for_job(state, *id, &blobs);
+        }
+    }
+
+    /// Updates a job's claims on `blobs` from the state.
+    pub(in crate::dispatch) fn claim_for_job(
+        &mut self,
+        state: &State,
+        job: JobId,
+        blobs: &[BlobId],
+    ) {
+        let mut orders = KeepOrders::default();
+        let detached = state.jobs.get(&job).and_then(|job_state| job_state.detached.as_ref());
+        for blob in blobs {
+            let needed = detached.and_then(|detached| detached.blobs.get(blob));
+            if let Some(needed) = needed {
+                let kept = self.blobs.claims_on(BlobRef { id: *blob, bytes: needed.bytes });
+                kept.claims.insert(Owner::Job(job), Claim::replicas(needed.replicas()));
+                self.plan_replicas(*blob, &mut orders);
+            } else {
+                self.unclaim(*blob, Owner::Job(job), &mut orders);
+            }
+        }
+        self.send_keep_orders(orders);
+    }
+
+    /// Handles blobs that a client wants workers to persist. The client is told about their placement.
+    pub(in crate::dispatch) fn persisted(
+        &mut self,
+        state: &State,
+        session: SessionId,
+        job: JobId,
+        blobs: &[BlobId],
+        out: &mut Vec<Action>,
+    ) {
+        let detached = state.jobs.get(&job).and_then(|job_state| job_state.detached.as_ref());
+        let is_needed = |blob: &BlobId| detached.is_some_and(|d| d.blobs.get(blob).is_some());
+        let (needed, beyond): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
+        self.claim_for_job(state, job, &needed);
+        for blob in needed {
+            if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
+                kept.persistence.told.insert(session, None);
+                self.blobs.replanned.insert(blob);
+            }
+        }
+        if !beyond.is_empty() {
+            let beyond = beyond.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
+            self.clients.tell(session, ToClient::Placements(beyond), out);
+        }
+    }
+
+    /// Plans an under-replicated blob again after a client has offered it.
+    pub(super) fn source_has_come(&mut self, blob: BlobId) {
+        if self.blobs.under_replicated.contains(&blob) {
+            let mut orders = KeepOrders::default();
+            self.plan_replicas(blob, &mut orders);
+            self.send_keep_orders(orders);
+        }
+    }
+
+    /// Sends clients the placements of persisted blobs that changed in this step.
+    pub(in crate::dispatch) fn tell_placements(&mut self, out: &mut Vec<Action>) {
+        let mut news: SortedMap<SessionId, Vec<(BlobId, Placement)>> = SortedMap::new();
+        for blob in core::mem::take(&mut self.blobs.replanned) {
+            let Some(placement) = self.placement(blob) else { continue };
+            let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
+            kept.persistence.told.retain(|session, told| {
+                if told.as_ref() != Some(&placement) {
+                    *told = Some(placement.clone());
+                    news.entry(*session).or_default().push((blob, placement.clone()));
+                }
+                placement != Placement::Kept && self.clients.knows(session)
+            });
+        }
+        for (session, news) in news {
+            for some in news.chunks(BLOB_NEWS_MAX) {
+                self.clients.tell(session, ToClient::Placements(some.to_vec()), out);
+            }
+        }
+    }
+
+    /// The current placement of a claimed blob.
+    fn placement(&self, blob: BlobId) -> Option<Placement> {
+        let kept = self.blobs.claimed.get(&blob)?;
+        let keeping = kept.replicas.iter().filter(|(id, _)| self.workers.is_usable(**id));
+        let (have, coming): (Vec<_>, Vec<_>) =
+            keeping.partition(|(_, replica_state)| **replica_state == ReplicaState::Has);
+        let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted(&blob);
+        let can_be_reached = || {
+            let mut stores = self.blobs.stores.iter();
+            stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())
+        };
+        Some(match &kept.persistence.refusal {
+            _ if !coming.is_empty() || more_may_come => Placement::Coming,
+            _ if !have.is_empty() => Placement::Kept,
+            Some(why) => Placement::Refused(why.clone()),
+            None if !can_be_reached() => Placement::NoWorker,
+            None => Placement::Lost,
+        })
+    }
+}

@@ -1,0 +1,446 @@
+//! Chooses the *replicas* of a [claimed](super::claims) blob: the workers that must not evict it.
+//!
+//! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`Keep`], and
+//! repeats that after each attach. The leader tells that worker to keep it, and has others fetch it if more replicas are
+//! wanted. A lost replica is replaced as long as a complete copy exists. A draining or leaving replica is released once another
+//! has the blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
+//!
+//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that
+//! is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob
+//! in turn. Claims of detached [jobs](super::jobs) and of [calls](super::calls) work like those of sessions.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::{BlobId, SessionId, WorkerId};
+use allhands_common::limit::{BLOB_NEWS_MAX, CACHE_KEEPS_MAX, SESSION_KEEPS_MAX};
+use allhands_common::sorted::{SortedMap, SortedSet};
+use allhands_common::wire::client::{Keep, ToClient};
+use allhands_common::wire::worker::{NeededBy, Order};
+
+use super::claims::{Claim, Owner};
+use super::job_claims::Persistence;
+use super::{Blobs, after};
+use crate::Action;
+use crate::dispatch::clients::Clients;
+use crate::dispatch::handlers::BlobHandler;
+use crate::dispatch::workers::Workers;
+
+/// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
+const BLOB_BYTES: usize = 4 * 42;
+
+/// The claims on a blob, and its replicas.
+#[derive(Debug)]
+pub(in crate::dispatch) struct ClaimedBlob {
+    pub(super) bytes: u64,
+    pub(super) claims: SortedMap<Owner, Claim>,
+    /// Clients that wait until the blob is kept for a detached job.
+    pub(super) persistence: Persistence,
+    /// Workers that were told to keep the blob.
+    pub(super) replicas: SortedMap<WorkerId, ReplicaState>,
+    /// Workers that could not keep it.
+    pub(super) unable: SortedSet<WorkerId>,
+    /// The owner that the replicas were last told of.
+    told: NeededBy,
+}
+
+/// Whether a replica has its blob yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplicaState {
+    Has,
+    Fetching,
+}
+
+/// Keep and release orders that are collected for workers.
+#[derive(Debug, Default)]
+pub(super) struct KeepOrders {
+    keep: SortedMap<WorkerId, SortedSet<BlobRef>>,
+    pub(super) release: SortedMap<WorkerId, Vec<BlobId>>,
+}
+
+impl KeepOrders {
+    pub(super) fn add(&mut self, worker: WorkerId, blob: BlobRef) {
+        self.keep.entry(worker).or_default().insert(blob);
+    }
+}
+
+impl ClaimedBlob {
+    /// An entry without claims.
+    pub(super) fn new(bytes: u64) -> Self {
+        let (claims, replicas, unable) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
+        let (persistence, told) = (Persistence::default(), NeededBy::Session);
+        Self { bytes, claims, persistence, replicas, unable, told }
+    }
+
+    /// Replicas that have the complete blob, as far as the leader knows.
+    pub(super) fn holders(&self) -> impl Iterator<Item = WorkerId> + '_ {
+        self.replicas
+            .iter()
+            .filter(|(_, replica_state)| **replica_state == ReplicaState::Has)
+            .map(|(id, _)| *id)
+    }
+}
+
+impl Blobs {
+    /// Notes that a worker is to keep a blob.
+    pub(super) fn add_replica(&mut self, worker: WorkerId, blob: BlobId, replica_state: ReplicaState) {
+        if let Some(kept) = self.claimed.get_mut(&blob) {
+            kept.replicas.insert(worker, replica_state);
+            self.kept_by_worker.entry(worker).or_default().insert(blob);
+        }
+    }
+
+    pub(super) fn remove_replica(&mut self, worker: WorkerId, blob: BlobId) {
+        if let Some(kept) = self.claimed.get_mut(&blob) {
+            kept.replicas.remove(&worker);
+        }
+        if let Some(blobs) = self.kept_by_worker.get_mut(&worker) {
+            blobs.remove(&blob);
+            if blobs.is_empty() {
+                self.kept_by_worker.remove(&worker);
+            }
+        }
+    }
+
+    /// Removes a worker that may never come back from the replicas of all blobs.
+    pub(super) fn forget_replica(&mut self, worker: WorkerId) {
+        for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
+            if let Some(kept) = self.claimed.get_mut(&blob) {
+                kept.replicas.remove(&worker);
+            }
+        }
+    }
+
+    /// Marks a replica as fetching the blobs that its complete inventory lacks.
+    pub(super) fn recheck_replica(&mut self, worker: WorkerId) {
+        let there = self.stores.get(&worker).map(|store| &store.blobs);
+        for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
+            if !there.is_some_and(|there| there.contains(blob))
+                && let Some(replica_state) =
+                    self.claimed.get_mut(blob).and_then(|kept| kept.replicas.get_mut(&worker))
+            {
+                *replica_state = ReplicaState::Fetching;
+            }
+        }
+    }
+
+    /// A session that claims the blob and can have it recomputed.
+    pub(in crate::dispatch) fn makes_again(&self, blob: &BlobId) -> Option<SessionId> {
+        let kept = self.claimed.get(blob)?;
+        let again = |session: &&SessionId| {
+            kept.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.again)
+        };
+        kept.sessions().find(again).copied()
+    }
+
+    /// Notes that a task needs a blob of which no copy is left.
+    pub(in crate::dispatch) fn note_missed(&mut self, blob: BlobId) {
+        self.missed.insert(blob);
+    }
+
+    /// Tells the sessions that can recompute the missed blobs.
+    pub(in crate::dispatch) fn tell_missed(
+        &mut self,
+        clients: &mut Clients,
+        out: &mut Vec<Action>,
+    ) {
+        while let Some(blob) = self.missed.pop_first() {
+            if let Some(session) = self.makes_again(&blob) {
+                clients.tell(session, ToClient::Lost { blob }, out);
+            }
+        }
+    }
+
+    /// Whether each blob is complete on some present worker.
+    pub(in crate::dispatch) fn has_all(&self, workers: &Workers, blobs: &[BlobId]) -> bool {
+        let present = |id: &WorkerId| workers.is_present(*id);
+        blobs.iter().all(|blob| {
+            let holders = self.directory.get(blob).into_iter().flat_map(|entry| &entry.whole);
+            let kept = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
+            holders.copied().chain(kept).any(|id| present(&id))
+        })
+    }
+
+    /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
+    pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
+        let keeps = self.session_claims.get_mut(&session).into_iter();
+        keeps.flat_map(SortedMap::values_mut).for_each(|is_confirmed| *is_confirmed = false);
+    }
+
+    fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
+        self.kept_by_worker.get(&worker).into_iter().flatten().copied().collect()
+    }
+}
+
+impl BlobHandler<'_> {
+    /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
+    pub(in crate::dispatch) fn keep(&mut self, session: SessionId, blobs: Vec<Keep>, all: bool) {
+        let mut orders = KeepOrders::default();
+        for Keep { blob: BlobRef { id, bytes }, replicas, at, again } in blobs {
+            let keeps = self.blobs.session_claims.entry(session).or_default();
+            if !keeps.contains_key(&id) && keeps.len() >= SESSION_KEEPS_MAX {
+                continue;
+            }
+            keeps.insert(id, true);
+            let kept = self.blobs.claims_on(BlobRef { id, bytes });
+            let claim = Claim { again, ..Claim::replicas(replicas.max(1)) };
+            kept.claims.insert(Owner::Session(session), claim);
+            if let Some(worker) = at
+                && !kept.replicas.contains_key(&worker)
+            {
+                kept.unable.remove(&worker);
+                self.blobs.add_replica(worker, id, ReplicaState::Has);
+                orders.add(worker, BlobRef { id, bytes });
+            }
+            self.plan_replicas(id, &mut orders);
+        }
+        if all {
+            let stale = self.blobs.session_claims.get(&session).into_iter().flatten();
+            let stale: Vec<BlobId> =
+                stale.filter(|(_, is_confirmed)| !**is_confirmed).map(|(id, _)| *id).collect();
+            self.end_keeps(session, &stale, &mut orders);
+        }
+        self.send_keep_orders(orders);
+    }
+
+    /// Adds the cache's claims on `blobs`, and ends those on `no_more`.
+    pub(in crate::dispatch) fn cache_needs(&mut self, blobs: Vec<BlobRef>, no_more: &[BlobId]) {
+        let mut orders = KeepOrders::default();
+        for blob in no_more {
+            let kept = self.blobs.claimed.get(blob);
+            if kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Cache)) {
+                self.blobs.cached -= 1;
+                self.unclaim(*blob, Owner::Cache, &mut orders);
+            }
+        }
+        for blob in blobs {
+            if self.blobs.cached >= CACHE_KEEPS_MAX {
+                break;
+            }
+            let kept = self.blobs.claims_on(blob);
+            let is_new = kept.claims.insert(Owner::Cache, Claim::replicas(0)).is_none();
+            if kept.replicas.is_empty() {
+                // It was computed again.
+                kept.unable.clear();
+            }
+            self.blobs.cached += usize::from(is_new);
+            self.plan_replicas(blob.id, &mut orders);
+        }
+        self.send_keep_orders(orders);
+    }
+
+    /// Ends a session's claims on `blobs`.
+    pub(in crate::dispatch) fn release_session_claims(&mut self, session: SessionId, blobs: &[BlobId]) {
+        let mut orders = KeepOrders::default();
+        self.end_keeps(session, blobs, &mut orders);
+        self.send_keep_orders(orders);
+    }
+
+    /// Ends all claims of a closed session.
+    pub(in crate::dispatch) fn end_all_keeps(&mut self, session: SessionId) {
+        let blobs = self.blobs.session_claims.get(&session).into_iter().flatten();
+        let blobs: Vec<BlobId> = blobs.map(|(blob, _)| *blob).collect();
+        self.release_session_claims(session, &blobs);
+    }
+
+    fn end_keeps(&mut self, session: SessionId, blobs: &[BlobId], orders: &mut KeepOrders) {
+        for blob in blobs {
+            if let Some(keeps) = self.blobs.session_claims.get_mut(&session) {
+                keeps.remove(blob);
+                if keeps.is_empty() {
+                    self.blobs.session_claims.remove(&session);
+                }
+            }
+            self.unclaim(*blob, Owner::Session(session), orders);
+        }
+    }
+
+    /// Repeats the keep orders to a worker that has registered, and considers it for under-replicated blobs.
+    pub(super) fn resend_keeps(&mut self, worker: WorkerId) {
+        let mut orders = KeepOrders::default();
+        let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
+        for blob in short {
+            if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
+                kept.unable.remove(&worker);
+            }
+            self.plan_replicas(blob, &mut orders);
+        }
+        for blob in self.blobs.kept_at(worker) {
+            if let Some(kept) = self.blobs.claimed.get(&blob) {
+                let bytes = kept.bytes;
+                orders.add(worker, BlobRef { id: blob, bytes });
+            }
+            self.plan_replicas(blob, &mut orders);
+        }
+        self.send_keep_orders(orders);
+    }
+
+    /// Plans a worker's blobs again after it was lost, or began to drain or to leave.
+    pub(in crate::dispatch) fn replan_worker_blobs(&mut self, worker: WorkerId) {
+        let mut orders = KeepOrders::default();
+        self.blobs
+            .kept_at(worker)
+            .into_iter()
+            .for_each(|blob| self.plan_replicas(blob, &mut orders));
+        self.send_keep_orders(orders);
+    }
+
+    /// Handles a replica's disconnection. Nothing is copied yet, because it may come back. A worker that already has the blob
+    /// keeps it in the meantime.
+    pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
+        let mut orders = KeepOrders::default();
+        for blob in self.blobs.kept_at(worker) {
+            let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
+            let (bytes, is_here) =
+                (kept.bytes, kept.holders().any(|id| self.workers.is_usable(id)));
+            if !is_here && let Some(other) = self.has_it_already(&blob) {
+                self.blobs.add_replica(other, blob, ReplicaState::Has);
+                orders.add(other, BlobRef { id: blob, bytes });
+            }
+        }
+        self.send_keep_orders(orders);
+    }
+
+    /// Plans all under-replicated blobs, once a new leader knows the holders.
+    pub(in crate::dispatch) fn plan_under_replicated(&mut self) {
+        let mut orders = KeepOrders::default();
+        let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
+        short.into_iter().for_each(|blob| self.plan_replicas(blob, &mut orders));
+        self.send_keep_orders(orders);
+    }
+
+    /// Notes that a worker has a complete blob.
+    pub(super) fn on_blob_complete(&mut self, worker: WorkerId, blob: BlobId) {
+        let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
+        if let Some(replica_state) = kept.replicas.get_mut(&worker) {
+            *replica_state = ReplicaState::Has;
+        } else if kept.needed_by() != NeededBy::Cache {
+            // It could not fetch the blob, but has it now. A blob of the cache would only be evicted again.
+            kept.unable.remove(&worker);
+        }
+        let mut orders = KeepOrders::default();
+        self.plan_replicas(blob, &mut orders);
+        self.send_keep_orders(orders);
+    }
+
+    /// Handles a worker's report that it cannot keep a blob.
+    pub(in crate::dispatch) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
+        self.blobs.remove_replica(worker, blob);
+        if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
+            kept.unable.insert(worker);
+            kept.persistence.refused(why);
+        }
+        let mut orders = KeepOrders::default();
+        self.plan_replicas(blob, &mut orders);
+        self.send_keep_orders(orders);
+    }
+
+    /// Adds and releases replicas until a blob has the wanted number.
+    pub(super) fn plan_replicas(&mut self, blob: BlobId, orders: &mut KeepOrders) {
+        let wanted = self.blobs.wanted(&blob);
+        let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
+        let (bytes, needed_by) = (kept.bytes, kept.needed_by());
+        if core::mem::replace(&mut kept.told, needed_by) != needed_by {
+            for worker in kept.replicas.keys() {
+                orders.add(*worker, BlobRef { id: blob, bytes });
+            }
+        }
+        let Some(kept) = self.blobs.claimed.get(&blob) else { return };
+        let mut keeping = kept.replicas.keys().filter(|id| self.workers.stays(**id)).count();
+        while keeping < wanted
+            && let Some((worker, replica_state)) = self.choose_replica(blob)
+        {
+            self.blobs.add_replica(worker, blob, replica_state);
+            orders.add(worker, BlobRef { id: blob, bytes });
+            keeping += 1;
+        }
+        match keeping < wanted {
+            true => self.blobs.under_replicated.insert(blob),
+            false => self.blobs.under_replicated.remove(&blob),
+        };
+        let Some(kept) = self.blobs.claimed.get(&blob) else { return };
+        if !kept.persistence.is_empty() {
+            self.blobs.replanned.insert(blob);
+        }
+        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.stays(*id)).collect();
+        // The array of a call cannot be recomputed, so every copy stays: any of its replicas may have died unnoticed.
+        let staying = if wanted > 0 && kept.is_for_calls() { have.len() } else { wanted };
+        let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
+        // Draining replicas are released once enough others have the blob, or if none ever will.
+        let is_hopeless = || !kept.replicas.keys().any(|id| self.workers.is_usable(*id));
+        if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
+            spare.extend(kept.replicas.keys().filter(|id| self.workers.is_draining(**id)));
+        }
+        // Leaving ones are released once all that were asked have it, but never with the last copy.
+        if have.len() >= wanted.min(keeping.max(1)) {
+            let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.stays(id);
+            spare.extend(kept.replicas.keys().filter(|id| is_leaving(**id)));
+        }
+        for worker in spare {
+            self.blobs.remove_replica(worker, blob);
+            orders.release.entry(worker).or_default().push(blob);
+        }
+    }
+
+    /// Whether a worker could become another replica of a blob.
+    fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
+        self.workers.stays(id) && !kept.replicas.contains_key(&id) && !kept.unable.contains(&id)
+    }
+
+    /// A worker that could become another replica and already has the blob.
+    fn has_it_already(&self, blob: &BlobId) -> Option<WorkerId> {
+        let (kept, entry) = (self.blobs.claimed.get(blob)?, self.blobs.directory.get(blob)?);
+        entry.whole.iter().copied().find(|id| self.may_keep(kept, *id))
+    }
+
+    /// Chooses another replica: a worker that already has the blob, or else one that can fetch it.
+    fn choose_replica(&mut self, blob: BlobId) -> Option<(WorkerId, ReplicaState)> {
+        if let Some(has) = self.has_it_already(&blob) {
+            return Some((has, ReplicaState::Has));
+        }
+        let kept = self.blobs.claimed.get(&blob)?;
+        let entry = self.blobs.directory.get(&blob);
+        let present = |id: &WorkerId| self.workers.is_present(*id);
+        let attached = |id: &SessionId| self.clients.is_attached(id);
+        let mut whole = entry.into_iter().flat_map(|entry| &entry.whole);
+        let mut offered = entry.into_iter().flat_map(|entry| &entry.offered);
+        // A worker that a new leader still waits for may have the blob already.
+        let has_source = !self.workers.is_resuming()
+            && (kept.holders().any(|id| present(&id))
+                || whole.any(present)
+                || offered.any(attached));
+        let stores = &self.blobs.stores;
+        let can_be_reached =
+            |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());
+        let mut others =
+            after(self.blobs.last_replica, |range| stores.range(range).map(|(id, _)| id));
+        let found =
+            others.find(|id| has_source && self.may_keep(kept, *id) && can_be_reached(id))?;
+        self.blobs.last_replica = Some(found);
+        Some((found, ReplicaState::Fetching))
+    }
+
+    pub(super) fn send_keep_orders(&mut self, orders: KeepOrders) {
+        for (worker, blobs) in orders.keep {
+            let mut by_need: SortedMap<NeededBy, Vec<BlobRef>> = SortedMap::new();
+            for blob in blobs {
+                let told =
+                    self.blobs.claimed.get(&blob.id).map_or(NeededBy::Session, |kept| kept.told);
+                by_need.entry(told).or_default().push(blob);
+            }
+            for (needed_by, blobs) in by_need {
+                for some in blobs.chunks(BLOB_NEWS_MAX) {
+                    let order = Order::Keep { blobs: some.to_vec(), needed_by };
+                    self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
+                }
+            }
+        }
+        for (worker, blobs) in orders.release {
+            for some in blobs.chunks(BLOB_NEWS_MAX) {
+                let order = Order::Release { blobs: some.to_vec() };
+                self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
+            }
+        }
+    }
+}

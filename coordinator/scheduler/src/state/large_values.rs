@@ -1,0 +1,283 @@
+//! The large values of executions: where each is, and who still uses it.
+//!
+//! A batch stays as long as any of its tasks is named, but a long value goes with its own last user: the program's handle, or an
+//! unfinished task. So a pipeline needs room only for the values that are under way.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::ops::Range;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::execution::Dependency;
+use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
+use allhands_common::result_refs::Names;
+use allhands_common::range::TaskRange;
+use allhands_common::resident::{Replica, Resident, ValueId};
+use allhands_common::segment::{RESIDENT, STORED, Segment};
+use allhands_common::time::ClusterTime;
+use allhands_common::wire::resident::Value;
+use serde::{Deserialize, Serialize};
+
+use super::{Batch, State};
+use crate::Effect;
+
+/// The part of the state that exists from [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(super) struct Values {
+    /// When it began. Outcomes may name the tasks of older batches without its knowledge.
+    since: ClusterTime,
+    by_task: BTreeMap<TaskId, LargeValue>,
+    /// The number of references to each task, from unfinished tasks and from [`LargeValue::inputs`].
+    users: BTreeMap<TaskId, u32>,
+    /// The tasks that outcomes name. Their values stay as long as their batch.
+    returned: BTreeSet<TaskId>,
+}
+
+/// An outcome whose bytes are not in its segment.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LargeValue {
+    pub bytes: u64,
+    pub place: Place,
+    /// Whether the program has dropped its handles.
+    is_dropped: bool,
+    /// Until then it may have to compute lost blobs again, from the values of these tasks.
+    inputs: Vec<TaskId>,
+}
+
+/// Where the bytes of a [`LargeValue`] are.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Place {
+    Resident(Resident),
+    /// It was resident, and the coordinators have stored it since.
+    Stored(ValueId, SegmentId),
+    /// In blobs that this worker has made: a stored result, or arrays.
+    Blobs(WorkerId),
+}
+
+impl Place {
+    const fn resident(self) -> Option<Resident> {
+        match self {
+            Self::Resident(resident) => Some(resident),
+            Self::Stored(..) | Self::Blobs(_) => None,
+        }
+    }
+
+    /// The workers that the log knows to have the bytes.
+    pub fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
+        let workers = match self {
+            Self::Resident(resident) => resident.replicas.map(|replica| Some(replica.worker)),
+            Self::Stored(..) => [None; 2],
+            Self::Blobs(worker) => [Some(*worker), None],
+        };
+        workers.into_iter().flatten()
+    }
+}
+
+/// The rows of a segment whose outcomes are large values, with the length and the location of each.
+pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, Place)> {
+    let residents = outcomes.runs().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
+    let rows = residents.chain(outcomes.naming()).flat_map(|rows| rows.start..rows.end);
+    rows.filter_map(|row| {
+        let (tag, string) = outcomes.value(row)?;
+        if let Some(resident) = Resident::of(tag, string) {
+            return Some((row, resident.bytes.into(), Place::Resident(resident)));
+        }
+        let names = Names::read(outcomes.names(row)?).ok()?;
+        let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
+        // An array that is only handed on adds no bytes, but its worker holds it for this outcome too.
+        let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
+        Some((row, arrays.chain(stored).reduce(u64::saturating_add)?, Place::Blobs(names.worker?)))
+    })
+}
+
+fn ids(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
+    TaskId { batch, index: tasks.start }..TaskId { batch, index: tasks.end.max(tasks.start) }
+}
+
+impl Values {
+    pub(super) fn add_user(&mut self, of: TaskId) {
+        *self.users.entry(of).or_default() += 1;
+    }
+
+    pub(super) fn remove_user(&mut self, of: TaskId, out: &mut Vec<Effect>) {
+        let Some(users) = self.users.get_mut(&of) else { return };
+        *users -= 1;
+        if *users == 0 {
+            self.users.remove(&of);
+            self.remove_if_unused(of, out);
+        }
+    }
+
+    fn remove_if_unused(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+        let is_dropped = self.by_task.get(&task).is_some_and(|value| value.is_dropped);
+        let is_used =
+            self.users.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
+        if is_dropped && !is_used && !self.returned.contains(&task) {
+            self.remove(task, out);
+        }
+    }
+
+    /// Recurses only once, because a dropped value has no inputs.
+    fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
+        let Some(LargeValue { place, inputs, .. }) = self.by_task.remove(&task) else { return };
+        if let Place::Stored(_, segment) = place {
+            out.push(Effect::Drop { segment });
+        }
+        out.push(Effect::ValueLeft { task, place });
+        inputs.into_iter().for_each(|input| self.remove_user(input, out));
+    }
+
+    fn among(&self, batch: BatchId, tasks: TaskRange) -> Vec<TaskId> {
+        self.by_task.range(ids(batch, tasks)).map(|(task, _)| *task).collect()
+    }
+
+    /// Removes the values of a batch that leaves the state.
+    pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
+        let all = TaskRange::new(0, u32::MAX);
+        self.among(batch, all).into_iter().for_each(|task| self.remove(task, out));
+        self.returned.extract_if(ids(batch, all), |_| true).for_each(drop);
+    }
+}
+
+impl State {
+    /// Whether outcomes may be resident.
+    pub const fn allows_residents(&self) -> bool {
+        self.values.is_some()
+    }
+
+    fn has_large_values(&self) -> bool {
+        self.values.as_ref().is_some_and(|values| !values.by_task.is_empty())
+    }
+
+    pub fn large_value(&self, task: TaskId) -> Option<&LargeValue> {
+        self.values.as_ref()?.by_task.get(&task)
+    }
+
+    /// The locations of all large values.
+    pub fn places(&self) -> impl Iterator<Item = &Place> {
+        self.values.iter().flat_map(|values| values.by_task.values()).map(|value| &value.place)
+    }
+
+    /// The large values that a task depends on, each with the task that produced it.
+    pub fn large_inputs<'a>(
+        &'a self,
+        batch: &'a Batch,
+        index: u32,
+    ) -> impl Iterator<Item = (TaskId, &'a LargeValue)> {
+        let links = batch.links().filter(|_| self.has_large_values());
+        let named = links.and_then(|links| links.dependencies.get(&index)).into_iter().flatten();
+        let inputs = named.filter(|(_, need)| need.waits()).map(|(on, _)| self.follow(*on).0);
+        inputs.filter_map(|task| Some((task, self.large_value(task)?)))
+    }
+
+    fn large_values_of(&self, batch: BatchId, tasks: TaskRange) -> impl Iterator<Item = &LargeValue> {
+        self.values
+            .iter()
+            .flat_map(move |values| values.by_task.range(ids(batch, tasks)))
+            .map(|(_, value)| value)
+    }
+
+    /// The bytes for which the `RESIDENT` outcomes of these tasks stand.
+    pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
+        let residents =
+            self.large_values_of(batch, tasks).filter(|it| !matches!(it.place, Place::Blobs(_)));
+        residents.map(|value| value.bytes as usize).sum()
+    }
+
+    /// The value of a task, while it is resident.
+    pub(crate) fn resident(&self, task: TaskId) -> Option<Resident> {
+        self.large_value(task)?.place.resident()
+    }
+
+    /// The resident values that readers of a batch get: its own, and those of the executions that it has returned.
+    pub(crate) fn residents_of(&self, batch: BatchId) -> impl Iterator<Item = Resident> {
+        let own = self.large_values_of(batch, TaskRange::new(0, u32::MAX));
+        let links = self.batches.get(&batch).and_then(Batch::links).into_iter();
+        // A shrunk call has one task, and no links.
+        let forwarding = links.flat_map(|links| links.forwards.keys().copied()).chain([0]);
+        let returned = forwarding
+            .filter_map(move |index| self.resident(self.follow(TaskId { batch, index }).0));
+        own.filter_map(|value| value.place.resident()).chain(returned)
+    }
+
+    /// Whether a replica's process has left the roster.
+    pub(crate) fn is_gone(&self, replica: Replica) -> bool {
+        self.workers.get(&replica.worker).is_none_or(|worker| worker.boot != replica.boot)
+    }
+
+    pub(crate) fn is_lost(&self, value: Resident) -> bool {
+        value.replicas.into_iter().all(|replica| self.is_gone(replica))
+    }
+
+    /// Begins to track values, and counts the users that exist.
+    pub(super) fn begin_values(&mut self) {
+        let mut values = Values { since: self.at, ..Values::default() };
+        let links = self.batches.values().filter_map(Batch::links);
+        let named = links.flat_map(|links| links.dependencies.values()).flatten();
+        named.for_each(|(on, _)| values.add_user(*on));
+        self.values = Some(values);
+    }
+
+    /// Records the large values of the `accepted` tasks, and the executions that they have returned. `first` is the task of row 0.
+    pub(super) fn note_values(
+        &mut self,
+        first: TaskId,
+        accepted: TaskRange,
+        outcomes: &Segment,
+        named: &[Dependency],
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(values) = &mut self.values else { return };
+        let returned = named.iter().filter(|it| !it.need.takes() && accepted.contains(it.index));
+        let is_of_program =
+            |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
+        values.returned.extend(returned.map(|it| it.on).filter(is_of_program));
+        let Some(batch) = self.batches.get(&first.batch).filter(|batch| batch.kept) else { return };
+        for (row, bytes, place) in large_values(outcomes) {
+            let task = TaskId { index: first.index + row, ..first };
+            let mut inputs = Vec::new();
+            match place {
+                _ if !accepted.contains(task.index) => continue,
+                Place::Resident(resident) if resident.id.task != task => continue,
+                Place::Resident(resident) => out.push(Effect::Resident(resident)),
+                Place::Blobs(_) | Place::Stored(..) => {
+                    let named = batch.links().and_then(|links| links.dependencies.get(&task.index));
+                    inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
+                }
+            }
+            inputs.iter().for_each(|input| values.add_user(*input));
+            values.by_task.insert(task, LargeValue { bytes, place, is_dropped: false, inputs });
+        }
+    }
+
+    /// Notes that the program has no handle on these tasks any more.
+    pub(super) fn drop_values(&mut self, id: BatchId, tasks: &[TaskRange], out: &mut Vec<Effect>) {
+        let (Some(values), Some(batch)) = (&mut self.values, self.batches.get(&id)) else { return };
+        // A later program, or a later equal call, may still ask for them.
+        let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
+        if is_detached || batch.spec.policy.equal_calls.is_some() || batch.opened < values.since {
+            return;
+        }
+        for task in tasks.iter().flat_map(|tasks| values.among(id, *tasks)).collect::<Vec<_>>() {
+            let Some(value) = values.by_task.get_mut(&task) else { continue };
+            value.is_dropped = true;
+            core::mem::take(&mut value.inputs)
+                .into_iter()
+                .for_each(|it| values.remove_user(it, out));
+            values.remove_if_unused(task, out);
+        }
+    }
+
+    /// Stores a resident value, which then needs no replica.
+    pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
+        let (task, segment) = (value.id.task, self.next_segment);
+        if let Some(large) = self.values.as_mut().and_then(|values| values.by_task.get_mut(&task))
+            && matches!(large.place, Place::Resident(resident) if resident.id == value.id)
+            && let Some(bytes) = value.bytes()
+        {
+            let place = core::mem::replace(&mut large.place, Place::Stored(value.id, segment));
+            self.next_segment.0 += 1;
+            out.extend([Effect::Keep { segment, bytes }, Effect::ValueLeft { task, place }]);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Blobs of an embedded cluster's cache: large results, and arrays that results refer to. They are files next to the table, mapped by all programs that share it.
+//!
+//! ```text
+//! results/         the table: which blobs there are, and of which chunks
+//! blobs/BLOB       the bytes of one: durable before the table names it, never written again
+//! allhands-P-N/    private to a running process: files being imported, and links to blobs in use
+//! ```
+//! Files in `blobs/` are added and removed only inside a write transaction of the table, and only one runs at a time across all
+//! processes. So every file there is complete. A crash may leave files that the table does not know; the next process that
+//! imports a blob removes them. Each user of a blob has its own hard link, which survives eviction.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+use allhands_common::id::BlobId;
+use allhands_store::blobs::link_or_copy;
+use allhands_store::scratch::Directory;
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_server::cache::files";
+
+/// The blob files of one table.
+#[derive(Debug)]
+pub(super) struct Files {
+    root: PathBuf,
+    /// This process's private directory, created on first use.
+    own: Mutex<Option<Directory>>,
+    named: AtomicU64,
+}
+
+impl Files {
+    pub(super) fn new(root: PathBuf) -> Self {
+        Self { root, own: Mutex::new(None), named: AtomicU64::new(0) }
+    }
+
+    fn blobs(&self) -> PathBuf {
+        self.root.join("blobs")
+    }
+
+    fn path(&self, blob: &BlobId) -> PathBuf {
+        self.blobs().join(blob.to_string())
+    }
+
+    /// An unused path in this process's directory.
+    pub(super) fn new_name(&self) -> io::Result<PathBuf> {
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = match &*own {
+            Some(own) => own,
+            None => own.insert(Directory::within(&self.root)?),
+        };
+        Ok(own.path().join(self.named.fetch_add(1, Ordering::Relaxed).to_string()))
+    }
+
+    /// Whether the blob's file exists with this length. Somebody may have truncated or removed it.
+    pub(super) fn has(&self, blob: &BlobId, bytes: u64) -> bool {
+        std::fs::metadata(self.path(blob)).is_ok_and(|file| file.len() == bytes)
+    }
+
+    /// Moves an imported file into `blobs/`.
+    pub(super) fn put(&self, blob: &BlobId, from: &Path) -> io::Result<()> {
+        std::fs::create_dir_all(self.blobs())?;
+        std::fs::rename(from, self.path(blob))
+    }
+
+    /// Links a blob's file into this process's directory.
+    pub(super) fn link(&self, blob: &BlobId) -> io::Result<PathBuf> {
+        let name = self.new_name()?;
+        link_or_copy(&self.path(blob), &name)?;
+        Ok(name)
+    }
+
+    pub(super) fn remove(&self, blob: &BlobId) {
+        match std::fs::remove_file(self.path(blob)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(target: LOG_TARGET, %blob, %error, "cannot remove the file of a cached result");
+            }
+            _ => {}
+        }
+    }
+
+    /// All blobs that have a file.
+    pub(super) fn list(&self) -> Vec<BlobId> {
+        let entries = std::fs::read_dir(self.blobs()).into_iter().flatten().flatten();
+        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+    }
+}

@@ -1,0 +1,149 @@
+//! Connects links to the loop. Each link has its own reader and writer, so the loop never waits for a peer.
+
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use allhands_common::bulk::Carries;
+use allhands_common::caching::CacheKey;
+use allhands_common::chain::chain;
+use allhands_common::codec;
+use allhands_common::frame::Message;
+use allhands_common::id::LogIndex;
+use allhands_common::net::channel::Channel;
+use allhands_common::net::dial::{self, Down, Event};
+use allhands_common::net::join::{JoinReply, JoinRequest};
+use allhands_common::net::link::{Link, LinkError};
+use allhands_common::wire::admin::{AdminResponse, AdminRequest};
+use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::worker::{FromWorker, ToWorker};
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_blocking;
+
+use crate::requester::Requester;
+use crate::shell::LinkEvent;
+use crate::shell::links::LinkId;
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_server::entrance";
+
+/// The server's end of the way to a client or a worker.
+#[derive(Debug)]
+pub enum Transport<Out, In> {
+    /// To another process.
+    Link(Box<Link<Out, In>>),
+    /// Within the embedded cluster.
+    Channel(Channel<Out, In>),
+}
+
+impl<Out, In> From<Link<Out, In>> for Transport<Out, In> {
+    fn from(link: Link<Out, In>) -> Self {
+        Self::Link(Box::new(link))
+    }
+}
+
+impl<Out, In> From<Channel<Out, In>> for Transport<Out, In> {
+    fn from(channel: Channel<Out, In>) -> Self {
+        Self::Channel(channel)
+    }
+}
+
+/// A handle that passes links and requests to the loop.
+#[derive(Debug, Clone)]
+pub struct ServerHandle {
+    link_events: mpsc::Sender<LinkEvent>,
+    next_link: Arc<AtomicU64>,
+}
+
+impl ServerHandle {
+    pub(crate) fn new(link_events: mpsc::Sender<LinkEvent>) -> Self {
+        Self { link_events, next_link: Arc::default() }
+    }
+
+    /// Serves a client until its link ends.
+    pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
+        let convert = |link, event| match event {
+            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
+            Event::Received(message) => LinkEvent::Client { link, message },
+            Event::Down(_) => LinkEvent::Down { link },
+        };
+        self.serve_link(link, convert).await;
+    }
+
+    /// Serves the worker named `node` until its link ends. The embedded worker has no name.
+    pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
+        let convert = |link, event| match event {
+            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
+            Event::Received(message) => LinkEvent::Worker { link, message },
+            Event::Down(_) => LinkEvent::Down { link },
+        };
+        self.serve_link(link, convert).await;
+    }
+
+    async fn serve_link<Out: Message + Carries, In: Message + Carries>(
+        &self,
+        link: Transport<Out, In>,
+        convert: impl Fn(LinkId, Event<Out, In>) -> LinkEvent,
+    ) {
+        let id = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
+        let tell = |event| {
+            let event = convert(id, event);
+            async { self.link_events.send(event).await.is_ok() }
+        };
+        let down = match link {
+            Transport::Link(link) => dial::serve(*link, None, tell).await,
+            Transport::Channel(channel) => channel.serve(tell).await,
+        };
+        // `None` means that the loop has dropped the link.
+        let down = down.unwrap_or(Down::Ended);
+        match &down {
+            // A `Lost` link that cannot be retried was closed on this side. Its messages were readable.
+            Down::Lost(error)
+                if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
+            {
+                tracing::warn!(target: LOG_TARGET, 
+                    cause = chain(&down),
+                    "closing a stream: cannot decode the peer's message"
+                );
+            }
+            _ => tracing::debug!(target: LOG_TARGET, cause = chain(&down), "a link ended"),
+        }
+        // This fails only if the loop is gone, and its record of the link with it.
+        tell(Event::Down(down)).await;
+    }
+
+    /// Sends an administrative request to the loop and returns its response; `None` if the loop has ended.
+    pub async fn ask(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
+        let (sender, reply) = oneshot::channel();
+        self.link_events.send(LinkEvent::Ask { requester, request, response: sender }).await.ok()?;
+        reply.await.ok()
+    }
+
+    /// Trades a token for a certificate, or refuses it; `None` if the loop has ended.
+    pub async fn join(&self, request: JoinRequest) -> Option<JoinReply> {
+        let (sender, reply) = oneshot::channel();
+        self.link_events.send(LinkEvent::Join { request, response: sender }).await.ok()?;
+        reply.await.ok()
+    }
+
+    /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's protocol to that.
+    pub async fn raise(&self, protocol: u16) {
+        // The loop may have ended.
+        _ = self.link_events.send(LinkEvent::Raise { protocol }).await;
+    }
+
+    /// An encoded page of cached results after `from`, with the last entry applied before it; `None` if it cannot be read.
+    pub async fn results(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
+        let (to, table) = oneshot::channel();
+        self.link_events.send(LinkEvent::Copy { to }).await.ok()?;
+        let (applied, table) = table.await.ok()?;
+        let read = move || {
+            let page = table.page(from).ok()?;
+            let mut bytes = Vec::new();
+            codec::encode(&page, &mut bytes).ok()?;
+            Some(Bytes::from(bytes))
+        };
+        Some((applied, spawn_blocking(read).await.ok()??))
+    }
+}

@@ -1,0 +1,348 @@
+//! Carries out the dispatcher's actions: the only place from which the loop has side effects.
+
+use std::collections::BTreeSet;
+
+use allhands_common::chain::chain;
+use allhands_common::codec;
+use allhands_common::execution::{Awaited, Given};
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, WorkerId};
+use allhands_common::limit::ENTRY_BYTES_MAX;
+use allhands_common::range::TaskRange;
+use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
+use allhands_common::wire::admin::Loss;
+use allhands_common::wire::client::{Appended, ToClient};
+use allhands_common::wire::worker::{Order, ToWorker};
+use allhands_scheduler::{Action, Command, Located, OutcomeSegment};
+use bytes::Bytes;
+
+use crate::cache::machine_ms;
+use crate::shell::Shell;
+use crate::shell::proposals::{Oversized, Urgency};
+
+/// Log filters use this name, so it does not follow the path of the module.
+const LOG_TARGET: &str = "allhands_server::shell::act";
+
+impl Shell {
+    pub(crate) fn act(&mut self, action: Action) {
+        match action {
+            Action::Propose(mut command) => {
+                if let Command::LeaveWorker { worker } = &command {
+                    self.log_loss(*worker);
+                }
+                if let Command::CloseSession { session } = &command {
+                    self.record_exit(*session);
+                }
+                if let Command::OpenJob { .. } = &command {
+                    self.check_clock();
+                }
+                if let Command::Finish { at_ms, .. } = &mut command {
+                    *at_ms = machine_ms();
+                }
+                let urgency = self.urgency(&command);
+                if let Err(oversized) = self.proposals.push(self.now(), command, urgency) {
+                    self.refuse(oversized);
+                }
+            }
+            Action::Welcome { worker } => {
+                let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
+                self.links.send_to_worker(worker, ToWorker::Registered { term });
+                let revoked: Vec<_> = self.state.trust.revoked().collect();
+                if !revoked.is_empty() {
+                    self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
+                }
+                self.links.send_jobs([worker], self.state.jobs.keys());
+                self.allow_worker(worker);
+            }
+            Action::Order { worker, number, mut orders } => {
+                let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
+                orders.iter_mut().for_each(|order| self.fill(order));
+                self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
+            }
+            Action::Holders { worker, blob, holders } => {
+                self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
+            }
+            Action::SourceChanged { worker, blob, path } => {
+                self.links.send_to_worker(worker, ToWorker::SourceChanged { blob, path });
+            }
+            Action::PassOn { to, blob, from, clients } => self.pass_on(to, blob, from, clients),
+            Action::Give { session, of } => {
+                let owner = self
+                    .state
+                    .sessions
+                    .get(&session)
+                    .map(|session_state| session_state.owner.as_str());
+                let given = of.into_iter().map(|of| self.given(of, owner)).collect();
+                self.links.send_to_session(session, ToClient::Given(given));
+            }
+            Action::Tell { session, message } => {
+                if let ToClient::JobAttached { job, more: false, .. } = message {
+                    self.tell_outputs(session, job);
+                }
+                self.links.send_to_session(session, message);
+            }
+            Action::WantValues { worker, ids } => {
+                self.links.send_to_worker(worker, ToWorker::WantValues(ids))
+            }
+            Action::GiveValue { to, id, segment } => self.give_value(to, id, segment),
+            Action::MayLeave { worker } => {
+                if self.state.allows_residents() {
+                    self.links.send_to_worker(worker, ToWorker::MayLeave);
+                }
+            }
+            Action::WantInventory { worker } => {
+                self.links.send_to_worker(worker, ToWorker::WantInventory)
+            }
+            Action::LookUp { batch, range } => self.look_up(batch, range),
+            Action::Share { of, with } => self.share(of, with),
+            Action::Echo { task, is_cached } => self.echo(task, is_cached),
+            Action::Deliver { session, batch, sequence, outcome, last } => {
+                let message = match self.outcome_bytes(outcome) {
+                    Ok(segment) => {
+                        let range = outcome.tasks;
+                        let segment = segment.into();
+                        ToClient::Outcomes { batch, sequence, range, segment, last }
+                    }
+                    Err(reason) => {
+                        let segment = outcome.segment;
+                        ToClient::SegmentUnreadable { batch, segment, reason }
+                    }
+                };
+                self.links.send_to_session(session, message);
+            }
+        }
+    }
+
+    fn urgency(&mut self, command: &Command) -> Urgency {
+        let found_soon = &mut self.cache.found_soon;
+        let is_kept = |batch| self.state.batches.get(batch).map(|batch| batch.kept);
+        let goes_on = |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_running(batch));
+        let is_backed_up =
+            |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_backed_up(batch));
+        match command {
+            Command::Acknowledge(_) | Command::DropValues { .. } => Urgency::Unawaited,
+            // The client will probably get cache hits before the commit.
+            Command::OpenBatch { batch, .. } if found_soon.remove(&(*batch, 0)) => {
+                Urgency::Unawaited
+            }
+            Command::Append { batch, first, .. } if found_soon.remove(&(*batch, *first)) => {
+                Urgency::Unawaited
+            }
+            Command::OpenBatch { sealed: false, kept: false, .. } => Urgency::Partial,
+            Command::Append { batch, .. } if is_kept(batch).is_none() => Urgency::Partial,
+            Command::Finish { batch, .. } if is_kept(batch) == Some(false) && goes_on(batch) => {
+                Urgency::Partial
+            }
+            Command::Append { batch, .. } | Command::Finish { batch, .. }
+                if is_kept(batch) == Some(true) && is_backed_up(batch) =>
+            {
+                Urgency::Streamed
+            }
+            _ => Urgency::Awaited,
+        }
+    }
+
+    /// Tells a client that attaches to `job` where the tasks of that job may write.
+    fn tell_outputs(&self, session: SessionId, job: JobId) {
+        let named =
+            self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.outputs.as_ref());
+        let named: BTreeSet<&String> = named.collect();
+        if !named.is_empty() {
+            let outputs = ToClient::JobOutputs(named.into_iter().cloned().collect());
+            self.links.send_to_session(session, outputs);
+        }
+    }
+
+    /// Logs that a worker is lost, or has left as it was told to.
+    fn log_loss(&self, id: WorkerId) {
+        let name = self.state.workers.get(&id).map_or("", |worker| &worker.name);
+        let loss =
+            self.dispatcher.as_ref().and_then(|dispatcher| dispatcher.loss_of(self.now(), id));
+        match loss {
+            Some(Loss { silent: true, .. }) => tracing::warn!(target: LOG_TARGET, 
+                "worker {name} is lost: it is connected but not responding; reassigning its tasks"
+            ),
+            Some(_) => tracing::warn!(target: LOG_TARGET, 
+                "worker {name} is lost: it disconnected and has not reconnected; reassigning its tasks"
+            ),
+            None => tracing::info!(target: LOG_TARGET, "worker {name} has left"),
+        }
+    }
+
+    /// Refuses a command that is too large for a log entry, and tells its sender.
+    fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
+        let reason = |what: &str, advice: &str| {
+            format!("{what} take {bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")
+        };
+        match *command {
+            Command::OpenBatch { session, batch, .. } => {
+                let reason = reason(
+                    "the values, options and environment variables that all its tasks share",
+                    "put large values into files, or pass fewer environment variables",
+                );
+                let message = ToClient::Refused { batch: Some(batch), request: None, reason };
+                self.links.send_to_session(session, message);
+            }
+            Command::Append { batch, .. } => {
+                let reason = reason(
+                    "the task arguments sent in one message",
+                    "put large values into files, and pass their paths",
+                );
+                let batch_state = self.state.batches.get(&batch);
+                let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
+                let (Some(batch_state), Some(job)) = (batch_state, job) else {
+                    // The batch is still being opened. Stopping it informs its client, and that command is short.
+                    let stop = Command::Stop { batch, rest: cancelled(reason) };
+                    _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
+                    return;
+                };
+                // Tells the client that the batch exists, so that it can cancel it.
+                let appended =
+                    Appended { batch, tasks: batch_state.tasks, sealed: batch_state.sealed };
+                self.links.send_to_session(job.session, ToClient::Appended(vec![appended]));
+                let message = ToClient::Refused { batch: Some(batch), request: None, reason };
+                self.links.send_to_session(job.session, message);
+            }
+            Command::OpenJob { session, request, .. } => {
+                let reason = reason("the names of the job and the program", "use shorter names");
+                let message = ToClient::Refused { batch: None, request: Some(request), reason };
+                self.links.send_to_session(session, message);
+            }
+            Command::Finish { batch, attempt, worker, range, .. } => {
+                let cause = Cause::Program {
+                    message: reason(
+                        "the task results sent in one message",
+                        "put large values into files, and return their paths",
+                    ),
+                };
+                let (worker, attempt) = (Some(worker), Some(attempt));
+                let failed = Failed { cause, worker, attempt, tries: 1 };
+                let fail = Command::Fail { batch, range, failed };
+                // It is short, so it fits.
+                _ = self.proposals.push(self.now(), fail, Urgency::Awaited);
+            }
+            other => {
+                let command: String = format!("{other:?}").chars().take(200).collect();
+                tracing::error!(target: LOG_TARGET, %command, bytes, "a state change is too large for the Raft log (this is a bug in allhands); dropping it")
+            }
+        }
+    }
+
+    /// Fills an order with the bytes of the segments that it refers to.
+    fn fill(&self, order: &mut Order) {
+        match order {
+            Order::Run(run) => {
+                for (segment, rows) in self.arguments(run.batch, run.range) {
+                    match self.read(segment, rows) {
+                        Ok(bytes) => run.segments.push(bytes.into()),
+                        Err(error) => {
+                            tracing::error!(target: LOG_TARGET, %segment, error, "cannot read task arguments");
+                            // An invalid segment makes the worker refuse the range.
+                            run.segments.push(Bytes::new().into());
+                        }
+                    }
+                }
+                let batch = self.state.batches.get(&run.batch);
+                let job = batch.and_then(|batch| self.state.job_of(batch));
+                let owner = job.map(|job| job.owner.as_str());
+                for given in &mut run.given {
+                    *given = self.given(given.of, owner);
+                }
+            }
+            Order::Give { owner, given } => *given = self.given(given.of, owner.as_deref()),
+            Order::Batch(shared) => {
+                let batch = self.state.batches.get(&shared.batch);
+                let context = batch.and_then(|batch| batch.progress()).and_then(|p| p.context);
+                if let Some(segment) = context {
+                    match self.segments.read(segment) {
+                        Ok(bytes) => shared.context = bytes.into(),
+                        Err(error) => {
+                            tracing::error!(target: LOG_TARGET, 
+                                error = chain(&error),
+                                "cannot read the context data shared by a batch of tasks"
+                            )
+                        }
+                    }
+                }
+            }
+            Order::Retract { .. }
+            | Order::Cancel { .. }
+            | Order::Committed { .. }
+            | Order::Opened { .. }
+            | Order::Forget { .. }
+            | Order::Keep { .. }
+            | Order::Release { .. }
+            | Order::NotYet { .. }
+            | Order::Spread { .. }
+            | Order::Fetched { .. } => {}
+        }
+    }
+
+    /// The awaited outcomes, or an error outcome if they are not available.
+    fn given(&self, of: Awaited, owner: Option<&str>) -> Given {
+        let read = match self.state.locate(of, owner) {
+            Located::Row { segment, row } => self
+                .outcomes(segment, TaskRange::new(row, row + 1))
+                .map(|read| (of.task.index, read)),
+            Located::Rows { segment, rows, first } => {
+                self.outcomes(segment, rows).map(|read| (first, read))
+            }
+            Located::Failed(failed) => Err(failed),
+        };
+        let (first, outcome) = read.unwrap_or_else(|failed| (of.task.index, error(&failed)));
+        Given { of, first, outcome: outcome.into() }
+    }
+
+    fn outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
+        self.read(segment, rows).map_err(|error| {
+            tracing::error!(target: LOG_TARGET, %segment, error, "cannot read a task's outcome");
+            let message = format!("the coordinator's copy is unreadable: {error}");
+            let cause = Cause::ResultLost { message };
+            Failed { cause, worker: None, attempt: None, tries: 0 }
+        })
+    }
+
+    /// Which rows of which segments hold the arguments of `range`.
+    pub(crate) fn arguments(
+        &self,
+        batch: BatchId,
+        range: TaskRange,
+    ) -> Vec<(SegmentId, TaskRange)> {
+        let Some(batch) = self.state.batches.get(&batch) else { return Vec::new() };
+        batch
+            .arguments_of(range)
+            .map(|argument| {
+                let part = argument.tasks.intersection(range);
+                let first = argument.tasks.start;
+                (argument.segment, TaskRange::new(part.start - first, part.end - first))
+            })
+            .collect()
+    }
+
+    fn outcome_bytes(&self, outcome: OutcomeSegment) -> Result<Bytes, String> {
+        let OutcomeSegment { segment, first, tasks, .. } = outcome;
+        self.read(segment, TaskRange::new(tasks.start - first, tasks.end - first))
+    }
+
+    /// The rows `rows` of a stored segment, as a segment.
+    fn read(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, String> {
+        let bytes = self.segments.read(segment).map_err(|error| chain(&error))?;
+        let whole = Segment::parse(bytes).map_err(|error| error.to_string())?;
+        whole.slice(rows).map_err(|error| error.to_string())
+    }
+}
+
+/// An outcome segment with one failed task.
+fn error(failed: &Failed) -> Bytes {
+    let mut text = Vec::new();
+    // Encoding strings and numbers cannot fail.
+    _ = codec::encode(failed, &mut text);
+    SegmentBuilder::repeated(0, ERROR, &[&text], 1)
+}
+
+fn cancelled(reason: String) -> Failed {
+    Failed { cause: Cause::Cancelled { reason }, worker: None, attempt: None, tries: 0 }
+}
+
+#[cfg(test)]
+mod tests;
