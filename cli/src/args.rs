@@ -30,13 +30,13 @@ mod trust;
 
 use config_file::ConfigFile;
 pub(crate) use kubernetes::{InitKubernetes, Kubernetes, Prepare, StartPod};
-pub(crate) use launch::{Destination, OnHost, Up, UpDir};
+pub(crate) use launch::{Destination, HostCommand, Up, UpDir};
 pub(crate) use member::{Drain, Member, Recover, SafeToStop};
 pub(crate) use units::Resource;
 pub(crate) use scale::{NAME_VARIABLE, Scale};
 pub(crate) use target::{Batch, Target, Tasks};
 pub(crate) use trust::{
-    CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, Spot, Token,
+    CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, SpotProvider, Token,
 };
 
 /// The default of `--patience`, in seconds.
@@ -44,7 +44,7 @@ const DEFAULT_TIMEOUT: &str = "6";
 
 /// All hands on deck: run Python and Rust functions on every core of every machine.
 #[derive(Debug, Parser)]
-#[command(name = "allhands", version, after_help = exit::TABLE, max_term_width = 100)]
+#[command(name = "allhands", version, after_help = exit::CODES_HELP, max_term_width = 100)]
 pub(crate) struct Arguments {
     /// What to log to standard error, as in `info` or `allhands_worker=debug,warn`
     #[arg(long, global = true, env = "RUST_LOG", value_name = "FILTER")]
@@ -74,7 +74,7 @@ pub(crate) enum Command {
     Kubernetes(Kubernetes),
     /// Internal: manage this host's daemons for `allhands up`
     #[command(subcommand, hide = true)]
-    Host(OnHost),
+    Host(HostCommand),
     /// Internal: forward the UDP traffic of a program that connects through a gateway
     #[command(hide = true)]
     Tunnel {
@@ -167,7 +167,7 @@ pub(crate) struct Clear {
     #[arg(long, value_name = "N")]
     pub(crate) keep: Option<u64>,
     /// Keep this many bytes, as in `2GiB`
-    #[arg(long, value_name = "BYTES", value_parser = units::some_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
     pub(crate) keep_bytes: Option<u64>,
     /// Remove only results that are older than this, as in `12h`
     #[arg(long, value_name = "TIME", value_parser = units::time)]
@@ -188,7 +188,7 @@ pub(crate) struct Init {
     /// The directory to create; it must be new or empty, unless --add is given
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5
-    #[arg(long, value_name = "N", default_value = "3", value_parser = voters)]
+    #[arg(long, value_name = "N", default_value = "3", value_parser = coordinator_count)]
     pub(crate) coordinators: u32,
     /// The addresses of coordinators 1, 2, …; written to DIR/cluster for programs and commands
     #[arg(
@@ -244,10 +244,10 @@ pub(crate) struct Coordinator {
     #[arg(long)]
     pub(crate) data_lost: bool,
     /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
-    #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = units::some_bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = units::nonzero_bytes)]
     pub(crate) cache_bytes: u64,
     /// The maximum cache space for one namespace [default: all of it]
-    #[arg(long, value_name = "BYTES", value_parser = units::some_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
     /// How coordinators save the cluster's state: `disk` syncs each change to disk; `process` leaves it in the page cache, which
     /// survives a process crash but not a power cut
@@ -257,14 +257,14 @@ pub(crate) struct Coordinator {
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = units::time)]
     pub(crate) history: Duration,
     /// Disk space for finished jobs; the oldest are removed first
-    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = units::some_bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = units::nonzero_bytes)]
     pub(crate) history_bytes: u64,
     /// The maximum number of connected programs; further ones are refused, and retry
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) programs_max: u32,
     /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback. On any other address the
     /// dashboard needs TLS and a login
-    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http_address)]
     pub(crate) http: Option<SocketAddr>,
     /// Require a dashboard login even on a loopback address, so that tasks on this machine cannot read the dashboard
     #[arg(long)]
@@ -307,7 +307,7 @@ pub(crate) struct Worker {
     pub(crate) data_addresses: Vec<String>,
     /// Disk space in which this worker stores arrays and large values, as in `40GiB` [default: half of the disk space available
     /// to it]
-    #[arg(long, value_name = "BYTES", value_parser = units::some_bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = units::nonzero_bytes)]
     pub(crate) store_bytes: Option<u64>,
     /// Exchange data only over the network, even with programs and workers on this machine, instead of sharing files
     #[arg(long)]
@@ -335,14 +335,14 @@ pub(crate) struct Worker {
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = units::time)]
     pub(crate) leave_after: Duration,
     /// Exit after this long without a task, once the worker's arrays and results have copies elsewhere [default: never]
-    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) idle_timeout: Option<Duration>,
     /// How long the worker may run. It stops taking tasks when 10 % of this time or ten minutes remain, whichever is less
     /// [default: its Slurm job's time limit, if --idle-timeout is given]
-    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) wall_time: Option<Duration>,
     /// Serve /healthz here, which succeeds once the worker has joined its cluster; a port alone means loopback
-    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
+    #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http_address)]
     pub(crate) http: Option<SocketAddr>,
     #[command(flatten)]
     _file: ConfigFile,
@@ -364,7 +364,7 @@ pub(crate) struct Dev {
     #[arg(long, value_name = "DIR", default_value = "allhands-dev")]
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5 [default: 3, or as many as DIR has]
-    #[arg(long, value_name = "N", value_parser = voters)]
+    #[arg(long, value_name = "N", value_parser = coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// How many workers [default: 2, or as many as last time]
     #[arg(long, value_name = "N")]
@@ -420,7 +420,7 @@ fn optional(cluster: clap::Arg) -> clap::Arg {
 
 impl Query {
     /// The equivalent of `--cluster DIR`.
-    pub(crate) fn of_directory(directory: &Path) -> Self {
+    pub(crate) fn for_directory(directory: &Path) -> Self {
         let timeout = seconds(DEFAULT_TIMEOUT).unwrap_or_default();
         Self { cluster: Some(directory.into()), identity: None, patience: timeout, json: false }
     }
@@ -494,7 +494,7 @@ fn user_ids(text: &str) -> Result<RangeInclusive<u32>, &'static str> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum User {
     /// A user id and a group id.
-    Numbers(u32, u32),
+    Ids(u32, u32),
     /// A user name. The group is that user's primary group.
     Name(String),
 }
@@ -503,12 +503,12 @@ impl std::str::FromStr for User {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = "expected a user name or a numeric UID:GID, as in 65534:65534";
-        let number = |text: &str| text.parse().map_err(|_| wrong);
+        let hint = "expected a user name or a numeric UID:GID, as in 65534:65534";
+        let number = |text: &str| text.parse().map_err(|_| hint);
         match text.split_once(':') {
-            Some((id, group)) => Ok(Self::Numbers(number(id)?, number(group)?)),
+            Some((id, group)) => Ok(Self::Ids(number(id)?, number(group)?)),
             // A number alone names no group.
-            None if text.parse::<u32>().is_ok() || text.is_empty() => Err(wrong),
+            None if text.parse::<u32>().is_ok() || text.is_empty() => Err(hint),
             None => Ok(Self::Name(text.to_owned())),
         }
     }
@@ -538,7 +538,7 @@ impl From<DurabilityName> for Durability {
     }
 }
 
-fn voters(text: &str) -> Result<u32, &'static str> {
+fn coordinator_count(text: &str) -> Result<u32, &'static str> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
@@ -548,12 +548,12 @@ fn voters(text: &str) -> Result<u32, &'static str> {
 }
 
 fn member(text: &str) -> Result<(CoordinatorId, String), String> {
-    let wrong = || "expected ID=HOST:PORT, as in 1=10.0.0.1:7100".to_owned();
-    let (id, at) = text.split_once('=').ok_or_else(wrong)?;
+    let hint = || "expected ID=HOST:PORT, as in 1=10.0.0.1:7100".to_owned();
+    let (id, at) = text.split_once('=').ok_or_else(hint)?;
     Ok((coordinator_id(id).map_err(|why| format!("invalid ID: {why}"))?, address(at)?))
 }
 
-fn http(text: &str) -> Result<SocketAddr, &'static str> {
+fn http_address(text: &str) -> Result<SocketAddr, &'static str> {
     let port = text.parse().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     port.or_else(|_| text.parse())
         .map_err(|_| "expected PORT or IP:PORT (not a host name), as in 9100 or 10.0.0.1:9100")
@@ -576,9 +576,9 @@ fn days() -> RangedU64ValueParser<u32> {
 
 /// Rejects an empty value, such as an empty environment variable.
 fn cluster(text: OsString) -> Result<OsString, &'static str> {
-    let wrong = "no cluster is given: set --cluster or ALLHANDS_CLUSTER to HOST:PORT,…, \
+    let hint = "no cluster is given: set --cluster or ALLHANDS_CLUSTER to HOST:PORT,…, \
                  exec:COMMAND, or the directory that `allhands up`, `dev`, `init` or `join` made";
-    if text.to_string_lossy().trim().is_empty() { Err(wrong) } else { Ok(text) }
+    if text.to_string_lossy().trim().is_empty() { Err(hint) } else { Ok(text) }
 }
 
 /// Parses a coordinator's number. It is limited because it forms the low half of the value that orders leaders.
@@ -589,15 +589,15 @@ fn coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let wrong = "expected a number of seconds, such as 6 or 0.5, or a time as in 1min";
-    seconds.or_else(|| units::time(text).ok()).ok_or(wrong)
+    let hint = "expected a number of seconds, such as 6 or 0.5, or a time as in 1min";
+    seconds.or_else(|| units::time(text).ok()).ok_or(hint)
 }
 
 /// Prints the completion script for `shell`.
 pub(crate) fn completions(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "allhands", &mut script);
-    output::script(&script)
+    output::raw(&script)
 }
 
 #[cfg(test)]
@@ -614,24 +614,24 @@ mod tests {
     #[test]
     fn user_flag_accepts_a_name_or_a_uid_gid_pair() {
         assert_eq!("tasks".parse(), Ok(User::Name("tasks".into())));
-        assert_eq!("1:2".parse(), Ok(User::Numbers(1, 2)));
-        for wrong in ["", "1", "1:", "tasks:1", "1:tasks"] {
-            assert!(wrong.parse::<User>().is_err(), "{wrong}");
+        assert_eq!("1:2".parse(), Ok(User::Ids(1, 2)));
+        for hint in ["", "1", "1:", "tasks:1", "1:tasks"] {
+            assert!(hint.parse::<User>().is_err(), "{hint}");
         }
     }
 
     #[test]
     fn port_without_a_host_parses_as_a_loopback_address() {
-        assert_eq!(http("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
-        assert_eq!(http("0.0.0.0:9100"), Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100))));
-        assert!(http("host").is_err() && http("99999").is_err());
+        assert_eq!(http_address("9100"), Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, 9100))));
+        assert_eq!(http_address("0.0.0.0:9100"), Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 9100))));
+        assert!(http_address("host").is_err() && http_address("99999").is_err());
     }
 
     #[test]
     fn coordinator_list_entry_needs_an_id_and_an_address() {
         assert_eq!(member("2=host:7100"), Ok((CoordinatorId(2), "host:7100".into())));
-        for wrong in ["host:7100", "a=host:7100", "0=host:7100", "1=host", "1=host:99999"] {
-            assert!(member(wrong).is_err(), "{wrong}");
+        for hint in ["host:7100", "a=host:7100", "0=host:7100", "1=host", "1=host:99999"] {
+            assert!(member(hint).is_err(), "{hint}");
         }
     }
 }

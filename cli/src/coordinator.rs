@@ -20,18 +20,18 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use crate::args::Coordinator;
-use crate::directory::{self, PRIVATE};
+use crate::directory::{self, PRIVATE_MODE};
 use crate::{http, operator, output, systemd, shutdown};
 
 /// How long a state must last before it is printed. Longer than an election plus the detection of a lost leader, so the state
 /// is not left over from before a restart.
-const SETTLED: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// The log entry that lists the founding members.
-const FOUNDING: LogIndex = LogIndex(0);
+const FOUNDING_INDEX: LogIndex = LogIndex(0);
 
 pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
-    command.tether.tie()?;
+    command.tether.tie_to_parent()?;
     let config = config(command)?;
     // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
@@ -44,7 +44,7 @@ pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
 }
 
 fn config(command: &Coordinator) -> anyhow::Result<Config> {
-    check(&command.members)?;
+    validate_members(&command.members)?;
     let identity = Identity::load(&command.identity)
         .context("cannot load the identity (certificate and key)")?;
     let members = command
@@ -57,10 +57,10 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
         "--members does not name coordinator {}, which is this one (--id): add it to the list",
         command.id
     );
-    directory::make(&command.dir, PRIVATE)?;
+    directory::create(&command.dir, PRIVATE_MODE)?;
     // These are private even if the directory already existed and is world-readable.
     for inner in ["raft", "segments", "programs", "cache", "history"] {
-        directory::make(&command.dir.join(inner), PRIVATE)?;
+        directory::create(&command.dir.join(inner), PRIVATE_MODE)?;
     }
     Ok(Config {
         id: command.id,
@@ -80,7 +80,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
 }
 
 /// Checks that `members` is a valid set of coordinators.
-fn check(members: &[(CoordinatorId, String)]) -> anyhow::Result<()> {
+fn validate_members(members: &[(CoordinatorId, String)]) -> anyhow::Result<()> {
     let ids: BTreeSet<_> = members.iter().map(|(id, _)| id).collect();
     let places: BTreeSet<_> = members.iter().map(|(_, place)| place).collect();
     ensure!(ids.len() == members.len(), "--members names a coordinator twice");
@@ -112,12 +112,12 @@ async fn serve(
         None => None,
     };
     let coordinator = allhands_coordinator::run(config.clone()).await?;
-    let watched = async {
+    let http_server = async {
         let Some(listener) = listener else { return std::future::pending().await };
         let pages = allhands_dashboard::Config {
             listener,
             identity: config.identity.clone(),
-            host: place(&config).rsplit_once(':').unwrap_or_default().0.to_owned(),
+            host: own_address(&config).rsplit_once(':').unwrap_or_default().0.to_owned(),
             certificate: command.http_cert.clone().zip(command.http_key.clone()),
             needs_login: command.http_login,
         };
@@ -133,7 +133,7 @@ async fn serve(
             Ok(coordinator.admitted().await?)
         })?;
         check_members(&config, &coordinator).await?;
-        announce(&config, &coordinator).await?;
+        announce_leader(&config, &coordinator).await?;
         std::future::pending::<anyhow::Result<()>>().await
     };
     let ended = tokio::select! {
@@ -145,7 +145,7 @@ async fn serve(
         )),
         error = coordinator.stopped() => return Err(error.into()),
         failed = announced => failed,
-        ended = watched => ended.context("--http: the HTTP server failed"),
+        ended = http_server => ended.context("--http: the HTTP server failed"),
     };
     coordinator.stop().await;
     ended
@@ -158,7 +158,7 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
     loop {
         let now = *admission.borrow_and_update();
         // Skip short waits, as when a whole cluster starts.
-        if let Ok(changed) = timeout(SETTLED, admission.changed()).await {
+        if let Ok(changed) = timeout(SETTLE_TIME, admission.changed()).await {
             if changed.is_err() {
                 return Ok(());
             }
@@ -175,7 +175,7 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
             ))?,
             Admission::NotAdded => output::line(format_args!(
                 "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
-                place(config)
+                own_address(config)
             ))?,
             Admission::Lost => output::line(format_args!(
                 "coordinator {own} has lost its data, and no other coordinator has a copy, so it founds no second cluster: \
@@ -193,7 +193,7 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
 }
 
 /// This coordinator's address according to `--members`.
-fn place(config: &Config) -> &str {
+fn own_address(config: &Config) -> &str {
     let own = config.members.iter().find(|(id, _)| *id == config.id);
     own.map_or("HOST:PORT", |(_, place)| place.name())
 }
@@ -205,19 +205,19 @@ async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result
     let member_ids: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();
     let given: BTreeSet<_> = config.members.iter().map(|(id, _)| *id).collect();
     ensure!(
-        member_ids == given || members.since.1 > FOUNDING,
+        member_ids == given || members.since.1 > FOUNDING_INDEX,
         "--members has the ids [{}], but the cluster stored in {} has the ids [{}]: \
          --members cannot change an existing cluster; use `allhands member` for that",
-        Ids(&given),
+        IdList(&given),
         config.dir.display(),
-        Ids(&member_ids)
+        IdList(&member_ids)
     );
     Ok(())
 }
 
-struct Ids<'a>(&'a BTreeSet<CoordinatorId>);
+struct IdList<'a>(&'a BTreeSet<CoordinatorId>);
 
-impl Display for Ids<'_> {
+impl Display for IdList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ids: Vec<_> = self.0.iter().map(ToString::to_string).collect();
         f.write_str(&ids.join(", "))
@@ -225,14 +225,14 @@ impl Display for Ids<'_> {
 }
 
 /// Prints who leads, once that has settled. Until then, prints once that there is no majority.
-async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
+async fn announce_leader(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own = config.id;
     let mut leadership = coordinator.leadership();
     let mut waits = false;
     loop {
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
         // A leader has heard from a majority. Any other state may be stale.
-        if !am_leader && let Ok(changed) = timeout(SETTLED, leadership.changed()).await {
+        if !am_leader && let Ok(changed) = timeout(SETTLE_TIME, leadership.changed()).await {
             changed
                 .ok()
                 .context("the coordinator stopped while waiting for a leader; see its log")?;
@@ -247,9 +247,9 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
             }
             Some(_) | None if !waits => {
                 waits = true;
-                let (reachable, of) = answering(config, coordinator).await?;
+                let (reachable, total) = count_reachable(config, coordinator).await?;
                 output::line(format_args!(
-                    "coordinator {own} is waiting for a majority of the coordinators: {reachable} of {of} answer"
+                    "coordinator {own} is waiting for a majority of the coordinators: {reachable} of {total} answer"
                 ))?;
             }
             Some(_) | None => leadership
@@ -262,7 +262,7 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
 }
 
 /// Returns the number of reachable coordinators, including this one, and the total.
-async fn answering(config: &Config, coordinator: &Running) -> anyhow::Result<(usize, usize)> {
+async fn count_reachable(config: &Config, coordinator: &Running) -> anyhow::Result<(usize, usize)> {
     let any = SocketAddr::new(config.listen.ip(), 0);
     let endpoint = Endpoint::bind(config.identity.clone(), any)?;
     let members = coordinator.members().await?.all;
@@ -272,7 +272,7 @@ async fn answering(config: &Config, coordinator: &Running) -> anyhow::Result<(us
         Ok((one.coordinator, place))
     });
     let others = others.collect::<anyhow::Result<Vec<_>>>()?;
-    Ok((1 + operator::answering(&endpoint, others).await.len(), members.len()))
+    Ok((1 + operator::reachable(&endpoint, others).await.len(), members.len()))
 }
 
 #[cfg(test)]
@@ -284,13 +284,13 @@ mod tests {
         let members = |given: &[(u64, &str)]| -> Vec<(CoordinatorId, String)> {
             given.iter().map(|(id, at)| (CoordinatorId(*id), (*at).to_owned())).collect()
         };
-        check(&members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")])).unwrap();
+        validate_members(&members(&[(1, "a:1"), (2, "b:1"), (3, "c:1")])).unwrap();
         for (wrong, why) in [
             (vec![(1, "a:1"), (2, "b:1")], "2 coordinators"),
             (vec![(1, "a:1"), (1, "b:1"), (3, "c:1")], "a coordinator twice"),
             (vec![(1, "a:1"), (2, "a:1"), (3, "c:1")], "an address twice"),
         ] {
-            let error = check(&members(&wrong)).unwrap_err().to_string();
+            let error = validate_members(&members(&wrong)).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
     }

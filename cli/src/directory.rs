@@ -9,13 +9,13 @@ use allhands_os::lock;
 use anyhow::{Context, bail};
 
 /// Owner only: the directories hold the arguments and results of users' tasks.
-pub(crate) const PRIVATE: u32 = 0o700;
+pub(crate) const PRIVATE_MODE: u32 = 0o700;
 
 /// Other users may reach paths that they know, but not list the directory.
-pub(crate) const PASSABLE: u32 = 0o711;
+pub(crate) const TRAVERSABLE_MODE: u32 = 0o711;
 
 /// Creates `dir` and its missing parents with this mode. An existing directory is left unchanged.
-pub(crate) fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
+pub(crate) fn create(dir: &Path, mode: u32) -> anyhow::Result<()> {
     DirBuilder::new()
         .recursive(true)
         .mode(mode)

@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use allhands_common::chain::chain;
 
-use crate::operator::AskError;
+use crate::operator::AdminError;
 use crate::output::printable;
 
 /// The exit codes, for `--help`.
-pub(crate) const TABLE: &str = "\
+pub(crate) const CODES_HELP: &str = "\
 Exit codes:
   0    success
   1    failure; see standard error
@@ -22,9 +22,9 @@ Exit codes:
 
 const FAILED: u8 = 1;
 const USAGE: u8 = 2;
-const UNKNOWN: u8 = 3;
+const NOT_FOUND: u8 = 3;
 const NO_LEADER: u8 = 4;
-const NOT_SAFE: u8 = 5;
+const NOT_SAFE_TO_STOP: u8 = 5;
 const SOME_HOSTS_FAILED: u8 = 6;
 /// The code that shells use for a command ended by Ctrl-C.
 pub(crate) const INTERRUPTED: u8 = 130;
@@ -48,8 +48,8 @@ pub(crate) fn usage_error(error: &clap::Error) -> ExitCode {
 }
 
 /// Prints the error, if any, and returns the exit code.
-pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
-    let Err(error) = ended else {
+pub(crate) fn report(result: anyhow::Result<()>) -> ExitCode {
+    let Err(error) = result else {
         return ExitCode::SUCCESS;
     };
     if is_broken_pipe(&error) {
@@ -60,11 +60,11 @@ pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
     let lines: Vec<_> = text.lines().map(printable).collect();
     let _ = writeln!(io::stderr(), "error: {}", lines.join("\n"));
     ExitCode::from(match error.downcast_ref() {
-        Some(AskError::Unknown { .. }) => UNKNOWN,
-        Some(AskError::NoLeader { .. }) => NO_LEADER,
-        Some(AskError::NotSafe { .. }) => NOT_SAFE,
+        Some(AdminError::NotFound { .. }) => NOT_FOUND,
+        Some(AdminError::NoLeader { .. }) => NO_LEADER,
+        Some(AdminError::NotSafe { .. }) => NOT_SAFE_TO_STOP,
         None if error.is::<SomeHostsFailed>() => SOME_HOSTS_FAILED,
-        Some(AskError::Refused { .. } | AskError::Unexpected) | None => FAILED,
+        Some(AdminError::Refused { .. } | AdminError::Unexpected) | None => FAILED,
     })
 }
 

@@ -44,7 +44,7 @@ async fn healthz(State(observer): State<Observer>) -> (StatusCode, String) {
 }
 
 async fn metrics(State(observer): State<Observer>) -> impl IntoResponse {
-    let text = Metrics::of(&observer).await.text();
+    let text = Metrics::collect(&observer).await.text();
     text.map(|text| ([(CONTENT_TYPE, OPEN_METRICS)], text))
         .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
@@ -76,29 +76,29 @@ impl EncodeLabelValue for Label {
 struct Metrics(Registry);
 
 impl Metrics {
-    async fn of(observer: &Observer) -> Self {
+    async fn collect(observer: &Observer) -> Self {
         let mut metrics = Self(Registry::with_prefix("allhands"));
         let part = observer.part();
-        metrics.number("raft_term", "Raft term of the last known leader", part.term);
+        metrics.unlabelled_gauge("raft_term", "Raft term of the last known leader", part.term);
         let leads = u64::from(part.leads);
-        metrics.number("raft_is_leader", "Whether this coordinator is the leader", leads);
+        metrics.unlabelled_gauge("raft_is_leader", "Whether this coordinator is the leader", leads);
         let help = "Index of the last log entry applied on this coordinator";
-        metrics.number("raft_last_applied_index", help, part.applied);
+        metrics.unlabelled_gauge("raft_last_applied_index", help, part.applied);
         let help = "Index of the last log entry removed by compaction";
-        metrics.number("raft_last_purged_index", help, part.purged);
+        metrics.unlabelled_gauge("raft_last_purged_index", help, part.purged);
         // Only the leader answers these; the others reply with who leads.
         if let Some(AdminResponse::Status(status)) = observer.ask(AdminRequest::Status).await {
-            metrics.status(&status);
+            metrics.add_status(&status);
         }
         if let Some(AdminResponse::Jobs(jobs)) = observer.ask(AdminRequest::Jobs).await {
-            metrics.jobs(&jobs);
+            metrics.add_jobs(&jobs);
         }
         if let Some(AdminResponse::Usage(usage)) = observer.ask(AdminRequest::Usage).await {
-            metrics.usage(&usage);
+            metrics.add_usage(&usage);
         }
         if let Some(AdminResponse::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
             let all = blobs.blobs.len() as u64 + blobs.more;
-            metrics.number(
+            metrics.unlabelled_gauge(
                 "blobs",
                 "Shared arrays and large values held by workers or programs",
                 all,
@@ -108,12 +108,12 @@ impl Metrics {
         if let Some(AdminResponse::Cache(CacheResponse::Functions { namespaces, .. })) =
             observer.ask(request).await
         {
-            metrics.cache(&namespaces);
+            metrics.add_cache(&namespaces);
         }
         metrics
     }
 
-    fn status(&mut self, status: &Status) {
+    fn add_status(&mut self, status: &Status) {
         let mut states =
             BTreeMap::from([("absent", 0), ("draining", 0), ("lost", 0), ("ready", 0)]);
         status.workers.iter().for_each(|worker| *states.entry(worker.state()).or_default() += 1);
@@ -122,20 +122,20 @@ impl Metrics {
         self.gauge("workers", "Workers", states);
         let refuse = status.workers.iter().filter(|worker| worker.refuses.is_some()).count();
         let help = "Workers that recently failed to run a program, or that a job has excluded: `allhands status` shows why";
-        self.number("workers_refusing", help, refuse as u64);
-        let there = status.workers.iter().filter(|worker| worker.present);
-        let slots = there.map(|worker| u64::from(worker.resources.cpus)).sum();
-        self.number("slots", "Tasks that the connected workers can run at once", slots);
+        self.unlabelled_gauge("workers_refusing", help, refuse as u64);
+        let connected = status.workers.iter().filter(|worker| worker.present);
+        let slots = connected.map(|worker| u64::from(worker.resources.cpus)).sum();
+        self.unlabelled_gauge("slots", "Tasks that the connected workers can run at once", slots);
         let help = "Idle slots of workers that accept tasks";
-        self.number("slots_idle", help, status.idle_slots.into());
+        self.unlabelled_gauge("slots_idle", help, status.idle_slots.into());
         let tasks = [("waiting", status.pending), ("running", status.running)];
         let tasks = tasks.map(|(state, count)| (vec![("state", state.into())], count));
         self.gauge("tasks", "Unfinished tasks; those assigned to a worker count as running", tasks);
     }
 
-    fn jobs(&mut self, Jobs { jobs, more }: &Jobs) {
+    fn add_jobs(&mut self, Jobs { jobs, more }: &Jobs) {
         let all = jobs.len() as u64 + more;
-        self.number("jobs", "Jobs in the leader's memory, running or finished", all);
+        self.unlabelled_gauge("jobs", "Jobs in the leader's memory, running or finished", all);
         let failed: u64 = jobs.iter().map(|job| job.failed).sum();
         let ended: u64 = jobs.iter().map(|job| job.ended).sum();
         let tasks = [("value", ended - failed), ("failure", failed)];
@@ -145,7 +145,7 @@ impl Metrics {
         self.gauge("tasks_ended", &help, tasks);
     }
 
-    fn usage(&mut self, Usage { workers, functions }: &Usage) {
+    fn add_usage(&mut self, Usage { workers, functions }: &Usage) {
         let workers =
             || workers.iter().map(|(_, name, load)| (vec![("worker", name.as_str().into())], load));
         let help = "Processor use of a worker's tasks, in percent of one core";
@@ -183,7 +183,7 @@ impl Metrics {
     }
 
     /// Cache metrics by owner and namespace. Not by function, whose versions come and go.
-    fn cache(&mut self, spaces: &[CachedNamespace]) {
+    fn add_cache(&mut self, spaces: &[CachedNamespace]) {
         let labels = |space: &CachedNamespace| {
             vec![
                 ("owner", space.owner.as_str().into()),
@@ -206,7 +206,7 @@ impl Metrics {
         self.0.register("cache_saved_seconds", help, saved);
     }
 
-    fn number(&mut self, name: &str, help: &str, value: u64) {
+    fn unlabelled_gauge(&mut self, name: &str, help: &str, value: u64) {
         let gauge = Gauge::<i64>::default();
         gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         self.0.register(name, help, gauge);

@@ -51,7 +51,7 @@ fn as_word<S: serde::Serializer>(role: &Role, to: S) -> Result<S::Ok, S::Error> 
 fn create(command: &Init) -> anyhow::Result<InitReport> {
     let dir = &command.dir;
     ensure!(
-        is_vacant(dir)?,
+        is_missing_or_empty(dir)?,
         "{} is not empty, and nothing is ever overwritten: give a new directory. To add an \
          identity to an existing cluster, use --add ROLE:NAME",
         dir.display()
@@ -68,7 +68,7 @@ fn create(command: &Init) -> anyhow::Result<InitReport> {
         write_addresses(dir, &command.at)?;
     }
     let mut identities = Vec::new();
-    for (role, name) in names(coordinators, command.workers) {
+    for (role, name) in initial_identities(coordinators, command.workers) {
         identities.push(issuer.issue(role, name)?);
     }
     Ok(InitReport {
@@ -85,7 +85,7 @@ fn add(command: &Init) -> anyhow::Result<InitReport> {
     let issuer = Issuer::load(&command.dir, command.days)?;
     let mut identities = Vec::new();
     let is_issuer = |text: &&String| *text == ISSUER;
-    let delegated = command.add.iter().find(is_issuer).map(|_| issuer.delegate()).transpose()?;
+    let delegated = command.add.iter().find(is_issuer).map(|_| issuer.create_intermediate()).transpose()?;
     for text in command.add.iter().filter(|text| !is_issuer(text)) {
         let (role, name) = text
             .split_once(':')
@@ -106,7 +106,7 @@ fn add(command: &Init) -> anyhow::Result<InitReport> {
 const ISSUER: &str = "issuer";
 
 /// The identities of a new cluster.
-pub(crate) fn names(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
+pub(crate) fn initial_identities(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
     let coordinators = (1..=coordinators).map(|n| (Role::Coordinator, coordinator_name(n)));
     let workers = (1..=workers).map(|n| (Role::Worker, worker_name(n)));
     let people = [(Role::Client, CLIENT.to_owned()), (Role::Admin, ADMIN.to_owned())];
@@ -124,7 +124,7 @@ pub(crate) fn worker_name(number: u32) -> String {
 }
 
 /// Whether nothing is at `dir`, or an empty directory.
-pub(crate) fn is_vacant(dir: &Path) -> anyhow::Result<bool> {
+pub(crate) fn is_missing_or_empty(dir: &Path) -> anyhow::Result<bool> {
     match std::fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(true),
@@ -153,7 +153,7 @@ impl<'a> Issuer<'a> {
         let authority = Authority::create(cluster)?;
         authority.save(dir)?;
         let issuer = Self { authority, dir, validity: validity(days) };
-        issuer.delegate()?;
+        issuer.create_intermediate()?;
         Ok(issuer)
     }
 
@@ -189,7 +189,7 @@ impl<'a> Issuer<'a> {
     }
 
     /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator directories here.
-    fn delegate(&self) -> anyhow::Result<()> {
+    fn create_intermediate(&self) -> anyhow::Result<()> {
         self.authority.delegate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
             let path = entry?.path();
@@ -214,9 +214,9 @@ impl<'a> Issuer<'a> {
     }
 
     /// Issues the missing identities, and the issuer if that is missing.
-    pub(crate) fn complete(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
+    pub(crate) fn issue_missing(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
         if !issuing::FILES.iter().any(|name| self.dir.join(name).exists()) {
-            self.delegate()?;
+            self.create_intermediate()?;
         }
         for (role, name) in names {
             if !self.dir.join(&name).exists() {
@@ -233,14 +233,14 @@ fn validity(days: u32) -> Validity {
 }
 
 impl InitReport {
-    fn of(&self, role: Role) -> impl Iterator<Item = &IdentityView> {
+    fn with_role(&self, role: Role) -> impl Iterator<Item = &IdentityView> {
         self.identities.iter().filter(move |identity| identity.role == role)
     }
 
     /// HOST:PORT of each coordinator, or placeholders if none were given.
     fn addresses(&self) -> Vec<String> {
         if self.addresses.is_empty() {
-            self.of(Role::Coordinator)
+            self.with_role(Role::Coordinator)
                 .enumerate()
                 .map(|(n, _)| format!("HOST{}:7100", n + 1))
                 .collect()
@@ -278,7 +278,7 @@ impl Display for InitReport {
         let (members, all) = (members.join(","), addresses.join(","));
         writeln!(f, "cluster {} in {dir}\n", self.cluster)?;
         writeln!(f, "Copy each folder, as a whole, to its machine, and start there:")?;
-        for (number, (one, at)) in self.of(Role::Coordinator).zip(&addresses).enumerate() {
+        for (number, (one, at)) in self.with_role(Role::Coordinator).zip(&addresses).enumerate() {
             let (host, port) = at.rsplit_once(':').unwrap_or((at, "7100"));
             let any = if host.starts_with('[') { "[::]" } else { "0.0.0.0" };
             writeln!(f, "  {}", one.path.display())?;
@@ -290,7 +290,7 @@ impl Display for InitReport {
                 one.name
             )?;
         }
-        for one in self.of(Role::Worker) {
+        for one in self.with_role(Role::Worker) {
             writeln!(f, "  {}", one.path.display())?;
             writeln!(
                 f,
@@ -302,7 +302,7 @@ impl Display for InitReport {
         if self.addresses.is_empty() {
             writeln!(f, "  echo {all} > {dir}/{ADDRESSES_FILE}")?;
         }
-        writeln!(f, "  {}", output::export(&self.dir))?;
+        writeln!(f, "  {}", output::export_command(&self.dir))?;
         writeln!(
             f,
             "  (programs need the file `{ADDRESSES_FILE}` and the folder `{CLIENT}` from that directory; operators also need `{ADMIN}`)"

@@ -8,15 +8,15 @@ use anyhow::Context;
 /// The arguments that precede the command's own. Empty, except in a program that acts as the command only when told to.
 #[derive(Debug, Clone)]
 pub(crate) struct Invocation {
-    before: Vec<OsString>,
+    leading_arguments: Vec<OsString>,
 }
 
 impl Invocation {
     /// `words` is what was passed to [`main_with`](crate::main_with).
-    pub(crate) fn of(words: &[OsString]) -> Self {
+    pub(crate) fn new(words: &[OsString]) -> Self {
         let all = std::env::args_os();
         let before = (all.len() + 1).saturating_sub(words.len().max(1));
-        Self { before: all.take(before).skip(1).collect() }
+        Self { leading_arguments: all.take(before).skip(1).collect() }
     }
 
     /// The executable and the full argument list that run the command with `arguments`.
@@ -26,6 +26,6 @@ impl Invocation {
     ) -> anyhow::Result<(PathBuf, Vec<OsString>)> {
         let executable =
             std::env::current_exe().context("cannot find the path of this executable")?;
-        Ok((executable, self.before.iter().chain(arguments).cloned().collect()))
+        Ok((executable, self.leading_arguments.iter().chain(arguments).cloned().collect()))
     }
 }

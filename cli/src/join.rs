@@ -16,22 +16,22 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 use tokio::runtime::Builder;
 
-use crate::args::{Join, Spot, Worker};
+use crate::args::{Join, SpotProvider, Worker};
 use crate::directory;
-use crate::init::{is_vacant, write_addresses};
+use crate::init::{is_missing_or_empty, write_addresses};
 use crate::output;
 
 /// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the same.
 const DATA_PORT: u16 = 7102;
 
 /// Where a machine of AWS or Azure asks its cloud about itself.
-const METADATA: &str = "http://169.254.169.254";
+const METADATA_URL: &str = "http://169.254.169.254";
 
 /// How long to look for a leader: at boot the network may take a while.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the directory of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
-pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn ensure_worker_identity(command: &Worker, mode: u32, host: &str) -> anyhow::Result<PathBuf> {
     let directory = command.identity.clone().unwrap_or_else(|| command.dir.join("identity"));
     if directory.exists() {
         return Ok(directory);
@@ -60,26 +60,26 @@ fn identity_name(host: &str) -> String {
 pub(crate) fn run(command: &Join) -> anyhow::Result<()> {
     let Join { coordinators, token, dir, json } = command;
     ensure!(
-        is_vacant(dir)?,
+        is_missing_or_empty(dir)?,
         "{} is not empty, and nothing is ever overwritten: give a new directory",
         dir.display()
     );
     // The token determines the name.
     let newcomer = Newcomer { token: *token, role: Role::Client, name: String::new() };
-    obtain_identity(&newcomer, coordinators, &dir.join(CLIENT), directory::PRIVATE)?;
+    obtain_identity(&newcomer, coordinators, &dir.join(CLIENT), directory::PRIVATE_MODE)?;
     write_addresses(dir, std::slice::from_ref(coordinators))?;
-    output::print(&Joined { dir: dir.canonicalize()? }, *json)
+    output::print(&JoinReport { dir: dir.canonicalize()? }, *json)
 }
 
 /// The output of `allhands join`.
 #[derive(Debug, Serialize)]
-struct Joined {
+struct JoinReport {
     dir: PathBuf,
 }
 
-impl Display for Joined {
+impl Display for JoinReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", output::export(&self.dir))
+        writeln!(f, "{}", output::export_command(&self.dir))
     }
 }
 
@@ -92,39 +92,39 @@ fn obtain_identity(
     mode: u32,
 ) -> anyhow::Result<()> {
     let places = host_port::parse(coordinators)?;
-    let above = directory.parent().context("cannot use the root directory as an identity's folder")?;
-    let is_new = !above.exists();
-    directory::make(above, mode)?;
+    let parent = directory.parent().context("cannot use the root directory as an identity's folder")?;
+    let is_new = !parent.exists();
+    directory::create(parent, mode)?;
     let new = directory.with_added_extension("new");
     let saved = || -> anyhow::Result<()> {
         // Left over from an interrupted run.
         if new.exists() {
-            fs::remove_dir_all(&new).with_context(|| cannot("removed", &new))?;
+            fs::remove_dir_all(&new).with_context(|| failure_message("removed", &new))?;
         }
         // Check that the directory can be written before the token is used.
         fs::create_dir(&new)
             .and_then(|()| fs::remove_dir(&new))
-            .with_context(|| cannot("made", &new))?;
+            .with_context(|| failure_message("made", &new))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let files = runtime.block_on(newcomer.join(&places, directory.to_owned(), JOIN_TIMEOUT))?;
         let files = IdentityFiles { place: new.clone(), ..files };
-        files.save().with_context(|| cannot("written", &new))?;
-        fs::rename(&new, directory).with_context(|| cannot("made", directory))
+        files.save().with_context(|| failure_message("written", &new))?;
+        fs::rename(&new, directory).with_context(|| failure_message("made", directory))
     };
     saved().inspect_err(|_| {
         if is_new {
             // This fails, as it should, if the directory is no longer empty.
-            _ = fs::remove_dir(above);
+            _ = fs::remove_dir(parent);
         }
     })
 }
 
-fn cannot(be: &str, path: &Path) -> String {
-    format!("{} cannot be {be}", path.display())
+fn failure_message(participle: &str, path: &Path) -> String {
+    format!("{} cannot be {participle}", path.display())
 }
 
 /// The command with which another machine joins.
-pub(crate) fn line(role: Role, coordinators: &str, token: &JoinToken) -> String {
+pub(crate) fn command_line(role: Role, coordinators: &str, token: &JoinToken) -> String {
     let coordinators = output::quote(coordinators);
     match role {
         Role::Client => format!("allhands join {coordinators} --token {token} --dir ./allhands"),
@@ -139,8 +139,8 @@ pub(crate) fn script(
     coordinators: &str,
     token: &JoinToken,
     archive: Option<&str>,
-    spot: Option<Spot>,
-    more: toml::Table,
+    spot: Option<SpotProvider>,
+    extra_flags: toml::Table,
 ) -> String {
     let any = if coordinators.contains('[') { "[::]" } else { "0.0.0.0" };
     let flags = [
@@ -150,15 +150,15 @@ pub(crate) fn script(
         ("dir", "/var/lib/allhands/worker"),
     ];
     // The two flags exclude each other.
-    let users = (!more.contains_key("user")).then_some(("user-ids", "70000-79999"));
+    let users = (!extra_flags.contains_key("user")).then_some(("user-ids", "70000-79999"));
     let flags = flags
         .into_iter()
         .chain(users)
         .map(|(name, value)| (name.to_owned(), toml::Value::from(value)));
-    let configuration = toml::Table::from_iter(flags.chain(more)).to_string();
+    let configuration = toml::Table::from_iter(flags.chain(extra_flags)).to_string();
     let variables = [
         ("archive", archive.unwrap_or_default()),
-        ("notice", &spot.map(|cloud| spot_notice_command(cloud, METADATA)).unwrap_or_default()),
+        ("notice", &spot.map(|cloud| spot_notice_command(cloud, METADATA_URL)).unwrap_or_default()),
         ("configuration", &configuration),
     ];
     let variables = variables.map(|(name, value)| format!("{name}={}\n", output::quote(value)));
@@ -166,10 +166,10 @@ pub(crate) fn script(
 }
 
 /// A shell command that succeeds once the cloud's service at `metadata` has announced this machine's termination.
-fn spot_notice_command(cloud: Spot, metadata: &str) -> String {
+fn spot_notice_command(cloud: SpotProvider, metadata: &str) -> String {
     let command = match cloud {
-        Spot::Aws => include_str!("join/aws.sh"),
-        Spot::Azure => include_str!("join/azure.sh"),
+        SpotProvider::Aws => include_str!("join/aws.sh"),
+        SpotProvider::Azure => include_str!("join/azure.sh"),
     };
     format!("metadata={metadata}\n{command}")
 }
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     /// Whether the machine would drain if its cloud answered like `mock`.
-    async fn drains(cloud: Spot, mock: Router) -> bool {
+    async fn drains(cloud: SpotProvider, mock: Router) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let metadata = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, mock).into_future());
@@ -215,8 +215,8 @@ mod tests {
             for text in [format!("{document}"), format!("{document:#}")] {
                 let nameless = Router::new().route("/metadata/scheduledevents", get(text));
                 let mock = nameless.clone().route("/metadata/instance/compute/name", get("pool_1"));
-                assert_eq!(drains(Spot::Azure, mock).await, expected, "{document}");
-                assert!(!drains(Spot::Azure, nameless).await, "{document}");
+                assert_eq!(drains(SpotProvider::Azure, mock).await, expected, "{document}");
+                assert!(!drains(SpotProvider::Azure, nameless).await, "{document}");
             }
         }
     }
@@ -226,10 +226,10 @@ mod tests {
         let calm = Router::new().route("/latest/api/token", put("secret"));
         let notice = get(r#"{"action": "terminate"}"#);
         assert!(
-            drains(Spot::Aws, calm.clone().route("/latest/meta-data/spot/instance-action", notice))
+            drains(SpotProvider::Aws, calm.clone().route("/latest/meta-data/spot/instance-action", notice))
                 .await
         );
-        assert!(!drains(Spot::Aws, calm).await);
+        assert!(!drains(SpotProvider::Aws, calm).await);
     }
 
     /// `packaging/test` tests what the script does on a machine.
@@ -237,7 +237,7 @@ mod tests {
     fn generated_worker_setup_script_and_its_config_both_parse() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
-        let script = script(coordinators, &token, None, Some(Spot::Aws), toml::Table::new());
+        let script = script(coordinators, &token, None, Some(SpotProvider::Aws), toml::Table::new());
         let (variables, _) = script.split_once("set -eu").unwrap();
         let read = format!("{variables}\nprintf %s \"$configuration\"");
         let read = Command::new("sh").args(["-c", &read]).output().unwrap().stdout;

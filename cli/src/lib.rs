@@ -46,13 +46,13 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
     if words.get(1).is_some_and(|word| word == helper::SUBCOMMAND) {
         helper::executor_helper(words.into_iter().skip(2));
     }
-    let invocation = Invocation::of(&words);
+    let invocation = Invocation::new(&words);
     let arguments = match Arguments::read(words) {
         Ok(arguments) => arguments,
         Err(error) => return exit::usage_error(&error),
     };
     if matches!(arguments.command, Command::Worker(_) | Command::Dev(_))
-        && reaper::is_first_process()
+        && reaper::is_init_process()
     {
         return reaper::run().unwrap_or_else(|error| exit::report(Err(error)));
     }

@@ -50,7 +50,7 @@ impl Query {
             text.into_owned()
         };
         let identity_dir =
-            self.identity.clone().or_else(|| usual_identity(in_directory.then_some(directory)));
+            self.identity.clone().or_else(|| default_identity(in_directory.then_some(directory)));
         let identity_dir = identity_dir.context(
             "no identity is given: use --identity DIR with an identity's folder (certificate and \
              key), or name the cluster's directory as --cluster or ALLHANDS_CLUSTER",
@@ -91,7 +91,7 @@ impl QueryCache {
 }
 
 /// The identity without `--identity`.
-fn usual_identity(directory: Option<&Path>) -> Option<PathBuf> {
+fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
     // Users may share a directory in which only root can open `admin`.
     let admin_in =
         |directory: &Path| Some(directory.join(ADMIN)).filter(|admin| admin.read_dir().is_ok());

@@ -10,19 +10,19 @@ use tracing_subscriber::EnvFilter;
 /// * `core::heartbeat`, `replication` and its handler warn of each unanswered message, ten times a second while a coordinator
 ///   is away. Our own log reports that occasionally. Errors in reading a snapshot stay visible.
 /// * `core::raft_core` warns of unanswered votes and of messages for a past term, at every change of leader.
-const DAEMON: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,openraft::core::heartbeat=error,\
+const DAEMON_FILTER: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,openraft::core::heartbeat=error,\
                       openraft::core::raft_core=error,openraft::replication=error,\
                       openraft::engine::handler::replication_handler=error,\
                       openraft::replication::snapshot_transmitter=warn";
-const COMMAND: &str = "warn";
+const COMMAND_FILTER: &str = "warn";
 
 /// What a filter without a general level logs of the modules that it does not name.
-const UNNAMED: &str = "warn,openraft=error";
+const FALLBACK_FILTER: &str = "warn,openraft=error";
 
 /// Starts logging with `filter`. A mistake in it causes a warning and no refusal: `RUST_LOG` may be meant for another program.
 pub(crate) fn start(filter: Option<&str>, daemon: bool) {
-    let usual = if daemon { DAEMON } else { COMMAND };
-    let filter = parse(filter.unwrap_or_default(), usual, |mistake| {
+    let default_filter = if daemon { DAEMON_FILTER } else { COMMAND_FILTER };
+    let filter = parse(filter.unwrap_or_default(), default_filter, |mistake| {
         // A failure to print cannot be reported.
         let _ = writeln!(stderr(), "warning: --log or RUST_LOG: {mistake}");
     });
@@ -37,7 +37,7 @@ pub(crate) fn start(filter: Option<&str>, daemon: bool) {
 
 /// Reads a filter so that no typo silences the log. `EnvFilter` alone takes any unknown word for a module, and then drops all
 /// that other modules log.
-fn parse(text: &str, usual: &str, mut warn: impl FnMut(String)) -> EnvFilter {
+fn parse(text: &str, default_filter: &str, mut warn: impl FnMut(String)) -> EnvFilter {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let mut directives = Vec::new();
     for directive in text.split(',').map(str::trim).filter(|one| !one.is_empty()) {
@@ -52,14 +52,14 @@ fn parse(text: &str, usual: &str, mut warn: impl FnMut(String)) -> EnvFilter {
         directives.push(format!("{module}{level}"));
     }
     if directives.is_empty() {
-        return EnvFilter::new(usual);
+        return EnvFilter::new(default_filter);
     }
     if !directives.iter().any(|one| is_level(one)) {
-        directives.insert(0, UNNAMED.into());
+        directives.insert(0, FALLBACK_FILTER.into());
     }
     EnvFilter::try_new(directives.join(",")).unwrap_or_else(|error| {
         warn(format!("ignoring the invalid filter `{text}`: {error}"));
-        EnvFilter::new(usual)
+        EnvFilter::new(default_filter)
     })
 }
 

@@ -26,13 +26,13 @@ const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a coordinator may take to accept a connection when it is probed.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long closing the connections may take.
-const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The pause between rounds of requests.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An admin's endpoint, and the coordinators that it asks.
 #[derive(Debug, Clone)]
@@ -44,11 +44,11 @@ pub(crate) struct Operator {
 
 /// Why an admin request has failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AskError {
-    #[error("no answer from the cluster's leader{}{tried}", Waited(*waited))]
-    NoLeader { waited: Duration, tried: Tried },
+pub(crate) enum AdminError {
+    #[error("no answer from the cluster's leader{}{tried}", WaitTime(*waited))]
+    NoLeader { waited: Duration, tried: CoordinatorFailures },
     #[error("{what}")]
-    Unknown { what: String },
+    NotFound { what: String },
     #[error("{why}")]
     Refused { why: String },
     #[error("not safe to stop: {why}")]
@@ -61,9 +61,9 @@ pub(crate) enum AskError {
 
 /// The last failure of each coordinator that was tried, printed on a line for each cause.
 #[derive(Debug, Default)]
-pub(crate) struct Tried(BTreeMap<String, String>);
+pub(crate) struct CoordinatorFailures(BTreeMap<String, String>);
 
-impl fmt::Display for Tried {
+impl fmt::Display for CoordinatorFailures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         Vec::from_iter(&self.0).chunk_by(|one, next| one.1 == next.1).try_for_each(|same| {
             let names: Vec<&str> = same.iter().map(|(name, _)| name.as_str()).collect();
@@ -72,11 +72,11 @@ impl fmt::Display for Tried {
     }
 }
 
-struct Waited(Duration);
+struct WaitTime(Duration);
 
-impl fmt::Display for Waited {
+impl fmt::Display for WaitTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0 < PAUSE {
+        if self.0 < RETRY_DELAY {
             return f.write_str(":");
         }
         write!(f, " within {:.1} s:", self.0.as_secs_f64())
@@ -85,18 +85,18 @@ impl fmt::Display for Waited {
 
 /// Why the request to one coordinator has failed.
 #[derive(Debug, thiserror::Error)]
-enum OneError {
+enum CoordinatorError {
     #[error(transparent)]
     Down(#[from] Down),
     #[error("the coordinator did not answer in time")]
-    Silent,
-    #[error("the coordinator is not the leader{}", Leads(*leader))]
-    Follows { leader: Option<CoordinatorId> },
+    TimedOut,
+    #[error("the coordinator is not the leader{}", LeaderHint(*leader))]
+    NotLeader { leader: Option<CoordinatorId> },
 }
 
-struct Leads(Option<CoordinatorId>);
+struct LeaderHint(Option<CoordinatorId>);
 
-impl fmt::Display for Leads {
+impl fmt::Display for LeaderHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(id) => {
@@ -112,7 +112,7 @@ impl fmt::Display for Leads {
     }
 }
 
-impl OneError {
+impl CoordinatorError {
     /// The error with its causes, in one line that need not name the address.
     fn text(&self) -> String {
         match self {
@@ -121,10 +121,10 @@ impl OneError {
         }
     }
 
-    const fn retry_can_help(&self) -> bool {
+    const fn is_retryable(&self) -> bool {
         match self {
             Self::Down(error) => error.retry_can_help(),
-            Self::Silent | Self::Follows { .. } => true,
+            Self::TimedOut | Self::NotLeader { .. } => true,
         }
     }
 }
@@ -143,11 +143,11 @@ impl Operator {
     /// Closes the connections, so that coordinators need not wait for a timeout.
     pub(crate) async fn close(&self) {
         // A dead coordinator never acknowledges.
-        let _ = timeout(CLOSE_DEADLINE, self.endpoint.close("the command has finished")).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.endpoint.close("the command has finished")).await;
     }
 
     /// The coordinators, as they were written.
-    pub(crate) fn places(&self) -> String {
+    pub(crate) fn addresses(&self) -> String {
         let names: Vec<&str> = self.coordinators.iter().map(Place::name).collect();
         names.join(",")
     }
@@ -161,15 +161,15 @@ impl Operator {
     }
 
     /// Returns the leader's response. A refusal or an unknown subject becomes an error.
-    pub(crate) async fn ask(&self, request: &AdminRequest) -> Result<AdminResponse, AskError> {
+    pub(crate) async fn request(&self, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
         let start = Instant::now();
-        let response = self.ask_from(start, request).await;
+        let response = self.request_with_retries(start, request).await;
         // The time of a login does not count.
-        if matches!(response, Err(AskError::NoLeader { .. }))
+        if matches!(response, Err(AdminError::NoLeader { .. }))
             && let Some((opened, _)) = self.endpoint.tunnel().await
             && opened > start
         {
-            return self.ask_from(opened, request).await;
+            return self.request_with_retries(opened, request).await;
         }
         response
     }
@@ -178,14 +178,14 @@ impl Operator {
     pub(crate) async fn inspect(
         &self,
         selection: InspectRequest,
-    ) -> Result<InspectResponse, AskError> {
-        self.ask(&AdminRequest::Inspect(selection)).await?.into_inspection().ok_or(AskError::Unexpected)
+    ) -> Result<InspectResponse, AdminError> {
+        self.request(&AdminRequest::Inspect(selection)).await?.into_inspection().ok_or(AdminError::Unexpected)
     }
 
     /// Whether any coordinator accepts a connection. Any identity may ask that.
     pub(crate) async fn any_reachable(&self) -> bool {
         let numbered = (1..).map(CoordinatorId).zip(self.coordinators.iter().cloned());
-        !answering(&self.endpoint, numbered).await.is_empty()
+        !reachable(&self.endpoint, numbered).await.is_empty()
     }
 
     /// The gateway in use, if the coordinators are unreachable over UDP.
@@ -193,54 +193,54 @@ impl Operator {
         self.endpoint.gateway().await
     }
 
-    async fn ask_from(&self, start: Instant, request: &AdminRequest) -> Result<AdminResponse, AskError> {
+    async fn request_with_retries(&self, start: Instant, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
         let deadline = start + self.timeout;
-        let mut tried = Tried::default();
+        let mut tried = CoordinatorFailures::default();
         let mut places = self.coordinators.clone();
         loop {
             let mut hopeless = true;
             let mut follower = None;
-            let mut asking = JoinSet::new();
+            let mut pending = JoinSet::new();
             for place in &places {
                 let (endpoint, place) = (self.endpoint.clone(), place.clone());
                 let (name, request) = (place.name().to_owned(), request.clone());
-                asking.spawn(async move { (name, ask_one(endpoint, place, request).await) });
+                pending.spawn(async move { (name, request_one(endpoint, place, request).await) });
             }
-            while let Ok(Some(Ok((name, response)))) = timeout_at(deadline, asking.join_next()).await
+            while let Ok(Some(Ok((name, response)))) = timeout_at(deadline, pending.join_next()).await
             {
                 match response {
-                    Ok(AdminResponse::Unknown(what)) => return Err(AskError::Unknown { what }),
-                    Ok(AdminResponse::Refused(why)) => return Err(AskError::Refused { why }),
+                    Ok(AdminResponse::Unknown(what)) => return Err(AdminError::NotFound { what }),
+                    Ok(AdminResponse::Refused(why)) => return Err(AdminError::Refused { why }),
                     Ok(response) => return Ok(response),
                     Err(error) => {
-                        hopeless &= !error.retry_can_help();
-                        if matches!(error, OneError::Follows { leader: Some(_) }) {
+                        hopeless &= !error.is_retryable();
+                        if matches!(error, CoordinatorError::NotLeader { leader: Some(_) }) {
                             follower = Some(name.clone());
                         }
                         tried.0.insert(name, error.text());
                     }
                 }
             }
-            if !asking.is_empty() {
+            if !pending.is_empty() {
                 for place in &places {
                     let late = || "nothing answers".into();
                     tried.0.entry(place.name().to_owned()).or_insert_with(late);
                 }
             }
-            if hopeless && asking.is_empty() || Instant::now() + PAUSE >= deadline {
-                return Err(AskError::NoLeader { waited: start.elapsed(), tried });
+            if hopeless && pending.is_empty() || Instant::now() + RETRY_DELAY >= deadline {
+                return Err(AdminError::NoLeader { waited: start.elapsed(), tried });
             }
             let follower = places.iter().find(|place| Some(place.name()) == follower.as_deref());
             if let Some(follower) = follower.cloned() {
-                self.learn(follower, &mut places).await;
+                self.discover_members(follower, &mut places).await;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Asks a follower for the current members, and adds those that `places` lacks.
-    async fn learn(&self, follower: Place, places: &mut Vec<Place>) {
-        let asked = ask_one(self.endpoint.clone(), follower, AdminRequest::Members).await;
+    async fn discover_members(&self, follower: Place, places: &mut Vec<Place>) {
+        let asked = request_one(self.endpoint.clone(), follower, AdminRequest::Members).await;
         let Ok(AdminResponse::Members(members)) = asked else { return };
         for one in members.all {
             if places.iter().all(|place| place.name() != one.place) {
@@ -255,7 +255,7 @@ impl Operator {
         others: impl Iterator<Item = Place>,
         within: Duration,
     ) -> BTreeMap<CoordinatorId, OwnView> {
-        let responses = self.ask_each(&AdminRequest::Own, others, within).await.into_iter();
+        let responses = self.request_each(&AdminRequest::Own, others, within).await.into_iter();
         let views = responses.filter_map(|response| match response {
             AdminResponse::Own(own) => Some((own.coordinator, own)),
             _ => None,
@@ -264,22 +264,22 @@ impl Operator {
     }
 
     /// Like [`Self::own_views`] for any request that each coordinator answers itself.
-    pub(crate) async fn ask_each(
+    pub(crate) async fn request_each(
         &self,
         request: &AdminRequest,
         others: impl Iterator<Item = Place>,
         within: Duration,
     ) -> Vec<AdminResponse> {
-        let mut asking = JoinSet::new();
+        let mut pending = JoinSet::new();
         for place in self.coordinators.iter().cloned().chain(others) {
-            asking.spawn(timeout(within, ask_one(self.endpoint.clone(), place, request.clone())));
+            pending.spawn(timeout(within, request_one(self.endpoint.clone(), place, request.clone())));
         }
-        asking.join_all().await.into_iter().flatten().flatten().collect()
+        pending.join_all().await.into_iter().flatten().flatten().collect()
     }
 }
 
 /// Returns those of `coordinators` that accept a connection.
-pub(crate) async fn answering(
+pub(crate) async fn reachable(
     endpoint: &Endpoint,
     coordinators: impl IntoIterator<Item = (CoordinatorId, Place)>,
 ) -> BTreeSet<CoordinatorId> {
@@ -288,7 +288,7 @@ pub(crate) async fn answering(
         async move {
             let addresses = place.addresses().await.unwrap_or_default();
             let expected = Expected { role: Role::Coordinator, name: None };
-            let connected = dial::connect(&endpoint, &addresses, expected, SIGN_OF_LIFE).await;
+            let connected = dial::connect(&endpoint, &addresses, expected, PROBE_TIMEOUT).await;
             connected
                 .is_ok_and(|connection| {
                     connection.close(CloseCode::Done, "");
@@ -300,7 +300,7 @@ pub(crate) async fn answering(
     probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
-async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<AdminResponse, OneError> {
+async fn request_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<AdminResponse, CoordinatorError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
@@ -310,10 +310,10 @@ async fn ask_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Res
         sender.flush().await?;
         receiver.hear().await?.ok_or(Down::Ended)
     };
-    let response = timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| OneError::Silent)??;
+    let response = timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| CoordinatorError::TimedOut)??;
     connection.close(CloseCode::Done, "");
     match response.received() {
-        AdminResponse::NotLeader { leader } => Err(OneError::Follows { leader }),
+        AdminResponse::NotLeader { leader } => Err(CoordinatorError::NotLeader { leader }),
         response => Ok(response),
     }
 }

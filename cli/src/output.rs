@@ -43,20 +43,20 @@ pub(crate) fn line(text: impl Display) -> anyhow::Result<()> {
 }
 
 /// Prints bytes unchanged, for another program to read.
-pub(crate) fn script(text: &[u8]) -> anyhow::Result<()> {
+pub(crate) fn raw(text: &[u8]) -> anyhow::Result<()> {
     Ok(io::stdout().write_all(text)?)
 }
 
 /// The terminal's width, or a default if there is no terminal.
 pub(crate) fn width() -> usize {
-    const OTHERWISE: usize = 120;
+    const DEFAULT_WIDTH: usize = 120;
     let asked = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
     let size = || rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| size.ws_col.into());
-    asked.or_else(size).filter(|columns| *columns > 0).unwrap_or(OTHERWISE)
+    asked.or_else(size).filter(|columns| *columns > 0).unwrap_or(DEFAULT_WIDTH)
 }
 
 /// Prints a message to standard error, ignoring failures.
-pub(crate) fn say(text: impl Display) {
+pub(crate) fn notice(text: impl Display) {
     // One write: others may be reading the file that it goes to.
     let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }
@@ -99,24 +99,24 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
 }
 
 /// Indents all lines but the first, so that those of an error are seen to belong to it.
-pub(crate) fn hanging(text: &str) -> String {
+pub(crate) fn hanging_indent(text: &str) -> String {
     text.trim_end().replace('\n', "\n    ")
 }
 
 /// The command that names `dir` as the cluster, for the shell that has started this process.
 ///
 /// `SHELL` does not tell which that is: users of csh run scripts of sh too.
-pub(crate) fn export(dir: &Path) -> String {
+pub(crate) fn export_command(dir: &Path) -> String {
     let shell = getppid().and_then(|parent| proc::executable(parent.as_raw_pid()));
     let name = shell.as_deref().and_then(Path::file_name).unwrap_or_default();
     match name.to_string_lossy().trim_end_matches(" (deleted)").ends_with("csh") {
-        true => format!("setenv {CLUSTER_VARIABLE} {}", quoted(dir)),
-        false => format!("export {CLUSTER_VARIABLE}={}", quoted(dir)),
+        true => format!("setenv {CLUSTER_VARIABLE} {}", quote_path(dir)),
+        false => format!("export {CLUSTER_VARIABLE}={}", quote_path(dir)),
     }
 }
 
 /// Quotes a path for a shell.
-pub(crate) fn quoted(path: &Path) -> String {
+pub(crate) fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy())
 }
 

@@ -9,10 +9,10 @@ use allhands_common::net::random;
 use anyhow::Context;
 
 /// The lowest port that is tried.
-const LOWEST: u16 = 20_000;
+const LOWEST_PORT: u16 = 20_000;
 
 /// The start of the ephemeral range, if the system does not report it.
-const EPHEMERAL: u16 = 32_768;
+const DEFAULT_EPHEMERAL_START: u16 = 32_768;
 
 /// Keeps other `allhands dev` processes on this machine off a port. The kernel releases it when the process ends.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub(crate) struct Claim(#[expect(dead_code, reason = "held, never read")] UnixDa
 
 impl Claim {
     /// Claims `port`. Returns `None` if it is already claimed.
-    pub(crate) fn on(port: u16) -> Option<Self> {
+    pub(crate) fn acquire(port: u16) -> Option<Self> {
         // An abstract name: there is no file that could be left over.
         let name = format!("allhands dev: port {port}");
         let name = std::os::unix::net::SocketAddr::from_abstract_name(name).ok()?;
@@ -29,17 +29,17 @@ impl Claim {
 }
 
 /// `count` ports of `ip` that are free, for UDP and for TCP.
-pub(crate) fn free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
-    let end = ephemeral().max(LOWEST + 1_000);
-    let span = end - LOWEST;
+pub(crate) fn find_free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
+    let end = ephemeral_start().max(LOWEST_PORT + 1_000);
+    let span = end - LOWEST_PORT;
     let start =
         u16::from_le_bytes(random::bytes().context("cannot get random bytes from the system")?);
-    let candidates = (0..span).map(|step| LOWEST + start.wrapping_add(step) % span);
+    let candidates = (0..span).map(|step| LOWEST_PORT + start.wrapping_add(step) % span);
     // All are held until the last is found.
     let held: Vec<(Claim, UdpSocket, TcpListener)> = candidates
         .filter_map(|port| {
             let at = (ip, port);
-            Some((Claim::on(port)?, UdpSocket::bind(at).ok()?, TcpListener::bind(at).ok()?))
+            Some((Claim::acquire(port)?, UdpSocket::bind(at).ok()?, TcpListener::bind(at).ok()?))
         })
         .take(count as usize)
         .collect();
@@ -52,8 +52,8 @@ pub(crate) fn free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Cl
         .collect()
 }
 
-fn ephemeral() -> u16 {
-    allhands_os::proc::first_ephemeral_port().unwrap_or(EPHEMERAL)
+fn ephemeral_start() -> u16 {
+    allhands_os::proc::first_ephemeral_port().unwrap_or(DEFAULT_EPHEMERAL_START)
 }
 
 #[cfg(test)]
@@ -62,9 +62,9 @@ mod tests {
 
     #[test]
     fn reserved_port_cannot_be_reserved_again_until_released() {
-        let (address, claim) = free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
-        assert!(Claim::on(address.port()).is_none(), "nobody listens there yet, but it is taken");
+        let (address, claim) = find_free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
+        assert!(Claim::acquire(address.port()).is_none(), "nobody listens there yet, but it is taken");
         drop(claim);
-        assert!(Claim::on(address.port()).is_some());
+        assert!(Claim::acquire(address.port()).is_some());
     }
 }

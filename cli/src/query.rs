@@ -13,7 +13,7 @@ use allhands_server::cache::ask_directory;
 use tokio::runtime::Builder;
 
 use crate::args::{Batch, Cache, Cancel, Clear, Query, QueryJob, QueryTask, Target, Tasks};
-use crate::operator::{AskError, Operator};
+use crate::operator::{AdminError, Operator};
 use crate::output;
 
 mod blobs;
@@ -34,7 +34,7 @@ mod trust;
 mod view;
 
 use blobs::BlobsView;
-use cache::{FunctionsView, GoneView, TotalsView};
+use cache::{FunctionsView, RemovedView, TotalsView};
 pub(crate) use dashboard::dashboard;
 pub(crate) use drain::drain;
 use errors::ErrorsView;
@@ -44,25 +44,25 @@ use logs::LogsView;
 pub(crate) use member::{member, safe_to_stop};
 use progress::Progress;
 use record::Record;
-use running::RunningNow;
+use running::RunningTasksView;
 pub(crate) use running::stack;
 use source::Source;
 use timeline::Timeline;
-pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, until};
+pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, expiry_after};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
 /// How long to wait for the other coordinators after the leader has responded.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let AdminResponse::Status(status) = operator.ask(&AdminRequest::Status).await? else {
-            return Err(AskError::Unexpected.into());
+        let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
+            return Err(AdminError::Unexpected.into());
         };
         // Ask at both the leader's addresses and ours: the leader's may be unreachable from here, and ours incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| Place::new(address).ok()).collect();
-        let own = operator.own_views(places.into_iter(), SIGN_OF_LIFE).await;
+        let own = operator.own_views(places.into_iter(), FOLLOWER_TIMEOUT).await;
         let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
         // The status is worth printing even if the leader has been lost since.
         let details =
@@ -73,35 +73,35 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 }
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
-    with_user(query, async |source| {
-        let AdminResponse::Jobs(jobs) = source.ask(&AdminRequest::Jobs).await? else {
-            return Err(AskError::Unexpected.into());
+    with_source(query, async |source| {
+        let AdminResponse::Jobs(jobs) = source.request(&AdminRequest::Jobs).await? else {
+            return Err(AdminError::Unexpected.into());
         };
         let (running, over) =
-            (Progress::of_all(source).await, FinishedJobsView::fetch(source).await);
+            (Progress::fetch_all(source).await, FinishedJobsView::fetch(source).await);
         output::print(&JobsView::new(jobs, running, over), query.json)
     })
 }
 
-pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
-    let QueryJob { job, query, timeline, graph, logs, errors, rows, trace } = asked;
+pub(crate) fn job(command: &QueryJob) -> anyhow::Result<()> {
+    let QueryJob { job, query, timeline, graph, logs, errors, rows, trace } = command;
     if let Some(file) = trace {
-        return with_user(query, async |source| history::write_trace(source, *job, file).await);
+        return with_source(query, async |source| history::write_trace(source, *job, file).await);
     }
     if *errors {
-        return with_user(query, async |source| {
-            output::print(&ErrorsView::new(&history::run(source, *job).await?), query.json)
+        return with_source(query, async |source| {
+            output::print(&ErrorsView::new(&history::fetch_run(source, *job).await?), query.json)
         });
     }
     if *logs {
-        return with_user(query, async |source| {
-            let view = notes_of(source, *job).await.map(|notes| LogsView::new(*job, notes));
-            output::print(&or_history(source, *job, view, LogsView::of_history).await?, query.json)
+        return with_source(query, async |source| {
+            let view = fetch_notes(source, *job).await.map(|notes| LogsView::new(*job, notes));
+            output::print(&or_history(source, *job, view, LogsView::from_history).await?, query.json)
         });
     }
     if *timeline || *graph {
-        return with_user(query, async |source| {
-            let record = &recorded(source, *job).await?;
+        return with_source(query, async |source| {
+            let record = &fetch_record(source, *job).await?;
             let (columns, rows) = (output::width(), *rows);
             match graph {
                 true => output::print_as(record, &Graph(record), query.json),
@@ -109,47 +109,47 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
         });
     }
-    with_user(query, async |source| match source.ask(&AdminRequest::Job(*job)).await {
+    with_source(query, async |source| match source.request(&AdminRequest::Job(*job)).await {
         Err(error) => {
-            let mut view = FinishedJobView::new(&history::summary(source, *job, error).await?);
+            let mut view = FinishedJobView::new(&history::fallback_summary(source, *job, error).await?);
             if query.json {
-                view.add_record(recorded(source, *job).await?);
+                view.add_record(fetch_record(source, *job).await?);
             }
             output::print(&view, query.json)
         }
         Ok(AdminResponse::Job(view)) => {
-            let progress = notes_of(source, *job).await.map(|notes| notes.progress);
+            let progress = fetch_notes(source, *job).await.map(|notes| notes.progress);
             let mut view =
                 JobView::new(view, or_history(source, *job, progress, |_| Vec::new()).await?);
-            view.set_progress(Progress::of(source, *job).await);
-            view.running = RunningNow::of(source, *job).await;
+            view.set_progress(Progress::fetch(source, *job).await);
+            view.running = RunningTasksView::fetch(source, *job).await;
             if query.json {
-                view.record = Some(recorded(source, *job).await?);
+                view.record = Some(fetch_record(source, *job).await?);
             }
             output::print(&view, query.json)
         }
-        _ => Err(AskError::Unexpected.into()),
+        _ => Err(AdminError::Unexpected.into()),
     })
 }
 
 /// The log lines and progress of a job's tasks.
-async fn notes_of(source: &Source<'_>, job: JobId) -> Result<NotesView, AskError> {
-    match source.ask(&AdminRequest::Notes(job)).await? {
+async fn fetch_notes(source: &Source<'_>, job: JobId) -> Result<NotesView, AdminError> {
+    match source.request(&AdminRequest::Notes(job)).await? {
         AdminResponse::Notes(notes) => Ok(notes),
-        _ => Err(AskError::Unexpected),
+        _ => Err(AdminError::Unexpected),
     }
 }
 
-async fn recorded(source: &Source<'_>, job: JobId) -> Result<Record, AskError> {
-    let record = pages(source, job).await.map(|pages| Record::of_pages(job, pages));
-    or_history(source, job, record, Record::of_history).await
+async fn fetch_record(source: &Source<'_>, job: JobId) -> Result<Record, AdminError> {
+    let record = fetch_pages(source, job).await.map(|pages| Record::from_pages(job, pages));
+    or_history(source, job, record, Record::from_history).await
 }
 
-async fn pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AskError> {
+async fn fetch_pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AdminError> {
     let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let AdminResponse::Record(page) = source.ask(&AdminRequest::Record { job, from }).await? else {
-            return Err(AskError::Unexpected);
+        let AdminResponse::Record(page) = source.request(&AdminRequest::Record { job, from }).await? else {
+            return Err(AdminError::Unexpected);
         };
         next = page.next;
         pages.push(*page);
@@ -158,30 +158,30 @@ async fn pages(source: &Source<'_>, job: JobId) -> Result<Vec<Page>, AskError> {
 }
 
 pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {
-    with_user(query, async |source| {
+    with_source(query, async |source| {
         let Tasks { batch, range } = *task;
         let task = TaskId {
-            batch: whole(source, batch).await?,
+            batch: resolve_batch(source, batch).await?,
             index: range.map_or(0, |range| range.start),
         };
-        let AdminResponse::Explanation(lines) = source.ask(&AdminRequest::Explain(task)).await? else {
-            return Err(AskError::Unexpected.into());
+        let AdminResponse::Explanation(lines) = source.request(&AdminRequest::Explain(task)).await? else {
+            return Err(AdminError::Unexpected.into());
         };
         if range.is_none_or(|range| range.len() > 1) {
-            output::say(format_args!("explaining only the first of the given tasks, {task}"));
+            output::notice(format_args!("explaining only the first of the given tasks, {task}"));
         }
         output::print(&ExplanationView::new(task, lines), query.json)
     })
 }
 
 /// The whole id of a batch.
-async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
+async fn resolve_batch(source: &Source<'_>, batch: Batch) -> Result<BatchId, AdminError> {
     let prefix = match batch {
-        Batch::Whole(batch) => return Ok(batch),
-        Batch::Short(prefix) => prefix,
+        Batch::Full(batch) => return Ok(batch),
+        Batch::Prefix(prefix) => prefix,
     };
-    let AdminResponse::Batches(found) = source.ask(&AdminRequest::Batches(prefix)).await? else {
-        return Err(AskError::Unexpected);
+    let AdminResponse::Batches(found) = source.request(&AdminRequest::Batches(prefix)).await? else {
+        return Err(AdminError::Unexpected);
     };
     let short = prefix.map(|byte| format!("{byte:02x}")).concat();
     let what = match found[..] {
@@ -193,39 +193,39 @@ async fn whole(source: &Source<'_>, batch: Batch) -> Result<BatchId, AskError> {
             "several batches begin with {short}, such as {one} and {other}: give the whole id"
         ),
     };
-    Err(AskError::Unknown { what })
+    Err(AdminError::NotFound { what })
 }
 
 pub(crate) fn blobs(query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| match operator.ask(&AdminRequest::Blobs).await? {
+    with_operator(query, async |operator| match operator.request(&AdminRequest::Blobs).await? {
         AdminResponse::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
-        _ => Err(AskError::Unexpected.into()),
+        _ => Err(AdminError::Unexpected.into()),
     })
 }
 
-pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
-    let (request, of) = match asked {
+pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
+    let (request, cache) = match command {
         Cache::Ls(of) | Cache::Stat(of) => (CacheRequest::Functions, of),
         Cache::Clear(clear) => (clear.request()?, &clear.of),
     };
-    let (query, json) = (&of.query, of.query.json);
-    let response = match of.directory()? {
+    let (query, json) = (&cache.query, cache.query.json);
+    let response = match cache.directory()? {
         Some(directory) => ask_directory(&directory, request)?,
         None => with_operator(query, async |operator| {
-            match operator.ask(&AdminRequest::Cache(request)).await? {
+            match operator.request(&AdminRequest::Cache(request)).await? {
                 AdminResponse::Cache(response) => Ok(response),
-                _ => Err(AskError::Unexpected.into()),
+                _ => Err(AdminError::Unexpected.into()),
             }
         })?,
     };
-    match (response, asked) {
+    match (response, command) {
         (CacheResponse::Functions { namespaces, more_namespaces, .. }, Cache::Stat(_)) => {
             output::print(&TotalsView::new(namespaces, more_namespaces), json)
         }
         (CacheResponse::Functions { functions, more, now_ms, .. }, _) => {
             output::print(&FunctionsView::new(functions, more, now_ms), json)
         }
-        (CacheResponse::Gone(gone), _) => output::print(&GoneView { gone }, json),
+        (CacheResponse::Gone(gone), _) => output::print(&RemovedView { gone }, json),
         (CacheResponse::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
             "cannot remove all results from the cache: {cause}. Programs can still get the \
              remaining results; check the cache's disk, and run this command again"
@@ -233,7 +233,7 @@ pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
         (CacheResponse::Failed { cause }, _) => {
             anyhow::bail!("cannot read the result cache: {cause}")
         }
-        (CacheResponse::Found(_), _) => Err(AskError::Unexpected.into()),
+        (CacheResponse::Found(_), _) => Err(AdminError::Unexpected.into()),
     }
 }
 
@@ -259,12 +259,12 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
     if let (Target::Tasks(_), Some(_)) = (target, group) {
         anyhow::bail!("--group needs a job: give a job number from `allhands jobs`");
     }
-    with_user(query, async |source| {
+    with_source(query, async |source| {
         let request = match (*target, group) {
             (Target::Job(job), None) => AdminRequest::CancelJob(job),
             (Target::Job(job), Some(group)) => AdminRequest::CancelGroup(job, group.clone()),
             (Target::Tasks(Tasks { batch, range }), _) => {
-                match (whole(source, batch).await?, range) {
+                match (resolve_batch(source, batch).await?, range) {
                     (batch, None) => AdminRequest::CancelBatch(batch),
                     (batch, Some(one)) if one.len() == 1 => {
                         AdminRequest::CancelTask(TaskId { batch, index: one.start })
@@ -273,17 +273,17 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
                 }
             }
         };
-        match source.ask(&request).await? {
+        match source.request(&request).await? {
             AdminResponse::Done(done) => output::print(&DoneView { done }, query.json),
-            _ => Err(AskError::Unexpected.into()),
+            _ => Err(AdminError::Unexpected.into()),
         }
     })
 }
 
 /// Sends one request to the cluster that `directory` describes.
 pub(crate) fn ask(directory: &Path, request: &AdminRequest) -> anyhow::Result<AdminResponse> {
-    let query = Query::of_directory(directory);
-    with_operator(&query, async |operator| Ok(operator.ask(request).await?))
+    let query = Query::for_directory(directory);
+    with_operator(&query, async |operator| Ok(operator.request(request).await?))
 }
 
 /// Runs `work` with an admin's identity.
@@ -296,12 +296,12 @@ pub(crate) fn with_operator<T>(
 
 /// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs. If no
 /// cluster is named, it runs on the history of programs.
-fn with_user<T>(
+fn with_source<T>(
     query: &Query,
     work: impl AsyncFnOnce(&Source<'_>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if query.cluster.is_none() {
-        let source = Source::Programs(source::programs()?);
+        let source = Source::LocalHistory(source::open_local_history()?);
         return Builder::new_current_thread().enable_all().build()?.block_on(work(&source));
     }
     with_role(query, Role::Client, async |operator| work(&Source::Cluster(operator)).await)

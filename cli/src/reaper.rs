@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub(crate) fn is_first_process() -> bool {
+pub(crate) fn is_init_process() -> bool {
     getpid().is_init()
 }
 

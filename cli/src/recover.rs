@@ -32,13 +32,13 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
             others.iter().filter_map(|(id, at)| Some((*id, Place::new(at).ok()?))).collect();
         let dialled: Vec<Place> = places.iter().map(|(_, place)| place.clone()).collect();
         let endpoint = Endpoint::bind_to_dial(identity, &dialled)?;
-        let there = operator::answering(&endpoint, places).await;
+        let reachable = operator::reachable(&endpoint, places).await;
         ensure!(
-            1 + there.len() < survivor.majority(),
+            1 + reachable.len() < survivor.majority(),
             "no recovery is needed: coordinator {own} forms a majority with those that can be \
              reached ({}). Start coordinator {own} normally, and nothing is lost. If the \
              running coordinators have lost their data, stop them and repeat this command",
-            list(&there, " and ")
+            join_ids(&reachable, " and ")
         );
 
         let all: BTreeSet<CoordinatorId> = others.into_keys().collect();
@@ -47,13 +47,13 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
              (last log entry: term {term}, entry {index})",
             from.display()
         );
-        if !there.is_empty() {
+        if !reachable.is_empty() {
             write!(
                 missing,
                 ". Coordinator {} can be reached as well, and may have newer data: stop it and \
                  run this command there too, then recover from the one with the highest term or, \
                  if terms are equal, the highest entry",
-                list(&there, " and ")
+                join_ids(&reachable, " and ")
             )?;
         }
         ensure!(
@@ -61,7 +61,7 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
             "confirmation is needed; nothing has changed yet.\n{missing}.\n\
              If a majority of the coordinators is lost for good, repeat the command \
              with `--without {}` to remove those coordinators and rebuild the cluster from this data",
-            list(&all, ",")
+            join_ids(&all, ",")
         );
         survivor.found_again().await?;
         output::line(format_args!(
@@ -83,6 +83,6 @@ fn check_owner(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn list(ids: &BTreeSet<CoordinatorId>, between: &str) -> String {
+fn join_ids(ids: &BTreeSet<CoordinatorId>, between: &str) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(between)
 }

@@ -14,18 +14,18 @@ use crate::{exit, systemd};
 pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut urge = signal(SignalKind::from_raw(Signal::URG.as_raw()))?;
-    let (sender, mut asked) = watch::channel(false);
+    let mut urgent = signal(SignalKind::from_raw(Signal::URG.as_raw()))?;
+    let (sender, mut requested) = watch::channel(false);
     tokio::spawn(async move {
-        let mut was_told = false;
+        let mut was_signalled = false;
         loop {
             let counts = tokio::select! {
                 _ = terminate.recv() => true,
                 _ = interrupt.recv() => true,
-                _ = urge.recv() => false,
+                _ = urgent.recv() => false,
             };
-            if counts && std::mem::replace(&mut was_told, true) {
-                at_once();
+            if counts && std::mem::replace(&mut was_signalled, true) {
+                exit_immediately();
             }
             sender.send_replace(true);
             systemd::report_stopping();
@@ -33,7 +33,7 @@ pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
     });
     Ok(async move {
         // It fails when the task above is gone, and the runtime with it.
-        let _ = asked.wait_for(|asked| *asked).await;
+        let _ = requested.wait_for(|requested| *requested).await;
     })
 }
 
@@ -42,6 +42,6 @@ pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
     clippy::disallowed_methods,
     reason = "asked twice: whoever waits for an orderly end has lost patience with it"
 )]
-fn at_once() -> ! {
+fn exit_immediately() -> ! {
     std::process::exit(exit::INTERRUPTED.into())
 }

@@ -34,18 +34,18 @@ pub(crate) async fn report_coordinator(observer: Observer) {
 }
 
 /// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
-pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
+pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
     let poll = || async {
-        let status = worker_status(&ask).await?;
+        let status = worker_status(&requests).await?;
         Some((status.has_joined, status.to_string()))
     };
     report(poll).await;
 }
 
 /// Asks a worker's loop for its state. `None` if it has ended.
-pub(crate) async fn worker_status(ask: &mpsc::Sender<oneshot::Sender<WorkerStatus>>) -> Option<WorkerStatus> {
+pub(crate) async fn worker_status(requests: &mpsc::Sender<oneshot::Sender<WorkerStatus>>) -> Option<WorkerStatus> {
     let (reply, status) = oneshot::channel();
-    ask.send(reply).await.ok()?;
+    requests.send(reply).await.ok()?;
     status.await.ok()
 }
 
@@ -57,31 +57,31 @@ async fn report<L: Future<Output = Option<(bool, String)>>>(poll: impl Fn() -> L
     let watchdog = sd_notify::watchdog_enabled();
     let mut ticks = interval(watchdog.map_or(POLL_INTERVAL, |within| (within / 3).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut told = (false, String::new());
+    let mut reported = (false, String::new());
     loop {
         ticks.tick().await;
         let Some(seen) = poll().await else { return };
-        let mut news = Vec::from_iter(watchdog.map(|_| NotifyState::Watchdog));
-        if seen.0 && !told.0 {
-            news.push(NotifyState::Ready);
+        let mut states = Vec::from_iter(watchdog.map(|_| NotifyState::Watchdog));
+        if seen.0 && !reported.0 {
+            states.push(NotifyState::Ready);
         }
-        if seen.1 != told.1 {
-            news.push(NotifyState::Status(&seen.1));
+        if seen.1 != reported.1 {
+            states.push(NotifyState::Status(&seen.1));
         }
-        if !news.is_empty() {
-            tell(&news);
+        if !states.is_empty() {
+            notify(&states);
         }
-        told = seen;
+        reported = seen;
     }
 }
 
 /// Reports that the daemon is stopping.
 pub(crate) fn report_stopping() {
-    tell(&[NotifyState::Stopping]);
+    notify(&[NotifyState::Stopping]);
 }
 
-fn tell(news: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(news) {
+fn notify(states: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(states) {
         tracing::warn!(target: LOG_TARGET, "cannot notify systemd of the daemon's state: {error}");
     }
 }

@@ -18,8 +18,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let command = std::env::current_exe().context("cannot find the path of this executable")?;
     let served = local::run(async move {
         // They are pipes or sockets, which are read and written alike.
-        let input = Receiver::from_owned_fd_unchecked(without_blocking(io::stdin())?)?;
-        let output = Sender::from_owned_fd_unchecked(without_blocking(io::stdout())?)?;
+        let input = Receiver::from_owned_fd_unchecked(nonblocking_fd(io::stdin())?)?;
+        let output = Sender::from_owned_fd_unchecked(nonblocking_fd(io::stdout())?)?;
         let removed = async {
             while command.exists() {
                 sleep(POLL_INTERVAL).await;
@@ -50,7 +50,7 @@ pub(crate) fn tcp(address: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn without_blocking(stream: impl AsFd) -> io::Result<OwnedFd> {
+fn nonblocking_fd(stream: impl AsFd) -> io::Result<OwnedFd> {
     rustix::io::ioctl_fionbio(&stream, true)?;
     stream.as_fd().try_clone_to_owned()
 }

@@ -44,7 +44,7 @@ use rustix::system::uname;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::args::{User, Worker};
-use crate::directory::{self, PASSABLE, PRIVATE};
+use crate::directory::{self, TRAVERSABLE_MODE, PRIVATE_MODE};
 use crate::launch::slurm;
 use crate::{join, systemd, shutdown};
 
@@ -55,7 +55,7 @@ const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 const DRAIN_MAX: Duration = Duration::from_secs(600);
 
 pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
-    command.tether.tie()?;
+    command.tether.tie_to_parent()?;
     // Blobs that tasks map are open files too.
     open_files::allow(u64::MAX);
     ensure!(
@@ -76,8 +76,8 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             .context("cannot open the scratch directory to the users of tasks")?;
     }
     // An executor that runs as another user must reach its program and its socket.
-    let mode = if changes_user(command) { PASSABLE } else { PRIVATE };
-    let identity_dir = join::identity(command, mode, &host_name())?;
+    let mode = if changes_user(command) { TRAVERSABLE_MODE } else { PRIVATE_MODE };
+    let identity_dir = join::ensure_worker_identity(command, mode, &host_name())?;
     let identity =
         Identity::load(&identity_dir).context("cannot load the identity (certificate and key)")?;
     let own = identity.own();
@@ -86,16 +86,16 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         "{} is the identity of {own}, not of a worker: `allhands init DIR --add worker:NAME` issues one",
         identity_dir.display()
     );
-    directory::make(&command.dir.join("programs"), mode)?;
+    directory::create(&command.dir.join("programs"), mode)?;
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
     let places = host_port::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
     // Executors run in other directories.
     let mut command = command.clone();
     command.dir = command.dir.canonicalize()?;
-    let chunks = node::runtime()
+    let transfer_runtime = node::runtime()
         .context("cannot start the thread that transfers arrays and large values")?;
-    let inside = chunks.handle().clone();
+    let transfer_handle = transfer_runtime.handle().clone();
     // One loop, one thread: executors use the others.
     local::run(async move {
         let signalled = shutdown::on_signals()?;
@@ -112,18 +112,18 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
             () = &mut shutdown => return Ok(()),
         };
         let (blobs, plane) = {
-            let _inside = inside.enter();
+            let _inside = transfer_handle.enter();
             let bulk = chunk_transfer::open(&command, &identity, local_ip, scratch.path())
                 .context("cannot start the worker's service for arrays and large values")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)
         };
-        let (ask, status_requests) = mpsc::channel(1);
+        let (status_sender, status_requests) = mpsc::channel(1);
         if let Some(address) = command.http {
-            health::start(address, ask.clone()).await?;
+            health::start(address, status_sender.clone()).await?;
         }
-        tokio::spawn(systemd::report_worker(ask));
+        tokio::spawn(systemd::report_worker(status_sender));
         let config = config(&command, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
@@ -158,7 +158,7 @@ fn config(
     let mut stored = Stored {
         paths: Paths::Relocated("it was started with --relocate".into()),
         programs: command.dir.join("programs"),
-        helper: helper(changes_user(command))?,
+        helper: helper_executable(changes_user(command))?,
         users: users(command)?,
         variables: std::env::current_exe()
             .map(|path| (COMMAND_VARIABLE.into(), path.into()))
@@ -195,8 +195,8 @@ fn config(
 
 /// The executable that an executor's process starts as. `/proc/self/exe` stays valid when a build replaces the file, but a
 /// process that has just changed its user may not follow that link.
-fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
-    match as_another {
+fn helper_executable(as_other_user: bool) -> anyhow::Result<PathBuf> {
+    match as_other_user {
         false => Ok(OWN_EXECUTABLE.into()),
         true => std::env::current_exe().context("cannot find the path of this executable"),
     }
@@ -220,7 +220,7 @@ fn users(command: &Worker) -> anyhow::Result<Users> {
 /// A user's id and group.
 fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
     let name = match user {
-        User::Numbers(id, group) => return Ok((*id, *group)),
+        User::Ids(id, group) => return Ok((*id, *group)),
         User::Name(name) => name,
     };
     let account = uzers::get_user_by_name(name).with_context(|| {
@@ -236,7 +236,7 @@ fn resources(command: &Worker) -> Resources {
     let allocated = slurm::unannounced_memory_bytes(machine::cores());
     let memory_bytes = machine::memory_bytes().min(allocated.unwrap_or(u64::MAX));
     let whole = Resources::cpus(slots).memory(memory_bytes);
-    command.resources.iter().fold(whole, |all, one| one.set_in(all))
+    command.resources.iter().fold(whole, |all, one| one.apply_to(all))
 }
 
 fn host_name() -> String {

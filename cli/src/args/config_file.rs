@@ -27,7 +27,7 @@ pub(crate) struct ConfigFile {
 /// An entry of the file, as a command-line argument.
 struct Flag {
     name: String,
-    word: OsString,
+    argument: OsString,
     /// A switch set to `false`, such as `apart = false`. It is checked, but not passed on.
     is_off: bool,
 }
@@ -35,13 +35,13 @@ struct Flag {
 impl Arguments {
     /// Parses the command line, together with the file that `--config` names.
     pub(crate) fn read(mut words: Vec<OsString>) -> Result<Self, Error> {
-        words.extend(flags_for(&words)?);
+        words.extend(flags_from_file(&words)?);
         Self::try_parse_from(words)
     }
 }
 
 /// The flags that the file adds to what was typed.
-fn flags_for(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
+fn flags_from_file(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     let mut command = lenient_command();
     // Errors are reported by the final, full parse.
     let matches = command.try_get_matches_from_mut(typed).ok();
@@ -54,19 +54,19 @@ fn flags_for(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     let Some(path) = ConfigFile::from_arg_matches(&typed)?.config else {
         return Ok(Vec::new());
     };
-    let flags = read(&path).map_err(|why| refused(&path, ErrorKind::Io, &why))?;
+    let flags = read(&path).map_err(|why| file_error(&path, ErrorKind::Io, &why))?;
     let words = [OsString::from("allhands"), daemon.clone().into(), "--config=-".into()];
-    let words = words.into_iter().chain(flags.iter().map(|flag| flag.word.clone()));
+    let words = words.into_iter().chain(flags.iter().map(|flag| flag.argument.clone()));
     command.try_get_matches_from_mut(words).map_err(|mut error| {
         error.insert(ContextKind::Usage, ContextValue::None);
         let text = error.to_string();
         let why = text.trim_start_matches("error: ").trim_end();
         let keys = format!("{why}\n\nThe file's keys are the flags of `allhands {daemon} --help`");
-        refused(&path, error.kind(), &keys)
+        file_error(&path, error.kind(), &keys)
     })?;
-    let counts = given(command.find_subcommand(&daemon), &typed);
-    let left = flags.into_iter().filter(|flag| !flag.is_off && !counts.contains(&flag.name));
-    Ok(left.map(|flag| flag.word).collect())
+    let overridden = explicit_flags(command.find_subcommand(&daemon), &typed);
+    let left = flags.into_iter().filter(|flag| !flag.is_off && !overridden.contains(&flag.name));
+    Ok(left.map(|flag| flag.argument).collect())
 }
 
 /// The command's definition without required flags: neither the command line nor the file needs to be complete alone.
@@ -80,7 +80,7 @@ fn lenient_command() -> Command {
 }
 
 /// The flags that were typed, or that the environment sets.
-fn given(daemon: Option<&Command>, typed: &ArgMatches) -> BTreeSet<String> {
+fn explicit_flags(daemon: Option<&Command>, typed: &ArgMatches) -> BTreeSet<String> {
     let is_given =
         |id: &str| typed.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
     let flags = daemon.into_iter().flat_map(Command::get_arguments);
@@ -105,7 +105,7 @@ fn read(path: &Path) -> Result<Vec<Flag>, String> {
 fn flag(name: String, value: &Value) -> Result<Flag, String> {
     let text = match value {
         Value::Boolean(is_on) => {
-            return Ok(Flag { word: format!("--{name}").into(), is_off: !is_on, name });
+            return Ok(Flag { argument: format!("--{name}").into(), is_off: !is_on, name });
         }
         Value::String(text) => text.clone(),
         Value::Integer(number) => number.to_string(),
@@ -116,10 +116,10 @@ fn flag(name: String, value: &Value) -> Result<Flag, String> {
             ));
         }
     };
-    Ok(Flag { word: format!("--{name}={text}").into(), is_off: false, name })
+    Ok(Flag { argument: format!("--{name}={text}").into(), is_off: false, name })
 }
 
-fn refused(path: &Path, kind: ErrorKind, why: &str) -> Error {
+fn file_error(path: &Path, kind: ErrorKind, why: &str) -> Error {
     Error::raw(kind, format!("{}: {why}\n", path.display()))
 }
 

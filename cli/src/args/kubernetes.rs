@@ -7,7 +7,7 @@ use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::trust::is_name;
 use clap::{Args, Subcommand};
 
-use super::{NAME_VARIABLE, days, units, voters};
+use super::{NAME_VARIABLE, days, units, coordinator_count};
 
 /// The names of pods begin with the release's and the pool's, and must be those of identities.
 const RELEASE_BYTES_MAX: usize = 20;
@@ -46,7 +46,7 @@ pub(crate) struct InitKubernetes {
     #[arg(long, value_name = "NAME")]
     pub(crate) context: Option<String>,
     /// How many coordinators: 1, 3 or 5 [default: 3]
-    #[arg(long, value_name = "N", value_parser = voters)]
+    #[arg(long, value_name = "N", value_parser = coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// How many days the identities are valid
     #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = days())]
@@ -77,7 +77,7 @@ pub(crate) struct StartPod {
     #[arg(long, env = NAME_VARIABLE)]
     pub(crate) name: String,
     /// As given to `allhands scale`
-    #[arg(long, value_parser = units::some_time)]
+    #[arg(long, value_parser = units::nonzero_time)]
     pub(crate) start_timeout: Duration,
 }
 

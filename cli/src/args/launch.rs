@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_common::net::host_port;
 use clap::{Args, Subcommand};
 
-use super::{units, voters};
+use super::{units, coordinator_count};
 
 #[derive(Debug, Args)]
 pub(crate) struct Up {
@@ -18,13 +18,13 @@ pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) of: UpDir,
     /// How many of the first hosts are also coordinators: 1, 3 or 5 [default: 1]
-    #[arg(long, value_name = "N", value_parser = voters)]
+    #[arg(long, value_name = "N", value_parser = coordinator_count)]
     pub(crate) coordinators: Option<u32>,
     /// Run no worker on the coordinators' hosts, for example on a login node
     #[arg(long)]
     pub(crate) dedicated: bool,
     /// Stop the cluster and remove its files after this long without a job [default: 1h, or as last time]
-    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) idle_timeout: Option<Duration>,
     /// The directory for the cluster's files on new hosts [default: the home directory, or /var/tmp if that is a network mount; under
     /// Slurm TMPDIR]
@@ -80,7 +80,7 @@ impl FromStr for Destination {
 
 /// What `allhands up` and `allhands down` run on a host, in its directory there.
 #[derive(Debug, Subcommand)]
-pub(crate) enum OnHost {
+pub(crate) enum HostCommand {
     /// Serve the requests of `allhands up` on standard input and output
     Answer { dir: PathBuf, address: Option<String> },
     /// Start and supervise the daemons that `allhands up` assigned to this host

@@ -32,7 +32,7 @@ fn page() -> String {
         "<!-- Generated from cli/src/args.rs by `just commands`. -->".to_owned(),
         "`allhands COMMAND --help` prints the same descriptions.".to_owned(),
         table("Command", &index.collect::<Vec<_>>()),
-        format!("```text\n{}\n```", exit::TABLE),
+        format!("```text\n{}\n```", exit::CODES_HELP),
         "## Common flags".to_owned(),
         table("Argument", &common),
     ];

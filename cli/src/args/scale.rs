@@ -5,7 +5,7 @@ use std::time::Duration;
 use allhands_common::trust::is_name;
 use clap::Args;
 
-use super::{Query, Resource, Spot, units};
+use super::{Query, Resource, SpotProvider, units};
 
 /// The longest name of a pool. Its workers' names are nine bytes longer, and must be those of identities.
 const POOL_BYTES_MAX: usize = 50;
@@ -22,21 +22,21 @@ pub(crate) struct Scale {
     #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
     pub(crate) pool: String,
     /// A worker exits after this long without a task
-    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = units::some_time)]
+    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = units::nonzero_time)]
     pub(crate) idle_timeout: Duration,
     /// Each worker's time limit; it stops taking tasks shortly before [default: the limit of its Slurm job]
-    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     pub(crate) wall_time: Option<Duration>,
     /// How long to wait for a new worker to join, including its time in a batch queue [default: 1h; with --cloud
     /// 10min]
-    #[arg(long, value_name = "TIME", value_parser = units::some_time)]
+    #[arg(long, value_name = "TIME", value_parser = units::nonzero_time)]
     start_timeout: Option<Duration>,
     /// How many tasks each worker runs at once [default: its number of cores; to learn that number, the pool starts with a single
     /// worker]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
     /// A resource that each worker offers to tasks besides cores, as in `gpu=1`; repeatable
-    #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = offered)]
+    #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = checked_resource)]
     pub(crate) resources: Vec<String>,
     /// The workers' processor. The pool then grows only for tasks that can run on it, and those tasks wait for it
     #[arg(long, value_name = "ARCH", value_parser = ["x86_64", "aarch64"])]
@@ -50,7 +50,7 @@ pub(crate) struct Scale {
     pub(crate) archive: Option<String>,
     /// The cloud provider of spot machines; each machine polls it for notice that the machine will be terminated
     #[arg(long, value_enum, value_name = "CLOUD", requires = "cloud")]
-    pub(crate) spot: Option<Spot>,
+    pub(crate) spot: Option<SpotProvider>,
     #[command(flatten)]
     pub(crate) query: Query,
     /// The command that starts one worker, such as `sbatch`. It receives the worker's start script on standard input; {script} in
@@ -77,6 +77,6 @@ fn pool(text: &str) -> Result<String, String> {
 }
 
 /// Refuses here what each worker would refuse.
-fn offered(text: &str) -> Result<String, String> {
+fn checked_resource(text: &str) -> Result<String, String> {
     text.parse::<Resource>().map(|_| text.to_owned()).map_err(|error| error.to_string())
 }

@@ -9,8 +9,8 @@ use allhands_common::wire::admin::BatchPrefix;
 /// A batch: 32 hexadecimal digits, or the first 8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Batch {
-    Whole(BatchId),
-    Short(BatchPrefix),
+    Full(BatchId),
+    Prefix(BatchPrefix),
 }
 
 /// `BATCH`, `BATCH:INDEX` or `BATCH:START..END`.
@@ -31,9 +31,9 @@ pub(crate) enum Target {
 fn batch(text: &str) -> Option<Batch> {
     if text.len() == 2 * size_of::<BatchPrefix>() {
         let BatchId(bytes) = format!("{text:0<32}").parse().ok()?;
-        return Some(Batch::Short(*bytes.first_chunk()?));
+        return Some(Batch::Prefix(*bytes.first_chunk()?));
     }
-    text.parse().ok().map(Batch::Whole)
+    text.parse().ok().map(Batch::Full)
 }
 
 fn range(text: &str) -> Option<TaskRange> {
@@ -62,7 +62,7 @@ impl FromStr for Target {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let wrong = "expected a job's number, a batch's id (32 hexadecimal digits, or the first 8), or tasks as BATCH:INDEX or BATCH:START..END";
         match (text.parse(), text.parse()) {
-            (_, Ok(whole @ Tasks { batch: Batch::Whole(_), .. })) => Ok(Self::Tasks(whole)),
+            (_, Ok(whole @ Tasks { batch: Batch::Full(_), .. })) => Ok(Self::Tasks(whole)),
             (Ok(job), _) => Ok(Self::Job(job)),
             (Err(_), tasks) => tasks.map(Self::Tasks).map_err(|_| wrong),
         }
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn job_and_task_ids_parse_in_every_form_that_is_printed() {
-        let (whole, short) = (Batch::Whole(BatchId([0x11; 16])), Batch::Short([0xab, 0xcd, 1, 2]));
+        let (whole, short) = (Batch::Full(BatchId([0x11; 16])), Batch::Prefix([0xab, 0xcd, 1, 2]));
         let tasks = |batch, range| Ok(Target::Tasks(Tasks { batch, range }));
         assert_eq!("17".parse(), Ok(Target::Job(JobId(17))));
         assert_eq!("12345678".parse(), Ok(Target::Job(JobId(12_345_678))));

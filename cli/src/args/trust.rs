@@ -25,7 +25,7 @@ pub(crate) enum Token {
 #[derive(Debug, Args)]
 pub(crate) struct CreateToken {
     /// The role that the token grants: `worker`, or `client` for running programs
-    #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = joining)]
+    #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = token_role)]
     pub(crate) role: Role,
     /// The name of the new identity; a client's jobs and cached results belong to this name [default: a worker takes its host
     /// name]
@@ -64,14 +64,14 @@ pub(crate) struct JoinScript {
     /// The cloud provider of spot machines; each machine polls it for notice that the machine will be terminated. Not needed for
     /// providers that are not listed
     #[arg(long, value_enum, value_name = "CLOUD")]
-    pub(crate) spot: Option<Spot>,
+    pub(crate) spot: Option<SpotProvider>,
     #[command(flatten)]
     pub(crate) query: Query,
 }
 
 /// Clouds whose spot termination notice the join script can poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Spot {
+pub(crate) enum SpotProvider {
     Aws,
     Azure,
 }
@@ -117,7 +117,7 @@ pub(crate) struct Join {
     pub(crate) json: bool,
 }
 
-fn joining(text: &str) -> Result<Role, String> {
+fn token_role(text: &str) -> Result<Role, String> {
     let role: Role = text.parse().map_err(|_| "expected worker or client".to_owned())?;
     let elsewhere = || {
         format!("a token cannot grant the role {role}: use `allhands init DIR --add {role}:NAME`")

@@ -19,7 +19,7 @@ pub(crate) enum Resource {
 }
 
 impl Resource {
-    pub(crate) fn set_in(&self, all: Resources) -> Resources {
+    pub(crate) fn apply_to(&self, all: Resources) -> Resources {
         match self {
             Self::Memory(bytes) => all.memory(*bytes),
             Self::Counted(name, count) => all.with(name.clone(), *count),
@@ -31,16 +31,16 @@ impl FromStr for Resource {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = "expected NAME=COUNT, as in gpu=1, or memory=BYTES, as in memory=8GiB";
-        let (name, amount) = text.split_once('=').ok_or(wrong)?;
+        let hint = "expected NAME=COUNT, as in gpu=1, or memory=BYTES, as in memory=8GiB";
+        let (name, amount) = text.split_once('=').ok_or(hint)?;
         let none = "the count must be at least 1: omit the resource if there is none";
         let given = match name {
-            "" => return Err(wrong),
+            "" => return Err(hint),
             "cpus" | "slots" => return Err("use --slots to set how many tasks run at once"),
             "memory" => bytes(amount).map(Self::Memory),
             name => amount.parse().ok().map(|count| Self::Counted(name.into(), count)),
         };
-        match given.ok_or(wrong)? {
+        match given.ok_or(hint)? {
             Self::Memory(0) | Self::Counted(_, 0) => Err(none),
             // To Slurm a bare number is MB.
             Self::Memory(bytes) if bytes < 1 << 20 => Err(
@@ -52,9 +52,9 @@ impl FromStr for Resource {
 }
 
 /// Parses a size above zero, as for `--store-bytes`.
-pub(super) fn some_bytes(text: &str) -> Result<u64, &'static str> {
-    let wrong = "expected a size above 0, as in 40GiB (40 * 2^30) or 40GB (40 * 10^9)";
-    bytes(text).filter(|bytes| *bytes > 0).ok_or(wrong)
+pub(super) fn nonzero_bytes(text: &str) -> Result<u64, &'static str> {
+    let hint = "expected a size above 0, as in 40GiB (40 * 2^30) or 40GB (40 * 10^9)";
+    bytes(text).filter(|bytes| *bytes > 0).ok_or(hint)
 }
 
 /// A time as in `30s`, `1.5h`, `7d`.
@@ -65,7 +65,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
         .map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")?;
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
         WARNING.call_once(|| {
-            output::say(format_args!(
+            output::notice(format_args!(
                 "warning: the M in `{text}` means months: write `min` for minutes, or `months`"
             ))
         });
@@ -74,7 +74,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// A time of at least a second.
-pub(super) fn some_time(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn nonzero_time(text: &str) -> Result<Duration, &'static str> {
     Some(time(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a duration of at least 1s")
 }
 
@@ -89,12 +89,12 @@ mod tests {
 
     #[test]
     fn sizes_parse_in_common_notations() {
-        assert_eq!((some_bytes("40GiB"), some_bytes("40 GiB")), (Ok(40 << 30), Ok(40 << 30)));
+        assert_eq!((nonzero_bytes("40GiB"), nonzero_bytes("40 GiB")), (Ok(40 << 30), Ok(40 << 30)));
         assert_eq!(
-            (some_bytes("40GB"), some_bytes("40G")),
+            (nonzero_bytes("40GB"), nonzero_bytes("40G")),
             (Ok(40_000_000_000), Ok(40_000_000_000))
         );
-        assert!(["", "0", "GiB", "99999999999TiB"].map(some_bytes).iter().all(Result::is_err));
+        assert!(["", "0", "GiB", "99999999999TiB"].map(nonzero_bytes).iter().all(Result::is_err));
     }
 
     #[test]
@@ -111,10 +111,10 @@ mod tests {
         assert_eq!("memory=1048576".parse(), Ok(Resource::Memory(1 << 20)));
         assert_eq!("memory=2GB".parse(), Ok(Resource::Memory(2_000_000_000)));
         assert_eq!("gpu=2".parse(), Ok(Resource::Counted("gpu".into(), 2)));
-        for wrong in
+        for hint in
             ["gpu", "=1", "gpu=many", "memory=much", "cpus=4", "gpu=0", "memory=0", "memory=16000"]
         {
-            assert!(wrong.parse::<Resource>().is_err(), "{wrong}");
+            assert!(hint.parse::<Resource>().is_err(), "{hint}");
         }
     }
 }

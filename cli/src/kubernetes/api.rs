@@ -25,8 +25,8 @@ use tokio_rustls::TlsConnector;
 pub(super) const CORE: &str = "api/v1";
 pub(super) const BATCH: &str = "apis/batch/v1";
 
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const DEADLINE: Duration = Duration::from_secs(30);
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes a request about `resource` in the pod's namespace. A `PATCH` is a merge patch.
 pub(super) fn call(
@@ -39,12 +39,12 @@ pub(super) fn call(
         let kind = if method == Method::PATCH { "merge-patch+json" } else { "json" };
         let request = Request::builder()
             .method(method)
-            .uri(format!("/{group}/namespaces/{}/{resource}", of_account("namespace")?.trim()))
+            .uri(format!("/{group}/namespaces/{}/{resource}", read_account_file("namespace")?.trim()))
             .header(HOST, "kubernetes.default.svc")
-            .header(AUTHORIZATION, format!("Bearer {}", of_account("token")?.trim()))
+            .header(AUTHORIZATION, format!("Bearer {}", read_account_file("token")?.trim()))
             .header(CONTENT_TYPE, format!("application/{kind}"))
             .body(body.map(|body| body.to_string()).unwrap_or_default())?;
-        timeout(DEADLINE, send(request))
+        timeout(REQUEST_TIMEOUT, send(request))
             .await
             .context("the API server does not answer; does a NetworkPolicy block it?")?
     };
@@ -56,7 +56,7 @@ async fn send(request: Request<String>) -> anyhow::Result<Value> {
     let variable = |name| env::var(name).with_context(|| format!("cannot read {name}"));
     let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(of_account("ca.crt")?.as_bytes()) {
+    for root in CertificateDer::pem_slice_iter(read_account_file("ca.crt")?.as_bytes()) {
         roots.add(root?)?;
     }
     let tls = ClientConfig::builder_with_provider(provider());
@@ -79,7 +79,7 @@ async fn send(request: Request<String>) -> anyhow::Result<Value> {
     Ok(response)
 }
 
-fn of_account(name: &str) -> anyhow::Result<String> {
-    let path = Path::new(ACCOUNT).join(name);
+fn read_account_file(name: &str) -> anyhow::Result<String> {
+    let path = Path::new(SERVICE_ACCOUNT_DIR).join(name);
     fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
 }

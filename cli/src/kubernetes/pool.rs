@@ -9,17 +9,17 @@ use super::api::{self, BATCH, CORE};
 use crate::args::StartPod;
 
 /// The label with the name of a Job's template.
-const LABEL: &str = "allhands/template";
+const TEMPLATE_LABEL: &str = "allhands/template";
 
 /// How long the log of a worker that has ended can be read.
-const KEPT_SECONDS: u32 = 900;
+const FINISHED_TTL_SECONDS: u32 = 900;
 
 pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> anyhow::Result<()> {
     // `scale` no longer counts these. If they got a node after all, the pool would exceed its maximum.
     let jobs =
-        api::call(&Method::GET, BATCH, &format!("jobs?labelSelector={LABEL}%3D{template}"), None)?;
+        api::call(&Method::GET, BATCH, &format!("jobs?labelSelector={TEMPLATE_LABEL}%3D{template}"), None)?;
     for late in
-        jobs["items"].as_array().into_iter().flatten().filter_map(|job| late(job, *start_timeout))
+        jobs["items"].as_array().into_iter().flatten().filter_map(|job| overdue_job_name(job, *start_timeout))
     {
         let pods = format!("pods?labelSelector=batch.kubernetes.io/job-name%3D{late}");
         if !has_started(&api::call(&Method::GET, CORE, &pods, None)?) {
@@ -31,14 +31,14 @@ pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> an
     // With this owner, `helm uninstall` removes the Job.
     let owner = json!({"apiVersion": "v1", "kind": "PodTemplate", "name": template, "uid": pod["metadata"]["uid"]});
     let job = json!({
-        "metadata": {"name": name, "labels": {LABEL: template}, "ownerReferences": [owner]},
-        "spec": {"template": pod["template"], "backoffLimit": 0, "ttlSecondsAfterFinished": KEPT_SECONDS},
+        "metadata": {"name": name, "labels": {TEMPLATE_LABEL: template}, "ownerReferences": [owner]},
+        "spec": {"template": pod["template"], "backoffLimit": 0, "ttlSecondsAfterFinished": FINISHED_TTL_SECONDS},
     });
     api::call(&Method::POST, BATCH, "jobs", Some(job)).map(drop)
 }
 
 /// The name of a Job that is older than `timeout`, and neither ready nor ended.
-fn late(job: &Value, timeout: Duration) -> Option<&str> {
+fn overdue_job_name(job: &Value, timeout: Duration) -> Option<&str> {
     let (metadata, status) = (&job["metadata"], &job["status"]);
     let age =
         humantime::parse_rfc3339(metadata["creationTimestamp"].as_str()?).ok()?.elapsed().ok()?;
@@ -67,7 +67,7 @@ mod tests {
             let metadata =
                 json!({"name": "a", "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
             let job = json!({"metadata": metadata, "status": status});
-            assert_eq!(late(&job, Duration::from_secs(600)).is_some(), is_late, "{job}");
+            assert_eq!(overdue_job_name(&job, Duration::from_secs(600)).is_some(), is_late, "{job}");
         }
     }
 

@@ -26,13 +26,13 @@ use serde_json::{Value, json};
 
 use super::volume;
 use crate::args::InitKubernetes;
-use crate::directory::{self, PRIVATE};
+use crate::directory::{self, PRIVATE_MODE};
 use crate::init::{self, Issuer};
 use crate::output::{self, quote};
 
-const SAVED: &str = "kubernetes.json";
-const TOKEN: &str = "worker-token";
-const STORED: &str = "secrets-stored";
+const RELEASE_FILE: &str = "kubernetes.json";
+const WORKER_TOKEN_FILE: &str = "worker-token";
+const STORED_MARKER_FILE: &str = "secrets-stored";
 
 /// The coordinators' port in the chart.
 const PORT: u16 = 7100;
@@ -48,8 +48,8 @@ struct Release {
 
 pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
     let dir = &command.dir;
-    let saved = (!init::is_vacant(dir)?).then(|| Release::load(dir)).transpose()?;
-    let defaults = saved.clone().map_or_else(|| Release::usual(command.context.as_deref()), Ok)?;
+    let saved = (!init::is_missing_or_empty(dir)?).then(|| Release::load(dir)).transpose()?;
+    let defaults = saved.clone().map_or_else(|| Release::defaults(command.context.as_deref()), Ok)?;
     let release = Release {
         name: command.release.clone().unwrap_or(defaults.name),
         context: command.context.clone().unwrap_or(defaults.context),
@@ -61,32 +61,32 @@ pub(super) fn init(command: &InitKubernetes) -> anyhow::Result<()> {
             saved == release,
             "the flags differ from those in {}, which has {}: leave them out, or give a new \
              directory",
-            dir.join(SAVED).display(),
+            dir.join(RELEASE_FILE).display(),
             saved.flags_that_differ(&release).join(" and ")
         ),
         None => create(&release, dir, command.days)?,
     }
     let cluster = Issuer::load(dir, command.days)?.cluster();
-    release.check(&cluster)?;
-    release.store(dir, &cluster)?;
+    release.check_secrets_writable(&cluster)?;
+    release.store_secrets(dir, &cluster)?;
     let Release { name, context, namespace, coordinators } = release;
-    output::say(format_args!(
+    output::notice(format_args!(
         "The Secrets are stored. Keep {}/ca.key secret: anyone who has it controls the cluster. Start the cluster with:\n  \
          helm install {name} packaging/chart --kube-context {} --namespace {namespace} --set coordinators.count={coordinators} \
          --set image=IMAGE --wait\nFor programs and for `allhands status`:",
         dir.display(),
         quote(&context),
     ));
-    output::line(output::export(&dir.canonicalize()?))
+    output::line(output::export_command(&dir.canonicalize()?))
 }
 
 pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
     let (release, issuer) = (Release::load(dir)?, Issuer::load(dir, days)?);
-    release.check(&issuer.cluster())?;
-    for (role, name) in init::names(release.coordinators, 0) {
+    release.check_secrets_writable(&issuer.cluster())?;
+    for (role, name) in init::initial_identities(release.coordinators, 0) {
         issuer.reissue(role, &name)?;
     }
-    release.store(dir, &issuer.cluster())?;
+    release.store_secrets(dir, &issuer.cluster())?;
     let coordinators =
         format!("--selector={},app.kubernetes.io/component=coordinator", release.selector());
     // A selector is no error if the chart is not installed.
@@ -97,9 +97,9 @@ pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
 }
 
 fn create(release: &Release, dir: &Path, days: u32) -> anyhow::Result<()> {
-    release.check("new")?;
-    directory::make(dir, PRIVATE)?;
-    Issuer::create(dir, days)?.complete(init::names(release.coordinators, 0))?;
+    release.check_secrets_writable("new")?;
+    directory::create(dir, PRIVATE_MODE)?;
+    Issuer::create(dir, days)?.issue_missing(init::initial_identities(release.coordinators, 0))?;
     let Release { name, context, namespace, coordinators } = release;
     let addresses =
         (1..=*coordinators).map(|n| format!("{name}-coordinator-{n}.{namespace}.svc:{PORT}"));
@@ -112,7 +112,7 @@ fn create(release: &Release, dir: &Path, days: u32) -> anyhow::Result<()> {
         format!("{}\n", Gateway { host: None, command })
     });
     directory::write_private(&dir.join(GATEWAYS_FILE), gateways.concat().as_bytes())?;
-    directory::write_private(&dir.join(SAVED), &serde_json::to_vec_pretty(release)?)
+    directory::write_private(&dir.join(RELEASE_FILE), &serde_json::to_vec_pretty(release)?)
 }
 
 impl Release {
@@ -133,7 +133,7 @@ impl Release {
     }
 
     /// The defaults of the flags.
-    fn usual(context: Option<&str>) -> anyhow::Result<Self> {
+    fn defaults(context: Option<&str>) -> anyhow::Result<Self> {
         let words = [
             "config",
             "view",
@@ -157,10 +157,10 @@ impl Release {
     }
 
     fn load(dir: &Path) -> anyhow::Result<Self> {
-        let read = || anyhow::Ok(serde_json::from_slice(&fs::read(dir.join(SAVED))?)?);
+        let read = || anyhow::Ok(serde_json::from_slice(&fs::read(dir.join(RELEASE_FILE))?)?);
         read().with_context(|| {
             format!(
-                "cannot use {}, which `allhands kubernetes init` has not made: {SAVED}",
+                "cannot use {}, which `allhands kubernetes init` has not made: {RELEASE_FILE}",
                 dir.display()
             )
         })
@@ -171,7 +171,7 @@ impl Release {
     }
 
     /// Checks that Secrets can be written, and that none of another cluster would be overwritten.
-    fn check(&self, cluster: &str) -> anyhow::Result<()> {
+    fn check_secrets_writable(&self, cluster: &str) -> anyhow::Result<()> {
         let (Self { name, namespace, .. }, selector) = (self, self.selector());
         let others = format!("--selector={selector},allhands/cluster!={cluster}");
         ensure!(
@@ -184,17 +184,17 @@ impl Release {
             .map(drop)
     }
 
-    fn store(&self, dir: &Path, cluster: &str) -> anyhow::Result<()> {
+    fn store_secrets(&self, dir: &Path, cluster: &str) -> anyhow::Result<()> {
         let read =
             |path: &Path| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-        let file = dir.join(TOKEN);
+        let file = dir.join(WORKER_TOKEN_FILE);
         if !file.exists() {
             let token = JoinToken::draw(&Identity::load(&dir.join(ADMIN))?)?;
             directory::write_private(&file, format!("{token}\n").as_bytes())?;
         }
         let token = String::from_utf8_lossy(&read(&file)?).trim().parse::<JoinToken>();
         let token = token.with_context(|| format!("{} is damaged", file.display()))?;
-        if dir.join(STORED).exists() {
+        if dir.join(STORED_MARKER_FILE).exists() {
             self.restore_volumes(cluster)?;
         }
         let worker = [("worker.toml".into(), format!("token = \"{token}\"\n").into())];
@@ -202,7 +202,7 @@ impl Release {
             self.secret("volumes", cluster, BTreeMap::new()),
             self.secret("worker", cluster, worker.into()),
         ];
-        for (role, name) in init::names(self.coordinators, 0) {
+        for (role, name) in init::initial_identities(self.coordinators, 0) {
             let mut files = BTreeMap::from([match role {
                 Role::Coordinator => (TOKEN_FILE.to_owned(), token.id().to_string().into()),
                 _ => (ADDRESSES_FILE.to_owned(), read(&dir.join(ADDRESSES_FILE))?),
@@ -219,7 +219,7 @@ impl Release {
         // Applied by the server, so that no annotation gets a copy of the keys.
         let secrets: String = secrets.iter().map(|secret| format!("{secret}\n")).collect();
         self.kubectl(&["apply", "--server-side", "--force-conflicts", "--filename=-"], &secrets)?;
-        directory::write_private(&dir.join(STORED), b"")
+        directory::write_private(&dir.join(STORED_MARKER_FILE), b"")
     }
 
     /// If the [record of first volumes](volume) is lost, replaces it with one in which no volume is the first.
@@ -234,7 +234,7 @@ impl Release {
             .collect();
         // Not applied, or the next `apply` would remove the annotations.
         self.kubectl(&["create", "--filename=-"], &record.to_string())?;
-        output::say(
+        output::notice(
             "This cluster's Secrets were gone, so its coordinators start only if their volumes still have their data. \
              For a new cluster, give `allhands kubernetes init` a new directory.",
         );

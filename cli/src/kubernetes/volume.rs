@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::api::{self, CORE};
 use crate::args::Prepare;
-use crate::directory::{self, PRIVATE};
+use crate::directory::{self, PRIVATE_MODE};
 
 /// The annotation of that Secret which names a coordinator's first volume.
 pub(super) fn annotation(coordinator: &str) -> String {
@@ -28,7 +28,7 @@ pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> a
         let file = file?;
         directory::write_private(&identity.join(file.file_name()), &fs::read(file.path())?)?;
     }
-    directory::make(dir, PRIVATE)?;
+    directory::create(dir, PRIVATE_MODE)?;
     let (record, key) = (format!("secrets/{volumes}"), annotation(&own.own().name));
     guard_founding(dir, identity, |incarnation| {
         // Only this pod writes this key.

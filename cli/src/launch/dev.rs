@@ -26,21 +26,21 @@ mod dev_dir;
 use dev_dir::DevDir;
 
 /// How long the cluster may take until a leader is elected and the workers are registered.
-const READY_DEADLINE: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The polling interval while waiting for the workers.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
 pub(crate) fn run(command: &Dev, invocation: &Invocation) -> anyhow::Result<()> {
-    command.tether.tie()?;
+    command.tether.tie_to_parent()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::on_signals()?;
         let dev_dir = DevDir::open(command)?;
         let mut supervisor = Supervisor::new(invocation.clone())?;
         let served = serve(&dev_dir, &mut supervisor, shutdown).await;
-        supervisor.end().await;
-        dev_dir.leave();
+        supervisor.stop_all().await;
+        dev_dir.remove_process_list();
         served
     })
 }
@@ -53,52 +53,52 @@ async fn serve(
     for daemon in dev_dir.daemons() {
         supervisor.start(daemon)?;
     }
-    dev_dir.publish(supervisor)?;
+    dev_dir.write_process_list(supervisor)?;
     let mut shutdown = std::pin::pin!(shutdown);
     let leader = tokio::select! {
         () = &mut shutdown => return Ok(()),
-        ready = ready(dev_dir, supervisor) => ready?,
+        ready = wait_until_ready(dev_dir, supervisor) => ready?,
     };
     for process in supervisor.processes() {
-        output::say(process);
+        output::notice(process);
     }
-    dev_dir.links().for_each(output::say);
-    output::say(format_args!(
+    dev_dir.url_lines().for_each(output::notice);
+    output::notice(format_args!(
         "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
     ));
-    output::line(output::export(dev_dir.dir()))?;
+    output::line(output::export_command(dev_dir.dir()))?;
     loop {
         tokio::select! {
             () = &mut shutdown => return Ok(()),
-            ended = supervisor.next_end() => output::say(ended),
+            ended = supervisor.next_exit() => output::notice(ended),
         }
     }
 }
 
-async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
+async fn wait_until_ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
     let identity = Identity::load(&dev_dir.dir().join(ADMIN))
         .context("cannot load the identity (certificate and key)")?;
     let coordinators = host_port::resolve(&dev_dir.addresses().join(","))?;
-    let operator = Operator::new(identity, coordinators, READY_DEADLINE)?;
+    let operator = Operator::new(identity, coordinators, READY_TIMEOUT)?;
     let names: BTreeSet<String> = dev_dir.worker_names().collect();
     let leader = tokio::select! {
-        up = up(&operator, &names) => {
+        up = wait_for_workers(&operator, &names) => {
             up.with_context(|| format!("the cluster is not ready; see {}", dev_dir.logs().display()))?
         }
-        ended = supervisor.next_end() => bail!("{ended}\n{}", ended.log_tail()),
+        ended = supervisor.next_exit() => bail!("{ended}\n{}", ended.log_tail()),
     };
     operator.close().await;
     Ok(leader)
 }
 
 /// Waits for a leader that knows all `workers`.
-async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<CoordinatorId> {
-    let deadline = Instant::now() + READY_DEADLINE;
+async fn wait_for_workers(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<CoordinatorId> {
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        if let AdminResponse::Status(status) = operator.ask(&AdminRequest::Status).await? {
-            let there = status.workers.into_iter().filter(|worker| worker.present);
-            let there: BTreeSet<String> = there.map(|worker| worker.name).collect();
-            let missing: Vec<&str> = workers.difference(&there).map(String::as_str).collect();
+        if let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? {
+            let connected = status.workers.into_iter().filter(|worker| worker.present);
+            let connected: BTreeSet<String> = connected.map(|worker| worker.name).collect();
+            let missing: Vec<&str> = workers.difference(&connected).map(String::as_str).collect();
             if missing.is_empty() {
                 return Ok(status.leader);
             }
@@ -107,10 +107,10 @@ async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<C
                 "coordinator {} is the leader, but after {} s these workers have not connected to \
                  it: {}",
                 status.leader,
-                READY_DEADLINE.as_secs(),
+                READY_TIMEOUT.as_secs(),
                 missing.join(" and ")
             );
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

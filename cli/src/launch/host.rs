@@ -24,8 +24,8 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::OnHost;
-use crate::directory::{self, PRIVATE};
+use crate::args::HostCommand;
+use crate::directory::{self, PRIVATE_MODE};
 use crate::invocation::Invocation;
 use crate::launch::scale;
 use crate::launch::supervisor::Role;
@@ -38,18 +38,18 @@ mod logout;
 mod orphans;
 
 /// Begins each line that a host says to `allhands up`. Other lines are the login shell's.
-pub(crate) const MARK: &str = "allhands: ";
+pub(crate) const LINE_PREFIX: &str = "allhands: ";
 
-const PLAN: &str = "plan.json";
-const TROUBLE: &str = "trouble";
-pub(crate) const STATE: &str = "state";
+const PLAN_FILE: &str = "plan.json";
+const FAILURE_FILE: &str = "trouble";
+pub(crate) const STATE_DIR: &str = "state";
 
 /// How long a request may take: longer than an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// What a host says once it has the command.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Facts {
+pub(crate) struct HostInfo {
     pub(crate) dir: PathBuf,
     /// Where other hosts reach it, in the form that goes before `:PORT`.
     pub(crate) address: String,
@@ -82,15 +82,15 @@ pub(crate) struct Report {
     pub(crate) trouble: Option<String>,
 }
 
-pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<()> {
+pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Result<()> {
     match command {
-        OnHost::Answer { dir, address } => serve_requests(dir, address.clone()).inspect_err(|error| {
+        HostCommand::Answer { dir, address } => serve_requests(dir, address.clone()).inspect_err(|error| {
             // Nobody may be listening any more.
-            _ = output::line(format_args!("\n{MARK}failed {error:#}"));
+            _ = output::line(format_args!("\n{LINE_PREFIX}failed {error:#}"));
         }),
-        OnHost::Keep { dir } => supervision::run(dir, invocation),
-        OnHost::End { dir } => {
-            if supervision::runs(dir) {
+        HostCommand::Keep { dir } => supervision::run(dir, invocation),
+        HostCommand::End { dir } => {
+            if supervision::is_running(dir) {
                 // If this fails, pools and their workers end when they find no leader.
                 _ = dismiss_pools(dir);
             }
@@ -102,7 +102,7 @@ pub(crate) fn run(command: &OnHost, invocation: &Invocation) -> anyhow::Result<(
 /// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
 fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        operator(dir, &read_plan(dir)?, ADMIN)?.ask(&AdminRequest::Dismiss).await?;
+        operator(dir, &read_plan(dir)?, ADMIN)?.request(&AdminRequest::Dismiss).await?;
         // Give the pools time to notice, which they do at their next poll.
         tokio::time::sleep(3 * scale::POLL_INTERVAL).await;
         Ok(())
@@ -111,7 +111,7 @@ fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
 
 /// Asks the coordinators as the identity `name`.
 fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
-    let identity = Identity::load(&dir.join(STATE).join(name))?;
+    let identity = Identity::load(&dir.join(STATE_DIR).join(name))?;
     Ok(Operator::new(identity, host_port::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
 }
 
@@ -126,23 +126,23 @@ pub(crate) fn listen_ip(address: &str) -> IpAddr {
 }
 
 fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
-    let mut launcher = logout::surviving(&dir.join("allhands"))?;
+    let mut launcher = logout::persistent_command(&dir.join("allhands"))?;
     let address = address.map_or_else(own_address, Ok)?;
-    let (free, _claim) = ports::free(listen_ip(&address), 1)?.remove(0);
+    let (free, _claim) = ports::find_free(listen_ip(&address), 1)?.remove(0);
     let before = read_plan(dir).ok();
-    say(&Facts { dir: dir.to_owned(), address, port: free.port(), has_plan: before.is_some() })?;
+    send_response(&HostInfo { dir: dir.to_owned(), address, port: free.port(), has_plan: before.is_some() })?;
     let mut lines = stdin().lines();
     let Some(line) = lines.next() else { return Ok(()) };
     let plan: Plan = serde_json::from_str(&line?)?;
     if before.as_ref() != Some(&plan) {
-        supervision::stop(dir, supervision::MAKE_WAY)?;
+        supervision::stop(dir, supervision::HANDOVER_SIGNAL)?;
         install(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
     }
     // There is usually none.
-    _ = fs::remove_file(dir.join(TROUBLE));
-    let started = (!supervision::runs(dir)).then(|| start(dir, &mut launcher)).transpose()?;
+    _ = fs::remove_file(dir.join(FAILURE_FILE));
+    let started = (!supervision::is_running(dir)).then(|| start_supervisor(dir, &mut launcher)).transpose()?;
     for () in std::iter::once(()).chain(lines.map_while(|line| line.ok().map(drop))) {
-        say(&Report { trouble: fs::read_to_string(dir.join(TROUBLE)).ok() })?;
+        send_response(&Report { trouble: fs::read_to_string(dir.join(FAILURE_FILE)).ok() })?;
     }
     if let Some(mut supervisor) = started.filter(|_| plan.in_step) {
         // Slurm's SIGTERM must not end the step before the supervisor has removed the files.
@@ -153,34 +153,34 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn say(response: &impl Serialize) -> anyhow::Result<()> {
+fn send_response(response: &impl Serialize) -> anyhow::Result<()> {
     // A banner may lack its newline.
-    output::line(format_args!("\n{MARK}ok {}", serde_json::to_string(response)?))
+    output::line(format_args!("\n{LINE_PREFIX}ok {}", serde_json::to_string(response)?))
 }
 
 fn read_plan(dir: &Path) -> anyhow::Result<Plan> {
-    Ok(serde_json::from_slice(&fs::read(dir.join(PLAN))?)?)
+    Ok(serde_json::from_slice(&fs::read(dir.join(PLAN_FILE))?)?)
 }
 
 fn install(dir: &Path, plan: &Plan, is_other_cluster: bool) -> anyhow::Result<()> {
-    let state = dir.join(STATE);
+    let state = dir.join(STATE_DIR);
     let write = || {
         if is_other_cluster {
             supervision::remove(&state)?;
         }
         for (path, bytes) in &plan.files {
             let path = state.join(path);
-            directory::make(path.parent().unwrap_or(&state), PRIVATE)?;
+            directory::create(path.parent().unwrap_or(&state), PRIVATE_MODE)?;
             directory::write_private(&path, bytes)?;
         }
-        directory::write_private(&dir.join(PLAN), &serde_json::to_vec(plan)?)
+        directory::write_private(&dir.join(PLAN_FILE), &serde_json::to_vec(plan)?)
     };
     write().map_err(|error| anyhow::anyhow!("{error:#}; fix that, or give another --host-dir"))
 }
 
 /// Starts the supervisor process, and waits until it holds its lock.
-fn start(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
-    let path = dir.join(STATE).join("keeper.log");
+fn start_supervisor(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
+    let path = dir.join(STATE_DIR).join("keeper.log");
     let log =
         fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
     launcher.args(["host", "keep"]).arg(dir).current_dir("/");
@@ -196,22 +196,22 @@ fn start(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child> {
 /// Where `ssh` has arrived, or else the address of this host's name, or else of its first interface.
 fn own_address() -> anyhow::Result<String> {
     let ips = |text: &str| text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    let arrived = || -> Vec<IpAddr> {
+    let from_ssh = || -> Vec<IpAddr> {
         let both: Vec<_> = ips(&std::env::var("SSH_CONNECTION").unwrap_or_default());
         both.into_iter().skip(1).collect()
     };
-    let named = || {
+    let from_host_name = || {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         (name, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
     };
-    let listed = || {
+    let from_interfaces = || {
         let listed = Command::new("hostname").arg("-I").stdin(Stdio::null()).output();
         ips(&String::from_utf8_lossy(&listed.map(|listed| listed.stdout).unwrap_or_default()))
     };
     let is_usable = |ip: &IpAddr| {
         !ip.is_loopback() && !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
     };
-    let sources: [&dyn Fn() -> Vec<IpAddr>; 3] = [&arrived, &named, &listed];
+    let sources: [&dyn Fn() -> Vec<IpAddr>; 3] = [&from_ssh, &from_host_name, &from_interfaces];
     match sources.into_iter().flat_map(|source| source()).find(is_usable) {
         Some(IpAddr::V4(ip)) => Ok(ip.to_string()),
         Some(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),

@@ -22,14 +22,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
 use crate::args::{NAME_VARIABLE, Resource, Scale};
-use crate::operator::{AskError, Operator};
-use crate::output::{quote, say};
-use crate::query::{add_token, change_trust, now, until, with_operator};
+use crate::operator::{AdminError, Operator};
+use crate::output::{quote, notice};
+use crate::query::{add_token, change_trust, now, expiry_after, with_operator};
 use crate::{directory, join, shutdown};
 
 mod census;
 
-use census::{Census, DIGITS};
+use census::{Census, SUFFIX_DIGITS};
 
 /// Stands for the script's path in the command.
 const PLACEHOLDER: &str = "{script}";
@@ -38,10 +38,10 @@ const PLACEHOLDER: &str = "{script}";
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Pauses after starts that fail, one after the other.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
 /// The cluster is considered gone after this time without a leader.
-const ALONE_MAX: Duration = Duration::from_secs(600);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the workers' certificates are valid. The cluster remembers them for as long; workers renew them.
 const IDENTITY_DAYS: u32 = 2;
@@ -56,10 +56,10 @@ pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
             operator,
             scripts,
             running: BTreeMap::new(),
-            size: (u32::MAX, u64::MAX),
+            worker_size: (u32::MAX, u64::MAX),
             demand: Demand::default(),
             paused_until: Instant::now(),
-            pause: PAUSE.0,
+            backoff: BACKOFF_BOUNDS.0,
         };
         tokio::select! {
             () = shutdown => Ok(()),
@@ -75,42 +75,42 @@ struct Pool<'a> {
     /// Commands that have not ended, by the name of their worker, with its token until it has joined.
     running: BTreeMap<String, (Child, Option<TokenId>)>,
     /// The slots and the memory of a worker. They are endless until one was seen, so the first starts alone.
-    size: (u32, u64),
+    worker_size: (u32, u64),
     /// The demand at the last poll.
     demand: Demand,
     paused_until: Instant,
     /// After the next failure.
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl Pool<'_> {
     async fn serve(mut self) -> anyhow::Result<()> {
         let Scale { pool, max, .. } = self.command;
         let workers = if self.command.max == 1 { "worker" } else { "workers" };
-        say(format_args!(
+        notice(format_args!(
             "pool {pool} has {} of at most {max} {workers}",
             self.census().await?.size()
         ));
-        let mut alone_since = None;
+        let mut leaderless_since = None;
         loop {
             sleep(POLL_INTERVAL).await;
             match self.poll().await {
-                Ok(ControlFlow::Continue(())) => alone_since = None,
+                Ok(ControlFlow::Continue(())) => leaderless_since = None,
                 Ok(ControlFlow::Break(())) => {
-                    say(format_args!(
+                    notice(format_args!(
                         "pool {pool} is stopping because its cluster is shutting down"
                     ));
                     return Ok(());
                 }
-                Err(error) if !matches!(error.downcast_ref(), Some(AskError::NoLeader { .. })) => {
+                Err(error) if !matches!(error.downcast_ref(), Some(AdminError::NoLeader { .. })) => {
                     return Err(error);
                 }
                 Err(error) => {
-                    let since = alone_since.get_or_insert_with(|| {
-                        say(format_args!("{error:#}"));
+                    let since = leaderless_since.get_or_insert_with(|| {
+                        notice(format_args!("{error:#}"));
                         Instant::now()
                     });
-                    if since.elapsed() > ALONE_MAX {
+                    if since.elapsed() > NO_LEADER_TIMEOUT {
                         return Err(error);
                     }
                 }
@@ -119,11 +119,11 @@ impl Pool<'_> {
     }
 
     async fn census(&self) -> anyhow::Result<Census> {
-        let tokens = self.operator.ask(&AdminRequest::Tokens).await?;
+        let tokens = self.operator.request(&AdminRequest::Tokens).await?;
         let (AdminResponse::Tokens(tokens), AdminResponse::Status(status)) =
-            (tokens, self.operator.ask(&AdminRequest::Status).await?)
+            (tokens, self.operator.request(&AdminRequest::Status).await?)
         else {
-            return Err(AskError::Unexpected.into());
+            return Err(AdminError::Unexpected.into());
         };
         Ok(Census::take(&self.command.pool, self.command.idle_timeout, tokens, &status, now()))
     }
@@ -131,12 +131,12 @@ impl Pool<'_> {
     async fn poll(&mut self) -> anyhow::Result<ControlFlow<()>> {
         let census = self.census().await?;
         for (id, name) in &census.joined {
-            self.settle(*id, name).await?;
-            say(format_args!("{name} has joined"));
-            self.pause = PAUSE.0;
+            self.finish_start(*id, name).await?;
+            notice(format_args!("{name} has joined"));
+            self.backoff = BACKOFF_BOUNDS.0;
         }
         for (id, name, was_used) in &census.expired {
-            self.settle(*id, name).await?;
+            self.finish_start(*id, name).await?;
             if let Some((command, _)) = self.running.get_mut(name) {
                 // It hangs, or waits in a queue for a worker that can no longer join. It may just have ended.
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
@@ -147,7 +147,7 @@ impl Pool<'_> {
             } else {
                 "has not joined"
             };
-            self.fail(
+            self.back_off(
                 name,
                 &format!(
                     "the worker {what} within {within}; read its log, or raise --start-timeout"
@@ -155,7 +155,7 @@ impl Pool<'_> {
             );
         }
         self.reap().await?;
-        self.size = census.largest.unwrap_or(self.size);
+        self.worker_size = census.largest.unwrap_or(self.worker_size);
         let offer = self.offer();
         let selection = InspectRequest {
             pool_resources: Some(offer.clone()),
@@ -166,7 +166,7 @@ impl Pool<'_> {
         if inspection.is_dismissed == Some(true) {
             return Ok(ControlFlow::Break(()));
         }
-        let demand = inspection.demand.ok_or(AskError::Unexpected)?;
+        let demand = inspection.demand.ok_or(AdminError::Unexpected)?;
         let before = std::mem::replace(&mut self.demand, demand);
         let unmet = self.demand.unmet.as_ref().filter(|_| before.unmet.is_none());
         if let Some((what, need, has)) = unmet.and_then(|need| need.missing(&offer)) {
@@ -177,7 +177,7 @@ impl Pool<'_> {
                 ),
                 false => (need.to_string(), has.to_string()),
             };
-            say(format_args!(
+            notice(format_args!(
                 "cannot start a worker for tasks that need {need} {what}: this pool's workers \
                  have {has}; raise that with --resource or --slots, or run another pool"
             ));
@@ -194,15 +194,15 @@ impl Pool<'_> {
 
     /// What each worker has.
     fn offer(&self) -> Resources {
-        let found = Resources::cpus(self.command.slots.unwrap_or(self.size.0)).memory(self.size.1);
+        let found = Resources::cpus(self.command.slots.unwrap_or(self.worker_size.0)).memory(self.worker_size.1);
         let given = self.command.resources.iter().filter_map(|text| text.parse::<Resource>().ok());
-        given.fold(found, |all, one| one.set_in(all))
+        given.fold(found, |all, one| one.apply_to(all))
     }
 
     /// Ends a start: its token can no longer be used, and no longer counts.
-    async fn settle(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
+    async fn finish_start(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
         if let Err(error) = change_trust(self.operator, Change::RemoveToken { id }).await
-            && !matches!(error.downcast_ref(), Some(AskError::Unknown { .. }))
+            && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))
         {
             return Err(error);
         }
@@ -216,8 +216,8 @@ impl Pool<'_> {
         });
         for (name, status, token) in ended.collect::<Vec<_>>() {
             if let Some(id) = token.filter(|_| !status.success()) {
-                self.settle(id, &name).await?;
-                self.fail(
+                self.finish_start(id, &name).await?;
+                self.back_off(
                     &name,
                     &format!(
                         "`{}` has failed ({status}); its own message is above",
@@ -232,35 +232,35 @@ impl Pool<'_> {
         Ok(())
     }
 
-    fn fail(&mut self, name: &str, cause: &str) {
-        say(format_args!(
+    fn back_off(&mut self, name: &str, cause: &str) {
+        notice(format_args!(
             "cannot start {name}: {cause}. Trying another worker in {}",
-            format_duration(self.pause)
+            format_duration(self.backoff)
         ));
-        self.paused_until = Instant::now() + self.pause;
-        self.pause = (2 * self.pause).min(PAUSE.1);
+        self.paused_until = Instant::now() + self.backoff;
+        self.backoff = (2 * self.backoff).min(BACKOFF_BOUNDS.1);
     }
 
     async fn start(&mut self, waiting: u64) -> anyhow::Result<()> {
         let Scale { pool, max, .. } = self.command;
-        let name = format!("{pool}-{:0DIGITS$x}", u32::from_le_bytes(random::bytes()?));
+        let name = format!("{pool}-{:0SUFFIX_DIGITS$x}", u32::from_le_bytes(random::bytes()?));
         let (role, until, days) =
-            (Role::Worker, until(self.command.start_timeout()), IDENTITY_DAYS);
+            (Role::Worker, expiry_after(self.command.start_timeout()), IDENTITY_DAYS);
         let token = Token { role, name: Some(name.clone()), uses: 1, until, days };
         let token = add_token(self.operator, token).await?;
         // Another process may be serving the same pool.
         let size = self.census().await?.size();
         if size > u64::from(*max) {
-            return self.settle(token.id(), &name).await;
+            return self.finish_start(token.id(), &name).await;
         }
-        say(format_args!(
+        notice(format_args!(
             "starting worker {name}, which brings the pool to {size} of at most {max} workers; \
              waiting tasks: {waiting}"
         ));
         match self.spawn(&name, &token) {
             Ok(child) => _ = self.running.insert(name, (child, Some(token.id()))),
             Err(error) => {
-                self.settle(token.id(), &name).await?;
+                self.finish_start(token.id(), &name).await?;
                 return Err(error);
             }
         }
@@ -295,7 +295,7 @@ impl Pool<'_> {
             ("resource", (!resources.is_empty()).then(|| resources.clone().into())),
         ];
         let flags = flags.into_iter().filter_map(|(flag, value)| Some((flag.to_owned(), value?)));
-        let (coordinators, mut flags) = (self.operator.places(), toml::Table::from_iter(flags));
+        let (coordinators, mut flags) = (self.operator.addresses(), toml::Table::from_iter(flags));
         if *cloud {
             let script = join::script(&coordinators, token, archive.as_deref(), *spot, flags);
             return Ok(script.replacen('\n', concat!("\n", include_str!("scale/cloud.sh")), 1));

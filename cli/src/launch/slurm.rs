@@ -10,35 +10,35 @@ use anyhow::{Context, ensure};
 const LOG_TARGET: &str = "allhands_cli::slurm";
 
 /// The argument for `timeout`. Without it, a Slurm command blocks for a minute if the controller is down.
-const DEADLINE: &str = "20";
+const TIMEOUT_SECONDS: &str = "20";
 
 /// The job in whose allocation this process runs.
-pub(crate) fn job() -> Option<String> {
+pub(crate) fn current_job() -> Option<String> {
     std::env::var("SLURM_JOB_ID").ok().filter(|job| !job.is_empty())
 }
 
 /// The nodes of that job, each with the number of GPUs that the job has there.
 pub(crate) fn nodes(job: &str) -> anyhow::Result<Vec<(String, u32)>> {
     let nodes =
-        ask(&["scontrol", "show", "hostnames"]).context("cannot list the Slurm job's nodes")?;
+        run_command(&["scontrol", "show", "hostnames"]).context("cannot list the Slurm job's nodes")?;
     if std::env::var("SLURM_HET_SIZE").is_ok_and(|components| components != "1") {
         tracing::warn!(target: LOG_TARGET,
             "Slurm job {job} is heterogeneous, and only its first component gets workers; ask for all their nodes in that one"
         );
     }
-    let shares = details(job).and_then(|shown| shares(&shown)).unwrap_or_else(|error| {
+    let allocations = details(job).and_then(|shown| node_allocations(&shown)).unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET,
             "cannot read which GPUs Slurm job {job} has: {error}; if it has any, ask for them with --gpus-per-node"
         );
         BTreeMap::new()
     });
-    let with_gpus = |node: &str| (node.to_owned(), shares.get(node).map_or(0, |share| share.gpus));
+    let with_gpus = |node: &str| (node.to_owned(), allocations.get(node).map_or(0, |allocation| allocation.gpus));
     Ok(nodes.split_whitespace().map(with_gpus).collect())
 }
 
 /// Whether `job` is known to be over.
 pub(crate) fn has_ended(job: &str) -> bool {
-    match queued(job, "%T") {
+    match squeue_field(job, "%T") {
         Ok(state) => state.is_none_or(|state| state == "COMPLETING"),
         Err(error) => error.to_string().contains("Invalid job id"),
     }
@@ -46,23 +46,23 @@ pub(crate) fn has_ended(job: &str) -> bool {
 
 /// How long the job of this process may still run, if it has a limit.
 pub(crate) fn time_left() -> Option<Duration> {
-    let job = job()?;
-    let left = queued(&job, "%L").and_then(|left| left.context("`squeue` does not list it"));
+    let job = current_job()?;
+    let left = squeue_field(&job, "%L").and_then(|left| left.context("`squeue` does not list it"));
     let left = left.inspect_err(|error| {
         tracing::warn!(target: LOG_TARGET, "cannot read the time limit of Slurm job {job}: {error}; give --wall-time");
     });
-    duration(&left.ok()?)
+    parse_duration(&left.ok()?)
 }
 
 /// A field of `job` in `squeue`, if it is listed. An id may also be that of a whole array, whose tasks are all listed then.
-fn queued(job: &str, field: &str) -> anyhow::Result<Option<String>> {
-    let lines = ask(&["squeue", "--noheader", &format!("--format=%A {field}"), "--jobs", job])?;
+fn squeue_field(job: &str, field: &str) -> anyhow::Result<Option<String>> {
+    let lines = run_command(&["squeue", "--noheader", &format!("--format=%A {field}"), "--jobs", job])?;
     let mut lines = lines.lines().filter_map(|line| line.trim().split_once(' '));
     Ok(lines.find(|(id, _)| *id == job).map(|(_, value)| value.to_owned()))
 }
 
 /// Reads `[[DAYS-]HOURS:]MINUTES:SECONDS`.
-fn duration(text: &str) -> Option<Duration> {
+fn parse_duration(text: &str) -> Option<Duration> {
     let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86400]);
     let seconds = parts.map(|(part, unit)| part.parse::<u64>().ok()?.checked_mul(unit));
     seconds.sum::<Option<u64>>().map(Duration::from_secs)
@@ -71,12 +71,12 @@ fn duration(text: &str) -> Option<Duration> {
 /// The job's memory on this node, if no variable tells it, as under a bare `srun --mem`.
 pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
     let announced = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"].map(std::env::var_os);
-    let job = job().filter(|_| announced.iter().all(Option::is_none))?;
+    let job = current_job().filter(|_| announced.iter().all(Option::is_none))?;
     let read = details(&job).and_then(|shown| {
         let node = std::env::var("SLURMD_NODENAME").unwrap_or_default();
-        let own = shares(&shown)?.get(&node).map(|share| share.memory_bytes);
+        let own = node_allocations(&shown)?.get(&node).map(|allocation| allocation.memory_bytes);
         // Where Slurm does not allocate memory, only the request tells it.
-        Ok(own.filter(|bytes| *bytes > 0).or_else(|| memory_bytes(&shown, cores)))
+        Ok(own.filter(|bytes| *bytes > 0).or_else(|| requested_memory_bytes(&shown, cores)))
     });
     read.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET,
@@ -88,43 +88,43 @@ pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
 
 /// What `scontrol` shows of `job`, without the other tasks of its array and the other components.
 fn details(job: &str) -> anyhow::Result<String> {
-    let shown = format!("\n{}", ask(&["scontrol", "--details", "show", "job", job])?);
+    let shown = format!("\n{}", run_command(&["scontrol", "--details", "show", "job", job])?);
     let own = shown.split("\nJobId=").find(|one| one.split(' ').next() == Some(job));
     Ok(own.context("`scontrol` does not show it")?.to_owned())
 }
 
 /// What a job has on one node.
 #[derive(Debug, Clone, Copy)]
-struct Share {
+struct NodeAllocation {
     memory_bytes: u64,
     gpus: u32,
 }
 
 /// Reads the lines like `Nodes=n[1-2] CPU_IDs=0-3 Mem=1000 GRES=gpu:a100:2(IDX:0,2)` of a job's [`details`].
-fn shares(shown: &str) -> anyhow::Result<BTreeMap<String, Share>> {
-    let mut shares = BTreeMap::new();
+fn node_allocations(shown: &str) -> anyhow::Result<BTreeMap<String, NodeAllocation>> {
+    let mut allocations = BTreeMap::new();
     for line in shown.lines().filter(|line| line.trim_start().starts_with("Nodes=")) {
         let field = |name| line.split(' ').find_map(|word| word.strip_prefix(name)).unwrap_or("");
         let memory_bytes = field("Mem=").parse::<u64>().unwrap_or(0).saturating_mul(1 << 20);
-        let share = Share { memory_bytes, gpus: gpus(field("GRES=")) };
+        let allocation = NodeAllocation { memory_bytes, gpus: count_gpus(field("GRES=")) };
         let nodes = match field("Nodes=") {
-            list if list.contains(['[', ',']) => ask(&["scontrol", "show", "hostnames", list])?,
+            list if list.contains(['[', ',']) => run_command(&["scontrol", "show", "hostnames", list])?,
             node => node.to_owned(),
         };
-        shares.extend(nodes.split_whitespace().map(|node| (node.to_owned(), share)));
+        allocations.extend(nodes.split_whitespace().map(|node| (node.to_owned(), allocation)));
     }
-    Ok(shares)
+    Ok(allocations)
 }
 
 /// Counts the GPUs in a list of `NAME[:TYPE]:COUNT(IDX:…)`. A resource without device files is `NAME[:TYPE](CNT:COUNT)`.
-fn gpus(resources: &str) -> u32 {
+fn count_gpus(resources: &str) -> u32 {
     let gpus = resources.split(',').filter(|one| one.split([':', '(']).next() == Some("gpu"));
     let counted = gpus.filter_map(|one| one.split("(IDX").next()?.rsplit(':').next());
     counted.filter_map(|count| count.trim_end_matches(')').parse::<u32>().ok()).sum()
 }
 
 /// Reads what a job has asked for from its [`details`]. To Slurm, 0 means everything.
-fn memory_bytes(shown: &str, cores: u32) -> Option<u64> {
+fn requested_memory_bytes(shown: &str, cores: u32) -> Option<u64> {
     let field = |name: &str| {
         let size = shown.split_whitespace().find_map(|word| word.strip_prefix(name))?;
         Some(format!("{size}iB").parse::<bytesize::ByteSize>().ok()?.0)
@@ -133,7 +133,7 @@ fn memory_bytes(shown: &str, cores: u32) -> Option<u64> {
     field("MinMemoryNode=").or_else(of_cores).filter(|bytes| *bytes > 0)
 }
 
-fn ask(words: &[&str]) -> anyhow::Result<String> {
+fn run_command(words: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("timeout");
     // These are the user's filters, which also hide a job that is asked for by its id.
     for (name, _) in std::env::vars_os() {
@@ -141,10 +141,10 @@ fn ask(words: &[&str]) -> anyhow::Result<String> {
             command.env_remove(name);
         }
     }
-    let ended = command.arg(DEADLINE).args(words).stdin(Stdio::null()).output()?;
+    let ended = command.arg(TIMEOUT_SECONDS).args(words).stdin(Stdio::null()).output()?;
     let stderr = String::from_utf8_lossy(&ended.stderr);
     // `timeout` exits with 124 at the deadline.
-    ensure!(ended.status.code() != Some(124), "`{}` did not answer within {DEADLINE} s", words[0]);
+    ensure!(ended.status.code() != Some(124), "`{}` did not answer within {TIMEOUT_SECONDS} s", words[0]);
     let stderr = stderr.trim_start_matches("timeout: ");
     ensure!(ended.status.success(), "`{}` failed ({}): {}", words[0], ended.status, stderr.trim());
     Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn slurm_time_limit_parses_with_hours_and_days() {
         let read = ["0:59", "1:00:00", "2-00:00:01", "UNLIMITED", ""]
-            .map(|text| Some(duration(text)?.as_secs()));
+            .map(|text| Some(parse_duration(text)?.as_secs()));
         assert_eq!(read, [Some(59), Some(3600), Some(172_801), None, None]);
     }
 
@@ -165,12 +165,12 @@ mod tests {
     fn gpus_of_a_node_are_counted_over_all_types() {
         let two = "gpu:a100:2(IDX:0,2),gpu:2080:1(IDX:3),gpumem:8(IDX:0),shard:4(0/4,4/4)";
         let lists = ["", "gpu:4(IDX:0-3)", two, "disk(CNT:9),gpu:t4(CNT:2)"];
-        assert_eq!(lists.map(gpus), [0, 4, 3, 2]);
+        assert_eq!(lists.map(count_gpus), [0, 4, 3, 2]);
     }
 
     #[test]
     fn slurm_job_memory_is_read_per_node_or_per_core() {
-        let of = |field| memory_bytes(&format!("JobId=7\n   MinCPUsNode=1 {field} Nice=0"), 4);
+        let of = |field| requested_memory_bytes(&format!("JobId=7\n   MinCPUsNode=1 {field} Nice=0"), 4);
         assert_eq!(of("MinMemoryNode=500M"), Some(500 << 20));
         assert_eq!(of("MinMemoryCPU=1.50G"), Some(6 << 30));
         assert_eq!((of("MinMemoryNode=0"), of("")), (None, None));

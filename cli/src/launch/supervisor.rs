@@ -22,7 +22,7 @@ use crate::invocation::Invocation;
 use crate::output::quote;
 
 /// How long a process may take to end once it is asked to. A worker that drains waits for its tasks.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How much of a failed process's log is shown.
 const LOG_TAIL_BYTES: u64 = 2_000;
@@ -58,10 +58,10 @@ pub(crate) struct Daemon {
 pub(crate) struct RunningDaemon {
     daemon: Daemon,
     executable: PathBuf,
-    words: Vec<OsString>,
+    command_arguments: Vec<OsString>,
     child: Child,
     /// The offset in the log file at which this run begins.
-    log_from: u64,
+    log_offset: u64,
 }
 
 /// The started processes that are not known to have exited.
@@ -69,36 +69,36 @@ pub(crate) struct RunningDaemon {
 pub(crate) struct Supervisor {
     invocation: Invocation,
     processes: Vec<RunningDaemon>,
-    children: tokio::signal::unix::Signal,
+    sigchld: tokio::signal::unix::Signal,
 }
 
 impl Supervisor {
     /// Must be called inside a tokio runtime.
     pub(crate) fn new(invocation: Invocation) -> anyhow::Result<Self> {
-        let children = signal(SignalKind::child()).context("cannot install the SIGCHLD handler")?;
-        Ok(Self { invocation, processes: Vec::new(), children })
+        let sigchld = signal(SignalKind::child()).context("cannot install the SIGCHLD handler")?;
+        Ok(Self { invocation, processes: Vec::new(), sigchld })
     }
 
     pub(crate) fn processes(&self) -> &[RunningDaemon] {
         &self.processes
     }
 
-    pub(crate) fn has(&self, process: Pid) -> bool {
+    pub(crate) fn contains(&self, process: Pid) -> bool {
         self.processes.iter().any(|one| Pid::from_child(&one.child) == process)
     }
 
     pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
-        let (executable, words) = self.invocation.command(&daemon.arguments)?;
+        let (executable, command_arguments) = self.invocation.command(&daemon.arguments)?;
         let unusable = || format!("cannot write {}", daemon.log.display());
         let mut log = OpenOptions::new()
             .create(true)
             .append(true)
             .open(&daemon.log)
             .with_context(unusable)?;
-        writeln!(log, "$ {}", shell_line(&executable, &words)).with_context(unusable)?;
-        let log_from = log.seek(SeekFrom::End(0)).with_context(unusable)?;
+        writeln!(log, "$ {}", shell_line(&executable, &command_arguments)).with_context(unusable)?;
+        let log_offset = log.seek(SeekFrom::End(0)).with_context(unusable)?;
         let child = Command::new(&executable)
-            .args(&words)
+            .args(&command_arguments)
             .args(["--tether", &std::process::id().to_string()])
             // Only this process reports to systemd.
             .env_remove("NOTIFY_SOCKET")
@@ -108,21 +108,21 @@ impl Supervisor {
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", daemon.name))?;
-        self.processes.push(RunningDaemon { daemon, executable, words, child, log_from });
+        self.processes.push(RunningDaemon { daemon, executable, command_arguments, child, log_offset });
         Ok(())
     }
 
     /// Waits until one of the processes exits.
-    pub(crate) async fn next_end(&mut self) -> Exited {
+    pub(crate) async fn next_exit(&mut self) -> Exited {
         loop {
-            if let Some(ended) = self.ended() {
+            if let Some(ended) = self.take_exited() {
                 return ended;
             }
-            self.children.recv().await;
+            self.sigchld.recv().await;
         }
     }
 
-    fn ended(&mut self) -> Option<Exited> {
+    fn take_exited(&mut self) -> Option<Exited> {
         let (place, status) =
             self.processes.iter_mut().enumerate().find_map(|(place, process)| {
                 Some((place, process.child.try_wait().ok().flatten()?))
@@ -131,19 +131,19 @@ impl Supervisor {
     }
 
     /// Stops all processes, workers first, and waits for them.
-    pub(crate) async fn end(&mut self) {
+    pub(crate) async fn stop_all(&mut self) {
         for role in [Role::Worker, Role::Coordinator] {
             self.signal(role, Signal::TERM);
-            if timeout(GRACE, self.until_none(role)).await.is_err() {
+            if timeout(GRACE_PERIOD, self.wait_for_exit(role)).await.is_err() {
                 self.signal(role, Signal::KILL);
-                self.until_none(role).await;
+                self.wait_for_exit(role).await;
             }
         }
     }
 
-    async fn until_none(&mut self, role: Role) {
+    async fn wait_for_exit(&mut self, role: Role) {
         while self.processes.iter().any(|process| process.daemon.role == role) {
-            self.next_end().await;
+            self.next_exit().await;
         }
     }
 
@@ -186,7 +186,7 @@ struct ProcessView<'a> {
 
 impl RunningDaemon {
     fn command(&self) -> Vec<String> {
-        let words = self.words.iter().map(|word| word.to_string_lossy().into());
+        let words = self.command_arguments.iter().map(|word| word.to_string_lossy().into());
         std::iter::once(self.executable.to_string_lossy().into()).chain(words).collect()
     }
 }
@@ -223,7 +223,7 @@ impl Exited {
         let read = || {
             let mut log = std::fs::File::open(&self.process.daemon.log)?;
             let end = log.seek(SeekFrom::End(0))?;
-            let from = self.process.log_from.max(end.saturating_sub(LOG_TAIL_BYTES));
+            let from = self.process.log_offset.max(end.saturating_sub(LOG_TAIL_BYTES));
             log.seek(SeekFrom::Start(from))?;
             let mut bytes = Vec::new();
             log.read_to_end(&mut bytes)?;
@@ -242,7 +242,7 @@ impl fmt::Display for Exited {
             daemon.name,
             self.status,
             daemon.log.display(),
-            shell_line(&self.process.executable, &self.process.words)
+            shell_line(&self.process.executable, &self.process.command_arguments)
         )
     }
 }

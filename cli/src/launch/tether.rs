@@ -13,7 +13,7 @@ use crate::exit;
 
 impl Tether {
     /// Ties this process to its parent, if `--tether` was given.
-    pub(crate) fn tie(&self) -> anyhow::Result<()> {
+    pub(crate) fn tie_to_parent(&self) -> anyhow::Result<()> {
         let Some(parent) = self.parent else {
             return Ok(());
         };
@@ -23,7 +23,7 @@ impl Tether {
         ensure!(alive, "cannot start: the parent process ({parent}) has already exited");
         std::thread::Builder::new()
             .name("tether".into())
-            .spawn(end_with_input)
+            .spawn(exit_when_stdin_closes)
             .context("cannot start the thread that watches the parent")?;
         Ok(())
     }
@@ -34,7 +34,7 @@ impl Tether {
     clippy::disallowed_methods,
     reason = "the parent was killed, and this process must not outlive it"
 )]
-fn end_with_input() {
+fn exit_when_stdin_closes() {
     let mut byte = [0];
     while matches!(stdin().read(&mut byte), Ok(1..)) {}
     std::process::exit(exit::INTERRUPTED.into())

@@ -13,7 +13,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use self::builds::Builds;
 use crate::args::{Arguments, Destination, Up, UpDir};
 use crate::exit::SomeHostsFailed;
-use crate::launch::host::{Facts, Report};
+use crate::launch::host::{HostInfo, Report};
 use crate::launch::slurm;
 use crate::{directory, output};
 
@@ -30,13 +30,13 @@ use login::Login;
 const LOGINS_MAX: usize = 8;
 
 /// Disk space that a host needs besides the command, for the log and a first program.
-const ROOM_BYTES_MIN: usize = 128 << 20;
+const FREE_DISK_BYTES_MIN: usize = 128 << 20;
 
 /// A host that has the command, and waits for its plan.
 #[derive(Debug)]
-struct Met {
+struct ConnectedHost {
     host: Host,
-    facts: Facts,
+    info: HostInfo,
     /// The hash of its command.
     hash: String,
     login: Login,
@@ -52,7 +52,7 @@ pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
 }
 
 fn try_up(command: &Up) -> anyhow::Result<()> {
-    check(&command.worker_flags)?;
+    check_worker_flags(&command.worker_flags)?;
     let mut cluster_dir = ClusterDir::open(&command.of.path()?)?;
     let started = start(command, &mut cluster_dir);
     if cluster_dir.saved.hosts.is_empty() {
@@ -62,7 +62,7 @@ fn try_up(command: &Up) -> anyhow::Result<()> {
 }
 
 /// Refuses here what each worker would refuse there, and flags that `up` sets itself.
-fn check(worker_flags: &[String]) -> anyhow::Result<()> {
+fn check_worker_flags(worker_flags: &[String]) -> anyhow::Result<()> {
     let own = "allhands worker --coordinators=a:1 --identity=i --dir=d --name=n --leave-after=1s";
     let words = own.split(' ').chain(worker_flags.iter().map(String::as_str));
     let Err(error) = Arguments::read(words.map(Into::into).collect()) else { return Ok(()) };
@@ -82,42 +82,42 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
     let builds = builds::read(&cluster_dir.saved.archives)?;
     cluster_dir.saved.hosts.retain(|host| !host.job.as_deref().is_some_and(slurm::has_ended));
     let last_saved_number = cluster_dir.saved.numbers;
-    let named = enrol(command, cluster_dir)?;
+    let named = add_hosts(command, cluster_dir)?;
     ensure!(
         !cluster_dir.saved.hosts.is_empty(),
         "cannot start a cluster without hosts: name them, as in `allhands up node-a node-b`"
     );
     // Before any host has a file, so that `down` finds them all.
     cluster_dir.save()?;
-    let met = side_by_side(cluster_dir.saved.hosts.clone(), |host| {
-        meet(cluster_dir, &host, &builds).inspect_err(|error| complain("start", &host, error)).ok()
+    let connected = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
+        connect(cluster_dir, &host, &builds).inspect_err(|error| report_failure("start", &host, error)).ok()
     });
-    let mut met: Vec<Met> = met.into_iter().flatten().collect();
-    let wanted = settle(command, cluster_dir, &mut met, &named, last_saved_number);
+    let mut connected: Vec<ConnectedHost> = connected.into_iter().flatten().collect();
+    let wanted = decide_membership(command, cluster_dir, &mut connected, &named, last_saved_number);
     cluster_dir.save()?;
     let wanted = wanted?;
-    write_gateways(cluster_dir, &met)?;
+    write_gateways(cluster_dir, &connected)?;
 
-    let plans = met.iter().map(|one| cluster_dir.plan(&one.host, &one.facts, &one.hash));
+    let plans = connected.iter().map(|one| cluster_dir.plan(&one.host, &one.info, &one.hash));
     let plans = plans.collect::<anyhow::Result<Vec<_>>>()?;
-    let started = side_by_side(met.iter_mut().zip(plans).collect(), |(one, plan)| {
-        let started = one.login.ask::<Report>(&plan);
-        started.inspect_err(|error| complain("start", &one.host, error)).is_ok().then_some(one)
+    let started = map_concurrently(connected.iter_mut().zip(plans).collect(), |(one, plan)| {
+        let started = one.login.request::<Report>(&plan);
+        started.inspect_err(|error| report_failure("start", &one.host, error)).is_ok().then_some(one)
     });
     let joined = ready::wait(cluster_dir, started.into_iter().flatten().collect())?;
-    side_by_side(met, drop);
-    output::say(format_args!(
+    map_concurrently(connected, drop);
+    output::notice(format_args!(
         "ready. The cluster stops at `allhands down`, or after {} without a job. For programs and for `allhands status`:",
         humantime::format_duration(cluster_dir.saved.idle_timeout)
     ));
-    output::line(output::export(&cluster_dir.dir))?;
+    output::line(output::export_command(&cluster_dir.dir))?;
     ensure!(joined == wanted, SomeHostsFailed { failed: wanted - joined, of: wanted });
     Ok(())
 }
 
 /// Adds the hosts of the command line or of the allocation to the known ones. Returns their numbers.
-fn enrol(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
-    let job = slurm::job().filter(|_| command.hosts.is_empty());
+fn add_hosts(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>> {
+    let job = slurm::current_job().filter(|_| command.hosts.is_empty());
     let nodes = job.as_deref().map(slurm::nodes).transpose()?.unwrap_or_default();
     let nodes = nodes.into_iter().map(|(name, gpus)| (Destination { name, address: None }, gpus));
     let hosts = command.hosts.iter().map(|host| (host.clone(), 0));
@@ -144,23 +144,23 @@ fn enrol(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<Vec<u32>>
     Ok(named)
 }
 
-fn meet(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Result<Met> {
+fn connect(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Result<ConnectedHost> {
     let table = builds
         .iter()
         .map(|(machine, build)| format!("{machine} {} {} ", build.hash, build.bytes.len()));
     let variables = [
         ("builds", &*table.collect::<String>()),
         ("version", env!("CARGO_PKG_VERSION")),
-        ("spare", &ROOM_BYTES_MIN.to_string()),
+        ("spare", &FREE_DISK_BYTES_MIN.to_string()),
         ("address", host.address.as_deref().unwrap_or_default()),
     ];
     let script = include_str!("up/up.sh");
     let mut login = Login::run(host, &cluster_dir.saved.id, &cluster_dir.logs(), &variables, script)?;
     let build =
-        builds.get(&login.hear::<String>(&[])?).context("the host names an unknown processor")?;
-    Ok(Met {
+        builds.get(&login.receive::<String>(&[])?).context("the host names an unknown processor")?;
+    Ok(ConnectedHost {
         host: host.clone(),
-        facts: login.hear(&build.bytes)?,
+        info: login.receive(&build.bytes)?,
         hash: build.hash.clone(),
         login,
     })
@@ -168,20 +168,20 @@ fn meet(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Resul
 
 /// Decides which hosts belong to the cluster, and founds it unless it still exists. Hosts with numbers above
 /// `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
-fn settle(
+fn decide_membership(
     command: &Up,
     cluster_dir: &mut ClusterDir,
-    met: &mut Vec<Met>,
+    connected: &mut Vec<ConnectedHost>,
     named: &[u32],
     last_saved_number: u32,
 ) -> anyhow::Result<usize> {
     let saved = &mut cluster_dir.saved;
     // An unreachable host may still run its coordinator.
     let has_coordinator = |(number, _): &(u32, String)| {
-        let found = met.iter().find(|one| one.host.number == *number);
+        let found = connected.iter().find(|one| one.host.number == *number);
         found.map_or_else(
             || saved.hosts.iter().any(|host| host.number == *number),
-            |one| one.facts.has_plan,
+            |one| one.info.has_plan,
         )
     };
     let (exists, had) = (saved.coordinators.iter().any(has_coordinator), saved.coordinators.len());
@@ -189,14 +189,14 @@ fn settle(
         saved.dedicated = command.dedicated;
         // The other hosts of the cluster that has ended clean up by themselves.
         saved.hosts.retain(|host| named.contains(&host.number));
-        met.retain(|one| named.contains(&one.host.number));
-        met.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
+        connected.retain(|one| named.contains(&one.host.number));
+        connected.sort_by_key(|one| named.iter().position(|number| *number == one.host.number));
     }
     let wanted = saved.hosts.len();
-    drop_aliases(met, last_saved_number);
+    drop_aliases(connected, last_saved_number);
     saved.hosts.retain_mut(|host| {
-        let found = met.iter().find(|one| one.host.number == host.number);
-        if let Some(base) = found.and_then(|one| one.facts.dir.parent()) {
+        let found = connected.iter().find(|one| one.host.number == host.number);
+        if let Some(base) = found.and_then(|one| one.info.dir.parent()) {
             host.base = Some(base.to_string_lossy().into_owned());
         }
         found.is_some() || host.number <= last_saved_number
@@ -207,40 +207,40 @@ fn settle(
         return Ok(wanted);
     }
     let count = asked.unwrap_or_else(|| if named.is_empty() { had.max(1) } else { 1 });
-    if exists || met.len() < count {
+    if exists || connected.len() < count {
         saved.hosts.retain(|host| host.number <= last_saved_number);
         ensure!(
             !exists,
             "cannot change the number of coordinators, which is {had}: run `allhands down` first"
         );
-        ensure!(!met.is_empty(), "cannot start the cluster: none of the hosts is usable");
+        ensure!(!connected.is_empty(), "cannot start the cluster: none of the hosts is usable");
         bail!(
             "cannot start {count} coordinators: each needs its own host, and only {} of the hosts \
              can be used",
-            met.len()
+            connected.len()
         );
     }
     if had > 0 {
-        output::say(format_args!(
+        output::notice(format_args!(
             "the cluster from the previous `allhands up` is no longer running; starting a new one"
         ));
     }
-    cluster_dir.found(&met[..count].iter().map(|one| (&one.host, &one.facts)).collect::<Vec<_>>())?;
+    cluster_dir.create_cluster(&connected[..count].iter().map(|one| (&one.host, &one.info)).collect::<Vec<_>>())?;
     Ok(wanted)
 }
 
 /// Refuses new hosts that are other names of a machine: its cores would count twice, and its coordinators fail together.
-fn drop_aliases(met: &mut Vec<Met>, last_saved_number: u32) {
-    let is_known = |one: &Met| one.host.number <= last_saved_number;
-    let named = |one: &Met| (one.login.machine.clone(), one.host.name.clone());
-    let mut names: BTreeMap<_, _> = met.iter().filter(|one| is_known(one)).map(named).collect();
-    met.retain(|one| {
+fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
+    let is_known = |one: &ConnectedHost| one.host.number <= last_saved_number;
+    let named = |one: &ConnectedHost| (one.login.machine.clone(), one.host.name.clone());
+    let mut names: BTreeMap<_, _> = connected.iter().filter(|one| is_known(one)).map(named).collect();
+    connected.retain(|one| {
         let (machine, name) = named(one);
         let first = names.entry(machine).or_insert(name);
         let is_alias = !is_known(one) && *first != one.host.name;
         if is_alias {
             let cause = anyhow!("this host is the same machine as {first}; name each machine once");
-            complain("start", &one.host, &cause);
+            report_failure("start", &one.host, &cause);
         }
         !is_alias
     });
@@ -263,10 +263,10 @@ fn check_addresses(command: &Up, cluster_dir: &ClusterDir) -> anyhow::Result<()>
 }
 
 /// Names the coordinators' hosts as gateways, as far as `ssh` reaches them now.
-fn write_gateways(cluster_dir: &ClusterDir, met: &[Met]) -> anyhow::Result<()> {
-    let usable = |one: &&Met| one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some();
-    let lines = met.iter().filter(usable).map(|one| {
-        let command = output::quoted(&one.facts.dir.join("allhands"));
+fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyhow::Result<()> {
+    let usable = |one: &&ConnectedHost| one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some();
+    let lines = connected.iter().filter(usable).map(|one| {
+        let command = output::quote_path(&one.info.dir.join("allhands"));
         format!("{}\n", Gateway { host: Some(one.host.name.clone()), command })
     });
     match lines.collect::<String>() {
@@ -277,22 +277,22 @@ fn write_gateways(cluster_dir: &ClusterDir, met: &[Met]) -> anyhow::Result<()> {
 
 pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     let dir = command.path()?;
-    if !ClusterDir::is_at(&dir) {
-        output::say(format_args!(
+    if !ClusterDir::exists_at(&dir) {
+        output::notice(format_args!(
             "{} has no cluster created by `allhands up`: nothing to do",
             dir.display()
         ));
         return Ok(());
     }
     let mut cluster_dir = ClusterDir::open(&dir)?;
-    let left = side_by_side(cluster_dir.saved.hosts.clone(), |host| {
+    let left = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
         let end = || {
             let script = include_str!("up/down.sh");
-            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs(), &[], script)?.hear::<()>(&[])
+            Login::run(&host, &cluster_dir.saved.id, &cluster_dir.logs(), &[], script)?.receive::<()>(&[])
         };
         let is_gone = host.job.as_deref().is_some_and(slurm::has_ended);
         let failed = (!is_gone).then(end)?.err()?;
-        complain("stop", &host, &failed);
+        report_failure("stop", &host, &failed);
         Some(host)
     });
     cluster_dir.saved.hosts = left.into_iter().flatten().collect();
@@ -308,13 +308,13 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     )
 }
 
-fn complain(verb: &str, host: &Host, error: &anyhow::Error) {
+fn report_failure(verb: &str, host: &Host, error: &anyhow::Error) {
     let sentence = format!("cannot {verb} {}: {error:#}", host.name);
-    output::say(output::printable(&sentence));
+    output::notice(output::printable(&sentence));
 }
 
 /// Does `work` for [`LOGINS_MAX`] of `all` at a time. The results are in order.
-fn side_by_side<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+fn map_concurrently<T: Send, R: Send>(all: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let mut results: Vec<Option<R>> = all.iter().map(|_| None).collect();
     let queue = Mutex::new(all.into_iter().zip(&mut results));
     let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();

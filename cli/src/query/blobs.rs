@@ -69,12 +69,12 @@ impl BlobView {
             true => one.name.clone(),
             false => format!("{} (part)", one.name),
         };
-        listed(self.workers.iter().map(name).collect(), self.workers_count)
+        join_names(self.workers.iter().map(name).collect(), self.workers_count)
     }
 }
 
 /// Joins `names`, and adds how many of `count` are not named.
-fn listed(mut names: Vec<String>, count: u32) -> String {
+fn join_names(mut names: Vec<String>, count: u32) -> String {
     let more = (count as usize).saturating_sub(names.len());
     if more > 0 {
         names.push(format!("and {more} more"));
@@ -100,7 +100,7 @@ impl Display for BlobsView {
                 blob.handles.to_string(),
                 blob.kept_by.to_string(),
                 blob.wanted_by.to_string(),
-                listed(blob.clients.clone(), blob.clients_count),
+                join_names(blob.clients.clone(), blob.clients_count),
                 blob.workers(),
             ]);
         }

@@ -37,7 +37,7 @@ impl FunctionsView {
     pub(crate) fn new(functions: Vec<CachedFunction>, more: u64, now_ms: u64) -> Self {
         let view = |function: CachedFunction| FunctionView {
             saved_seconds: Duration::from_micros(function.saved_us).as_secs_f64(),
-            used_seconds_ago: ago(now_ms, function.used_ms),
+            used_seconds_ago: seconds_ago(now_ms, function.used_ms),
             function: function.function,
             version: function.version,
             namespace: function.namespace,
@@ -51,7 +51,7 @@ impl FunctionsView {
     }
 }
 
-fn ago(now_ms: u64, then_ms: u64) -> f64 {
+fn seconds_ago(now_ms: u64, then_ms: u64) -> f64 {
     Duration::from_millis(now_ms.saturating_sub(then_ms)).as_secs_f64()
 }
 
@@ -94,13 +94,13 @@ impl Display for FunctionsView {
 /// All functions together, by owner and namespace.
 #[derive(Debug, Serialize)]
 pub(crate) struct TotalsView {
-    namespaces: Vec<TotalView>,
+    namespaces: Vec<NamespaceTotals>,
     /// Namespaces that are not listed.
     more: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct TotalView {
+struct NamespaceTotals {
     owner: String,
     namespace: String,
     functions: u64,
@@ -113,7 +113,7 @@ struct TotalView {
 
 impl TotalsView {
     pub(crate) fn new(namespaces: Vec<CachedNamespace>, more: u64) -> Self {
-        let view = |space: CachedNamespace| TotalView {
+        let view = |space: CachedNamespace| NamespaceTotals {
             saved_seconds: Duration::from_micros(space.saved_us).as_secs_f64(),
             owner: space.owner,
             namespace: space.namespace,
@@ -158,11 +158,11 @@ impl Display for TotalsView {
 
 /// The number of results that were removed.
 #[derive(Debug, Serialize)]
-pub(crate) struct GoneView {
+pub(crate) struct RemovedView {
     pub(crate) gone: u64,
 }
 
-impl Display for GoneView {
+impl Display for RemovedView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let results = if self.gone == 1 { "result" } else { "results" };
         writeln!(f, "removed {} {results} from the cache", self.gone)

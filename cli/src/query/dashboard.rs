@@ -22,7 +22,7 @@ use crate::operator::Operator;
 use crate::output;
 
 /// How long the other coordinators may take once one has answered.
-const OTHERS: Duration = Duration::from_secs(2);
+const OTHER_COORDINATORS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize)]
 struct LinksView {
@@ -32,12 +32,12 @@ struct LinksView {
 
 pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
     if query.cluster.is_none() {
-        return serve_programs(query.json);
+        return serve_local_history(query.json);
     }
-    let (view, way) = with_role(query, Role::Client, async |operator| {
+    let (view, route) = with_role(query, Role::Client, async |operator| {
         let request = AdminRequest::Dashboard { login: true };
-        let first = operator.ask(&request).await?;
-        let all = operator.ask_each(&request, std::iter::empty(), OTHERS).await;
+        let first = operator.request(&request).await?;
+        let all = operator.request_each(&request, std::iter::empty(), OTHER_COORDINATORS_TIMEOUT).await;
         let links = all.into_iter().chain([first]).filter_map(|response| match response {
             AdminResponse::Dashboard { coordinator, link } => Some((coordinator.0, link?)),
             _ => None,
@@ -47,10 +47,10 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
             !view.links.is_empty(),
             "no reachable coordinator serves the dashboard: start one with `--http 9100`"
         );
-        let way = way(operator, &view).await?;
-        Ok((view, way))
+        let route = forwarding_route(operator, &view).await?;
+        Ok((view, route))
     })?;
-    if let Some((coordinator, gateway)) = way {
+    if let Some((coordinator, gateway)) = route {
         let link = &view.links[&coordinator];
         let show =
             |link| output::print(&LinksView { links: [(coordinator, link)].into() }, query.json);
@@ -59,13 +59,13 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
             None => forward_by_command(link, &gateway, show),
         };
     }
-    output::say("Open one of these login links. Each works once, within five minutes:");
+    output::notice("Open one of these login links. Each works once, within five minutes:");
     output::print(&view, query.json)
 }
 
-fn serve_programs(json: bool) -> anyhow::Result<()> {
-    let pages = allhands_dashboard::serve_programs(source::programs()?, |link| {
-        output::say(
+fn serve_local_history(json: bool) -> anyhow::Result<()> {
+    let pages = allhands_dashboard::serve_programs(source::open_local_history()?, |link| {
+        output::notice(
             "No cluster is configured, so the dashboard shows your local runs until Ctrl-C. This \
              login link works once:",
         );
@@ -80,7 +80,7 @@ fn serve_programs(json: bool) -> anyhow::Result<()> {
 }
 
 /// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the cluster.
-async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u64, Gateway)>> {
+async fn forwarding_route(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u64, Gateway)>> {
     let (Some(gateway), Some((id, link))) =
         (operator.gateway().await, view.links.first_key_value())
     else {
@@ -92,7 +92,7 @@ async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u6
     }
     // `allhands up` and the playbooks name the coordinators' own hosts, in order.
     let (mut gateways, members) =
-        (Gateway::of(operator.identity(), drop), operator.ask(&AdminRequest::Members));
+        (Gateway::of(operator.identity(), drop), operator.request(&AdminRequest::Members));
     match members.await? {
         AdminResponse::Members(members) if members.all.len() == gateways.len() => {
             let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();
@@ -113,36 +113,36 @@ fn forward(
     mut show: impl FnMut(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     const READY: &str = "allhands-forwards";
-    let far = address_in(link)?;
-    let near: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+    let remote = address_in(link)?;
+    let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (ports, login) =
-        (format!("{near}:{far}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
+        (format!("{local}:{remote}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
     // The forwards of the user's configuration come along, and may fail. So the failure of this one is read from its output.
     let mut ssh =
         ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
-    let refused = format!("cannot listen to port: {}", near.port());
+    let refused = format!("cannot listen to port: {}", local.port());
     // One pipe keeps the order: `ssh` listens before it runs the command.
-    let (said, says) = std::io::pipe()?;
+    let (reader, writer) = std::io::pipe()?;
     // `cat` ends with its input, so with this process.
     ssh.arg(format!("echo {READY}; cat"))
         .stdin(Stdio::piped())
-        .stderr(says.try_clone()?)
-        .stdout(says);
+        .stderr(writer.try_clone()?)
+        .stdout(writer);
     let mut ssh = { ssh }.spawn().context("cannot start ssh")?;
     let _input = ssh.stdin.take();
-    for line in BufReader::new(said).split(b'\n').map_while(Result::ok) {
+    for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line);
         let line = line.trim_end();
         ensure!(
             !line.ends_with(&refused),
-            "cannot forward the dashboard: another process has just taken {near}; run this again"
+            "cannot forward the dashboard: another process has just taken {local}; run this again"
         );
         if !line.ends_with(READY) {
-            output::say(output::printable(line));
+            output::notice(output::printable(line));
             continue;
         }
         announce(&format!("ssh {host}"));
-        show(link.replacen(far, &near.to_string(), 1))?;
+        show(link.replacen(remote, &local.to_string(), 1))?;
     }
     bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
 }
@@ -153,12 +153,12 @@ fn forward_by_command(
     gateway: &Gateway,
     show: impl FnOnce(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (far, near) = (address_in(link)?, TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?);
+    let (remote, local) = (address_in(link)?, TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?);
     announce(&gateway.name());
-    show(link.replacen(far, &near.local_addr()?.to_string(), 1))?;
+    show(link.replacen(remote, &local.local_addr()?.to_string(), 1))?;
     loop {
-        let connection = OwnedFd::from(near.accept()?.0);
-        let mut command = gateway.run(&format!("tunnel --tcp {}", output::quote(far)));
+        let connection = OwnedFd::from(local.accept()?.0);
+        let mut command = gateway.run(&format!("tunnel --tcp {}", output::quote(remote)));
         let process = command.stdin(connection.try_clone()?).stdout(connection).spawn();
         let mut process = process.with_context(|| format!("cannot start `{}`", gateway.name()))?;
         std::thread::spawn(move || process.wait());
@@ -172,7 +172,7 @@ fn address_in(link: &str) -> anyhow::Result<&str> {
 }
 
 fn announce(gateway: &str) {
-    output::say(format_args!(
+    output::notice(format_args!(
         "Open this login link. It works once, within five minutes, and goes through `{gateway}` until Ctrl-C:"
     ));
 }

@@ -9,25 +9,25 @@ use tokio::time::{Instant, sleep};
 use super::view::DoneView;
 use super::with_operator;
 use crate::args::Drain;
-use crate::operator::AskError;
+use crate::operator::AdminError;
 use crate::output;
 
 /// How long a worker may take to react. After an election it has to register first, and one that has left is missed only after
 /// some seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
-        let AdminResponse::Status(status) = operator.ask(&AdminRequest::Status).await? else {
-            return Err(AskError::Unexpected.into());
+        let AdminResponse::Status(status) = operator.request(&AdminRequest::Status).await? else {
+            return Err(AdminError::Unexpected.into());
         };
-        let WorkerView { worker, name, .. } = find(&status.workers, worker)?;
+        let WorkerView { worker, name, .. } = find_worker(&status.workers, worker)?;
         let (request, until) =
             (AdminRequest::Drain { worker: *worker, now: *now }, Instant::now() + DRAIN_TIMEOUT);
         loop {
-            match operator.ask(&request).await? {
+            match operator.request(&request).await? {
                 AdminResponse::Done(what) => {
                     let done = format!("worker {name} {what}");
                     return output::print(&DoneView { done }, query.json);
@@ -37,15 +37,15 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
                         "{why}: stop it on its machine, or ban it with `allhands identity revoke`"
                     )
                 }
-                AdminResponse::Underway(_) | AdminResponse::Awaits(_) => sleep(PAUSE).await,
-                _ => return Err(AskError::Unexpected.into()),
+                AdminResponse::Underway(_) | AdminResponse::Awaits(_) => sleep(POLL_INTERVAL).await,
+                _ => return Err(AdminError::Unexpected.into()),
             }
         }
     })
 }
 
 /// The one worker with this name or id. A lost one cannot be told anything, and may come back.
-fn find<'a>(workers: &'a [WorkerView], named: &str) -> Result<&'a WorkerView, AskError> {
+fn find_worker<'a>(workers: &'a [WorkerView], named: &str) -> Result<&'a WorkerView, AdminError> {
     let is_named = |one: &&WorkerView| one.name == named || one.worker.to_string() == named;
     let (lost, found): (Vec<_>, Vec<_>) =
         workers.iter().filter(is_named).partition(|one| one.lost.is_some());
@@ -60,5 +60,5 @@ fn find<'a>(workers: &'a [WorkerView], named: &str) -> Result<&'a WorkerView, As
             format!("several workers are named {named}: give one of the ids {}", ids.join(", "))
         }
     };
-    Err(AskError::Unknown { what })
+    Err(AdminError::NotFound { what })
 }

@@ -6,7 +6,7 @@ use allhands_history::Run;
 use allhands_history::formatting::count;
 use serde::Serialize;
 
-use crate::output::{hanging, printable};
+use crate::output::{hanging_indent, printable};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct ErrorsView {
@@ -78,7 +78,7 @@ impl Display for ErrorsView {
                     true => format!("{first}\n(the rest is the same as above)"),
                     false => cause.clone(),
                 };
-                writeln!(f, "{task}  {}\n    {}", printable(call), hanging(&cause))?;
+                writeln!(f, "{task}  {}\n    {}", printable(call), hanging_indent(&cause))?;
             }
         }
         Ok(())

@@ -37,8 +37,8 @@ impl Display for Graph<'_> {
                 // Only the history has these edges. Skip them, so that a job's graph is the same as from the leader's record.
                 Relation::Returned => continue,
             };
-            let theirs = nodes.range(name_in(&nodes, to)..TaskId { index: to.index + tasks, ..to });
-            arrows.extend(theirs.map(|(to, _)| (name_in(&nodes, from), *to, style)));
+            let theirs = nodes.range(node_id(&nodes, to)..TaskId { index: to.index + tasks, ..to });
+            arrows.extend(theirs.map(|(to, _)| (node_id(&nodes, from), *to, style)));
         }
         writeln!(f, "digraph \"job {}\" {{", run.summary.job)?;
         writeln!(f, "  rankdir=LR;")?;
@@ -79,7 +79,7 @@ fn nodes(record: &Record) -> Nodes<'_> {
 }
 
 /// The name of the node that a task is in.
-fn name_in(nodes: &Nodes<'_>, task: TaskId) -> TaskId {
+fn node_id(nodes: &Nodes<'_>, task: TaskId) -> TaskId {
     let before = nodes.range(TaskId { index: 0, ..task }..=task).next_back();
     before.filter(|(id, node)| task.index - id.index < node.tasks).map_or(task, |(id, _)| *id)
 }

@@ -17,49 +17,49 @@ use serde::Serialize;
 use super::errors::ErrorView;
 use super::record::Record;
 use super::source::Source;
-use crate::operator::AskError;
-use crate::output::{self, Table, hanging, printable};
+use crate::operator::AdminError;
+use crate::output::{self, Table, hanging_indent, printable};
 
 /// How many finished jobs the table of `allhands jobs` shows.
-const ROWS: usize = 20;
+const ROWS_MAX: usize = 20;
 
 /// What the leader has `shown` of a job, or else what `show` makes of its history: if the leader does not know the job, or if
 /// it is finished and the last of its leaders saw only part of it.
 pub(super) async fn or_history<T>(
     source: &Source<'_>,
     job: JobId,
-    shown: Result<T, AskError>,
-    show: fn(Run) -> T,
-) -> Result<T, AskError> {
-    let details = match shown {
-        Ok(shown) => match of_several_leaders(source, job).await {
+    from_leader: Result<T, AdminError>,
+    convert: fn(Run) -> T,
+) -> Result<T, AdminError> {
+    let details = match from_leader {
+        Ok(from_leader) => match details_if_leader_changed(source, job).await {
             Some(details) => details,
-            None => return Ok(shown),
+            None => return Ok(from_leader),
         },
         Err(error) => {
-            summary(source, job, error).await?;
-            details(source, job).await?
+            fallback_summary(source, job, error).await?;
+            fetch_details(source, job).await?
         }
     };
-    Ok(show(Run::in_cluster_time(job, details)))
+    Ok(convert(Run::in_cluster_time(job, details)))
 }
 
-async fn of_several_leaders(source: &Source<'_>, job: JobId) -> Option<Vec<Details>> {
-    excerpt(source, job, u64::MAX).await.ok()?.summary?;
-    let details = details(source, job).await.ok()?;
+async fn details_if_leader_changed(source: &Source<'_>, job: JobId) -> Option<Vec<Details>> {
+    fetch_excerpt(source, job, u64::MAX).await.ok()?.summary?;
+    let details = fetch_details(source, job).await.ok()?;
     details.array_windows().any(|[one, next]| one.term != next.term).then_some(details)
 }
 
 /// All that the history has of a job.
-async fn details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AskError> {
+async fn fetch_details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AdminError> {
     let (mut details, mut next) = (Vec::new(), Some(0));
     while let Some(from) = next {
-        let excerpt = excerpt(source, job, from).await?;
+        let excerpt = fetch_excerpt(source, job, from).await?;
         details.extend(excerpt.details);
         next = excerpt.next;
     }
     if details.iter().any(|details| details.is_cut) {
-        output::say(format_args!(
+        output::notice(format_args!(
             "the history of job {job} is incomplete: the job had too many task attempts or log \
              lines to keep them all"
         ));
@@ -68,25 +68,25 @@ async fn details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, AskErr
 }
 
 /// The summary from the history, if `error` says that the leader does not know the job. Otherwise returns `error`.
-pub(super) async fn summary(
+pub(super) async fn fallback_summary(
     source: &Source<'_>,
     job: JobId,
-    error: AskError,
-) -> Result<Summary, AskError> {
+    error: AdminError,
+) -> Result<Summary, AdminError> {
     match error {
-        AskError::Unknown { .. } => excerpt(source, job, u64::MAX).await?.summary.ok_or(error),
+        AdminError::NotFound { .. } => fetch_excerpt(source, job, u64::MAX).await?.summary.ok_or(error),
         error => Err(error),
     }
 }
 
 /// All that is known of a job, whether it runs or is over.
-pub(super) async fn run(source: &Source<'_>, job: JobId) -> Result<Run, AskError> {
-    let (summary, live) = match source.ask(&AdminRequest::Live(job)).await {
+pub(super) async fn fetch_run(source: &Source<'_>, job: JobId) -> Result<Run, AdminError> {
+    let (summary, live) = match source.request(&AdminRequest::Live(job)).await {
         Ok(AdminResponse::Live(live)) => (live.summary.clone(), Some(*live)),
-        Ok(_) => return Err(AskError::Unexpected),
-        Err(error) => (summary(source, job, error).await?, None),
+        Ok(_) => return Err(AdminError::Unexpected),
+        Err(error) => (fallback_summary(source, job, error).await?, None),
     };
-    Ok(Run::new(summary, details(source, job).await?, live))
+    Ok(Run::new(summary, fetch_details(source, job).await?, live))
 }
 
 pub(super) async fn write_trace(
@@ -94,17 +94,17 @@ pub(super) async fn write_trace(
     job: JobId,
     file: &Path,
 ) -> anyhow::Result<()> {
-    let run = run(source, job).await?;
+    let run = fetch_run(source, job).await?;
     let path = file.display();
     std::fs::write(file, trace::trace(&run)).with_context(|| format!("cannot write {path}"))?;
-    output::say(format_args!("wrote {path}: open it at https://ui.perfetto.dev"));
+    output::notice(format_args!("wrote {path}: open it at https://ui.perfetto.dev"));
     Ok(())
 }
 
-async fn excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Excerpt, AskError> {
-    match source.ask(&AdminRequest::History { job, from }).await? {
+async fn fetch_excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Excerpt, AdminError> {
+    match source.request(&AdminRequest::History { job, from }).await? {
         AdminResponse::History(excerpt) => Ok(*excerpt),
-        _ => Err(AskError::Unexpected),
+        _ => Err(AdminError::Unexpected),
     }
 }
 
@@ -137,12 +137,12 @@ pub(super) struct FinishedJobView {
     exit_text: Option<String>,
     first_error: Option<ErrorView>,
     #[serde(flatten)]
-    rest: Option<RestView>,
+    details: Option<FinishedJobDetails>,
 }
 
 /// The remaining fields of `allhands job --json`. A finished job has no batches.
 #[derive(Debug, Serialize)]
-struct RestView {
+struct FinishedJobDetails {
     batches_total: u64,
     running: u64,
     batches: [(); 0],
@@ -154,8 +154,8 @@ struct RestView {
 impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(source: &Source<'_>) -> Self {
-        let Ok(AdminResponse::Summaries(all)) = source.ask(&AdminRequest::Over).await else {
-            output::say("finished jobs are not listed: the job history is not available");
+        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::Over).await else {
+            output::notice("finished jobs are not listed: the job history is not available");
             return Self { over: Vec::new(), more_over: 0 };
         };
         Self {
@@ -179,7 +179,7 @@ impl FinishedJobView {
             started: humantime::format_rfc3339_seconds(started).to_string(),
             took_ms: summary.took_ms(started_ms),
             counts,
-            rest: None,
+            details: None,
             total: summary.total(),
             exit: summary.report.exit.as_ref().map(|exit| match exit {
                 Exit::Succeeded => "succeeded",
@@ -198,7 +198,7 @@ impl FinishedJobView {
     }
 
     pub(super) fn add_record(&mut self, record: Record) {
-        self.rest = Some(RestView {
+        self.details = Some(FinishedJobDetails {
             batches_total: 0,
             running: 0,
             batches: [],
@@ -214,7 +214,7 @@ impl Display for FinishedJobsView {
         if self.over.is_empty() {
             return Ok(());
         }
-        let earlier = self.over.len().saturating_sub(ROWS);
+        let earlier = self.over.len().saturating_sub(ROWS_MAX);
         let mut table = Table::new([
             "finished", "name", "owner", "started", "took", "tasks", "failed", "state",
         ]);
@@ -263,9 +263,9 @@ impl Display for FinishedJobView {
                 total - tasks
             )?;
         }
-        self.exit_text.iter().try_for_each(|text| writeln!(f, "\n{}", hanging(text)))?;
+        self.exit_text.iter().try_for_each(|text| writeln!(f, "\n{}", hanging_indent(text)))?;
         self.first_error.iter().try_for_each(|ErrorView { task, call, cause }| {
-            writeln!(f, "\nfirst error: {}: {}", printable(call), hanging(cause))?;
+            writeln!(f, "\nfirst error: {}: {}", printable(call), hanging_indent(cause))?;
             writeln!(
                 f,
                 "explain this failure: allhands explain {task}\nall errors: allhands job {job} \

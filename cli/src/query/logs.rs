@@ -42,7 +42,7 @@ impl LogsView {
         Self { job: job.0, now_us: notes.now.0, lines: lines.collect(), forgotten: notes.forgotten }
     }
 
-    pub(crate) fn of_history(run: Run) -> Self {
+    pub(crate) fn from_history(run: Run) -> Self {
         let lines: Vec<_> = run.lines().map(LineView::new).collect();
         let now_us = lines.last().map_or(0, |last| last.at_us);
         Self { job: run.summary.job.0, now_us, lines, forgotten: 0 }

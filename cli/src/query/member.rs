@@ -14,26 +14,26 @@ use tokio::time::{Instant, sleep};
 use super::view::DoneView;
 use super::with_operator;
 use crate::args::{Member, Query, SafeToStop};
-use crate::operator::{AskError, Operator};
-use crate::output::{self, say};
+use crate::operator::{AdminError, Operator};
+use crate::output::{self, notice};
 
 /// The polling interval.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The least time between progress messages.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A membership change fails after this time without progress. It is generous, because a large log is copied in one step.
-const STALLED: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from anyone yet.
 const RETRY_FOR: Duration = Duration::from_secs(2);
 
 /// A coordinator counts as absent if the leader has not heard it for this long, or if it lags by more than [`LACKS_MAX`]
 /// entries.
-const SILENT_MS: u64 = 1000;
+const SILENCE_MS_MAX: u64 = 1000;
 /// See [`SILENT_MS`].
-const LACKS_MAX: u64 = 1000;
+const LAG_ENTRIES_MAX: u64 = 1000;
 
 pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
     let (add, remove, query) = match command {
@@ -56,40 +56,40 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
         let (mut last, mut awaited, mut since) = (String::new(), false, Instant::now());
         let mut last_printed: Option<Instant> = None;
         loop {
-            let (now, awaits) = match operator.ask(&request).await? {
+            let (now, awaits) = match operator.request(&request).await? {
                 AdminResponse::Done(done) => return output::print(&DoneView { done }, query.json),
                 AdminResponse::Underway(now) => (now, false),
                 AdminResponse::Awaits(whom) => (whom, true),
-                _ => return Err(AskError::Unexpected.into()),
+                _ => return Err(AdminError::Unexpected.into()),
             };
             // The reason why a coordinator does not answer may vary; that is not progress.
             if awaits != awaited || !awaits && now != last {
                 since = Instant::now();
             }
-            let timeout = if awaits { query.patience } else { STALLED };
+            let timeout = if awaits { query.patience } else { STALL_TIMEOUT };
             ensure!(
                 since.elapsed() < timeout,
                 "{now}. The change of coordinators is not finished: repeat the command to \
                  continue"
             );
-            if now != last && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_EVERY) {
-                say(&now);
+            if now != last && last_printed.is_none_or(|at| at.elapsed() > PROGRESS_INTERVAL) {
+                notice(&now);
                 last_printed = Some(Instant::now());
             }
             (last, awaited) = (now, awaits);
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     })
 }
 
 /// `allhands safe-to-stop`.
 #[derive(Debug, Serialize)]
-struct SafeView {
+struct SafeToStopView {
     safe: bool,
     why: String,
 }
 
-impl Display for SafeView {
+impl Display for SafeToStopView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.why)
     }
@@ -98,18 +98,18 @@ impl Display for SafeView {
 pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
         let until = Instant::now() + RETRY_FOR;
-        let judged = loop {
+        let verdict = loop {
             let (status, members) = fetch_status_and_members(operator).await?;
-            match judge(&status, &members, names) {
-                Err(AskError::NotSafe { .. }) if Instant::now() < until => sleep(PAUSE).await,
-                judged => break judged,
+            match check_safe_to_stop(&status, &members, names) {
+                Err(AdminError::NotSafe { .. }) if Instant::now() < until => sleep(POLL_INTERVAL).await,
+                verdict => break verdict,
             }
         };
-        match judged {
-            Ok(why) => output::print(&SafeView { safe: true, why }, query.json),
+        match verdict {
+            Ok(why) => output::print(&SafeToStopView { safe: true, why }, query.json),
             Err(error) => {
-                if let (AskError::NotSafe { why }, true) = (&error, query.json) {
-                    output::print(&SafeView { safe: false, why: why.clone() }, true)?;
+                if let (AdminError::NotSafe { why }, true) = (&error, query.json) {
+                    output::print(&SafeToStopView { safe: false, why: why.clone() }, true)?;
                 }
                 Err(error.into())
             }
@@ -117,15 +117,15 @@ pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::
     })
 }
 
-async fn fetch_status_and_members(operator: &Operator) -> Result<(Status, Members), AskError> {
-    match (operator.ask(&AdminRequest::Status).await?, operator.ask(&AdminRequest::Members).await?) {
+async fn fetch_status_and_members(operator: &Operator) -> Result<(Status, Members), AdminError> {
+    match (operator.request(&AdminRequest::Status).await?, operator.request(&AdminRequest::Members).await?) {
         (AdminResponse::Status(status), AdminResponse::Members(members)) => Ok((status, members)),
-        _ => Err(AskError::Unexpected),
+        _ => Err(AdminError::Unexpected),
     }
 }
 
 /// Checks that the cluster keeps working without `names`, and describes what would be left.
-fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String, AskError> {
+fn check_safe_to_stop(status: &Status, members: &Members, names: &[String]) -> Result<String, AdminError> {
     let (mut coordinators, mut workers) = (BTreeSet::new(), BTreeSet::new());
     for name in names {
         let number = name.strip_prefix("coordinator-").and_then(|id| id.parse().ok());
@@ -140,23 +140,23 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
                     "no node is named {name}: `allhands status` lists the workers, and \
                      coordinators are named coordinator-1, …"
                 );
-                return Err(AskError::Unknown { what });
+                return Err(AdminError::NotFound { what });
             }
         }
     }
-    let is_there = |id: CoordinatorId| {
+    let is_available = |id: CoordinatorId| {
         let mut seen = status.coordinators.iter().filter(|one| one.coordinator == id);
         id == status.leader
             || seen.any(|one| {
-                one.heard_ms.is_some_and(|ms| ms < SILENT_MS)
-                    && one.behind.is_some_and(|entries| entries <= LACKS_MAX)
+                one.heard_ms.is_some_and(|ms| ms < SILENCE_MS_MAX)
+                    && one.behind.is_some_and(|entries| entries <= LAG_ENTRIES_MAX)
             })
     };
     let voters = members.all.iter().filter(|one| one.votes).map(|one| one.coordinator);
     let voters: Vec<CoordinatorId> = voters.collect();
-    let left = voters.iter().filter(|id| !coordinators.contains(id) && is_there(**id)).count();
+    let left = voters.iter().filter(|id| !coordinators.contains(id) && is_available(**id)).count();
     let all = voters.len();
-    let not_safe = |why: String| Err(AskError::NotSafe { why });
+    let not_safe = |why: String| Err(AdminError::NotSafe { why });
     if !coordinators.is_empty() && 2 * left <= all {
         let needed = all / 2 + 1;
         let advice = match voters.iter().filter(|id| !coordinators.contains(id)).count() >= needed {
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     /// Checks `names` in a cluster where coordinators 1 to `all` vote, and 1 leads and hears those in `heard`.
-    fn judged(all: u64, heard: &[u64], workers: &[&str], names: &str) -> Result<String, String> {
+    fn verdict(all: u64, heard: &[u64], workers: &[&str], names: &str) -> Result<String, String> {
         let coordinator = |id| CoordinatorView {
             coordinator: CoordinatorId(id),
             address: String::new(),
@@ -223,29 +223,29 @@ mod tests {
         };
         let members = Members { since: <_>::default(), all: (1..=all).map(member).collect() };
         let names: Vec<String> = names.split(' ').map(str::to_owned).collect();
-        judge(&status, &members, &names).map_err(|error| error.to_string())
+        check_safe_to_stop(&status, &members, &names).map_err(|error| error.to_string())
     }
 
     #[test]
     fn coordinator_is_safe_to_stop_only_if_a_majority_remains() {
-        assert!(judged(3, &[2, 3], &[], "coordinator-2").is_ok());
-        assert!(judged(3, &[2, 3], &[], "coordinator-1").is_ok(), "another one leads then");
-        assert!(judged(3, &[2], &[], "coordinator-3").is_ok(), "it is gone already");
-        let error = judged(3, &[2], &[], "coordinator-2").unwrap_err();
+        assert!(verdict(3, &[2, 3], &[], "coordinator-2").is_ok());
+        assert!(verdict(3, &[2, 3], &[], "coordinator-1").is_ok(), "another one leads then");
+        assert!(verdict(3, &[2], &[], "coordinator-3").is_ok(), "it is gone already");
+        let error = verdict(3, &[2], &[], "coordinator-2").unwrap_err();
         assert!(error.contains("1 of 3 coordinators would be left, and 2 are needed"), "{error}");
-        let error = judged(3, &[2, 3], &[], "coordinator-2 coordinator-3").unwrap_err();
+        let error = verdict(3, &[2, 3], &[], "coordinator-2 coordinator-3").unwrap_err();
         assert!(error.contains("stop fewer"), "{error}");
-        assert!(judged(2, &[2], &[], "coordinator-2").unwrap_err().contains("add coordinators"));
-        assert!(judged(5, &[2, 3, 4, 5], &[], "coordinator-2 coordinator-3").is_ok());
-        assert!(judged(1, &[], &[], "coordinator-1").is_err());
+        assert!(verdict(2, &[2], &[], "coordinator-2").unwrap_err().contains("add coordinators"));
+        assert!(verdict(5, &[2, 3, 4, 5], &[], "coordinator-2 coordinator-3").is_ok());
+        assert!(verdict(1, &[], &[], "coordinator-1").is_err());
     }
 
     #[test]
     fn worker_is_safe_to_stop_only_if_another_worker_remains() {
-        assert!(judged(1, &[], &["a", "b"], "a").is_ok());
-        assert!(judged(1, &[], &["a"], "a").unwrap_err().contains("no other worker"));
-        assert!(judged(3, &[2, 3], &["a", "b"], "a coordinator-3").is_ok());
-        assert!(judged(3, &[2], &["a", "b"], "a coordinator-2").is_err());
-        assert!(judged(1, &[], &["a"], "c").unwrap_err().contains("no node is named c"));
+        assert!(verdict(1, &[], &["a", "b"], "a").is_ok());
+        assert!(verdict(1, &[], &["a"], "a").unwrap_err().contains("no other worker"));
+        assert!(verdict(3, &[2, 3], &["a", "b"], "a coordinator-3").is_ok());
+        assert!(verdict(3, &[2], &["a", "b"], "a coordinator-2").is_err());
+        assert!(verdict(1, &[], &["a"], "c").unwrap_err().contains("no node is named c"));
     }
 }

@@ -20,13 +20,13 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(super) fn of_history(mut run: Run) -> Self {
+    pub(super) fn from_history(mut run: Run) -> Self {
         let ends = run.spans.iter().filter_map(|span| span.stretch.finished);
         run.end = ends.max().unwrap_or_default().0;
         Self { run, forgotten: 0, more_waiting: 0, is_from_history: true }
     }
 
-    pub(super) fn of_pages(job: JobId, pages: Vec<Page>) -> Self {
+    pub(super) fn from_pages(job: JobId, pages: Vec<Page>) -> Self {
         let forgotten = pages.first().map_or(0, |first| first.forgotten);
         let (now, more_waiting) =
             pages.last().map_or((0, 0), |last| (last.now.0, last.more_waiting));
@@ -46,7 +46,7 @@ impl Record {
 }
 
 /// Whether a span's tasks wait, for others or for a slot.
-pub(super) fn waits(span: &Span) -> bool {
+pub(super) fn is_waiting(span: &Span) -> bool {
     matches!(State::of(&span.stretch), State::Waiting | State::Queued)
 }
 
@@ -54,16 +54,16 @@ impl Serialize for Record {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { ref run, forgotten, more_waiting, .. } = *self;
         let (waiting, attempts): (Vec<_>, _) =
-            self.rows().into_iter().partition(|span| waits(span));
+            self.rows().into_iter().partition(|span| is_waiting(span));
         let [waiting, attempts] = [waiting, attempts]
             .map(|spans| spans.into_iter().map(|span| Row::new(run, span)).collect());
         let (job, now_us) = (run.summary.job.0, run.end);
-        Json { job, now_us, forgotten, attempts, waiting, more_waiting }.serialize(serializer)
+        RecordJson { job, now_us, forgotten, attempts, waiting, more_waiting }.serialize(serializer)
     }
 }
 
 #[derive(Serialize)]
-struct Json<'a> {
+struct RecordJson<'a> {
     job: u64,
     now_us: u64,
     forgotten: u64,
@@ -87,7 +87,7 @@ struct Row<'a> {
     ready_us: Option<Moment>,
     assigned_us: Option<Moment>,
     started_us: Option<Moment>,
-    blocked: Vec<Blocked>,
+    blocked: Vec<BlockedInterval>,
     finished_us: Option<Moment>,
     committed_us: Option<Moment>,
     failed: u32,
@@ -98,7 +98,7 @@ struct Row<'a> {
 }
 
 #[derive(Serialize)]
-struct Blocked {
+struct BlockedInterval {
     on: Vec<String>,
     more: u32,
     since_us: Moment,
@@ -116,7 +116,7 @@ impl<'a> Row<'a> {
     fn new(run: &'a Run, span: &Span) -> Self {
         let stretch @ &Stretch { batch, range, attempt, failed, rounds, run_us, .. } =
             &span.stretch;
-        let blocked = stretch.pauses.iter().map(|pause| Blocked {
+        let blocked = stretch.pauses.iter().map(|pause| BlockedInterval {
             on: pause.on.iter().map(ToString::to_string).collect(),
             more: pause.more,
             since_us: pause.since,

@@ -11,15 +11,15 @@ use allhands_history::formatting::{duration, short};
 use serde::Serialize;
 
 use super::source::Source;
-use super::with_user;
+use super::with_source;
 use crate::args::QueryStack;
-use crate::output::{self, Table, hanging, printable};
+use crate::output::{self, Table, hanging_indent, printable};
 
 /// Rows that `allhands job` prints.
-const ROWS: usize = 20;
+const ROWS_MAX: usize = 20;
 
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct RunningNow {
+pub(crate) struct RunningTasksView {
     /// The oldest first.
     running_now: Vec<TaskView>,
     /// Whether younger ones may be missing.
@@ -40,10 +40,10 @@ struct TaskView {
     stack: Option<String>,
 }
 
-impl RunningNow {
+impl RunningTasksView {
     /// Empty if the leader does not say.
-    pub(super) async fn of(source: &Source<'_>, job: JobId) -> Self {
-        match source.ask(&AdminRequest::Tasks { job, take_stacks: false }).await {
+    pub(super) async fn fetch(source: &Source<'_>, job: JobId) -> Self {
+        match source.request(&AdminRequest::Tasks { job, take_stacks: false }).await {
             Ok(AdminResponse::Tasks(running)) => Self::new(running),
             _ => Self::default(),
         }
@@ -78,47 +78,47 @@ impl TaskView {
     }
 }
 
-impl Display for RunningNow {
+impl Display for RunningTasksView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.running_now.is_empty() {
             return Ok(());
         }
         let mut table =
             Table::new(["running now", "call", "worker", "age", "processor", "memory", ""]);
-        self.running_now.iter().take(ROWS).for_each(|task| table.row(task.cells()));
+        self.running_now.iter().take(ROWS_MAX).for_each(|task| table.row(task.cells()));
         write!(f, "\n{table}")?;
-        if self.running_now.len() > ROWS {
+        if self.running_now.len() > ROWS_MAX {
             writeln!(f, "more tasks are running; only the oldest are shown")?;
         }
         Ok(())
     }
 }
 
-struct Stacks<'a>(&'a RunningNow);
+struct Stacks<'a>(&'a RunningTasksView);
 
 impl Display for Stacks<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for task in &self.0.running_now {
             let (head, stack) =
                 (task.cells().join("  "), task.stack.as_deref().unwrap_or(NO_STACK));
-            writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging(stack))?;
+            writeln!(f, "{}\n    {}\n", printable(head.trim_end()), hanging_indent(stack))?;
         }
         match self.0 {
-            RunningNow { running_now_is_cut: true, .. } => {
+            RunningTasksView { running_now_is_cut: true, .. } => {
                 writeln!(f, "more tasks are running; only the oldest are shown")
             }
-            RunningNow { running_now, .. } if running_now.is_empty() => {
+            RunningTasksView { running_now, .. } if running_now.is_empty() => {
                 writeln!(f, "no task is running")
             }
-            RunningNow { .. } => Ok(()),
+            RunningTasksView { .. } => Ok(()),
         }
     }
 }
 
 pub(crate) fn stack(QueryStack { job, query }: &QueryStack) -> anyhow::Result<()> {
-    with_user(query, async |source| {
-        let ask = |request| async move { source.ask(&request).await };
-        let view = RunningNow::new(with_stacks(*job, ask).await?);
+    with_source(query, async |source| {
+        let ask = |request| async move { source.request(&request).await };
+        let view = RunningTasksView::new(with_stacks(*job, ask).await?);
         output::print_as(&view, &Stacks(&view), query.json)
     })
 }

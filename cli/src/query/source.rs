@@ -5,29 +5,29 @@ use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_history::programs::Programs;
 use anyhow::{Context as _, ensure};
 
-use crate::operator::{AskError, Operator};
+use crate::operator::{AdminError, Operator};
 
 #[derive(Debug)]
 pub(super) enum Source<'a> {
     Cluster(&'a Operator),
-    Programs(Programs),
+    LocalHistory(Programs),
 }
 
 impl Source<'_> {
     /// Sends a request to the source. A refusal or an unknown subject becomes an error.
-    pub(super) async fn ask(&self, request: &AdminRequest) -> Result<AdminResponse, AskError> {
+    pub(super) async fn request(&self, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
         match self {
-            Self::Cluster(operator) => operator.ask(request).await,
-            Self::Programs(programs) => match programs.ask(request.clone()).await {
-                AdminResponse::Unknown(what) => Err(AskError::Unknown { what }),
-                AdminResponse::Refused(why) => Err(AskError::Refused { why }),
+            Self::Cluster(operator) => operator.request(request).await,
+            Self::LocalHistory(programs) => match programs.ask(request.clone()).await {
+                AdminResponse::Unknown(what) => Err(AdminError::NotFound { what }),
+                AdminResponse::Refused(why) => Err(AdminError::Refused { why }),
                 response => Ok(response),
             },
         }
     }
 }
 
-pub(super) fn programs() -> anyhow::Result<Programs> {
+pub(super) fn open_local_history() -> anyhow::Result<Programs> {
     let directory = history_directory();
     ensure!(
         directory.is_dir(),

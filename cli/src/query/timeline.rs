@@ -8,7 +8,7 @@ use allhands_history::phase::{Bar, Phase, bars};
 use allhands_history::formatting::duration;
 use allhands_history::{Run, State};
 
-use super::record::{Record, waits};
+use super::record::{Record, is_waiting};
 use crate::output::printable;
 
 /// The least width of a bar, however narrow the terminal.
@@ -20,10 +20,10 @@ const FUNCTION_COLUMNS_MAX: usize = 28;
 /// Digits of a batch's id that are shown. The other commands accept them.
 const BATCH_DIGITS: usize = 2 * size_of::<BatchPrefix>();
 
-const WAITS: char = '·';
-const QUEUED: char = '░';
-const RUNS: char = '█';
-const BLOCKED: char = '▒';
+const WAITING_GLYPH: char = '·';
+const QUEUED_GLYPH: char = '░';
+const RUNNING_GLYPH: char = '█';
+const BLOCKED_GLYPH: char = '▒';
 
 /// The last `rows` rows of a record, in lines of at most `columns` if that leaves room for a bar.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl Display for Timeline<'_> {
         let (job, all) = (run.summary.job, self.record.rows());
         writeln!(
             f,
-            "job {job}  {WAITS} not ready to start  {QUEUED} queued  {RUNS} runs  {BLOCKED} paused for another task"
+            "job {job}  {WAITING_GLYPH} not ready to start  {QUEUED_GLYPH} queued  {RUNNING_GLYPH} runs  {BLOCKED_GLYPH} paused for another task"
         )?;
         if all.is_empty() {
             return writeln!(f, "no task attempts are recorded");
@@ -66,7 +66,7 @@ impl Display for Timeline<'_> {
         }
         let earlier = *forgotten + hidden as u64;
         if earlier > 0 {
-            let attempts = all.iter().filter(|row| !waits(row)).count();
+            let attempts = all.iter().filter(|row| !is_waiting(row)).count();
             writeln!(
                 f,
                 "{earlier} earlier rows are not shown; the job's record has {attempts} task \
@@ -121,18 +121,18 @@ impl Scale {
         let mut fill = |from: usize, to: usize, sign| bar[from.min(to)..to].fill(sign);
         for Bar { phase, during, .. } in bars(run, span) {
             let sign = match phase {
-                Phase::Waits | Phase::Delayed => WAITS,
-                Phase::Queued(_) | Phase::Assigned => QUEUED,
-                _ => RUNS,
+                Phase::Waits | Phase::Delayed => WAITING_GLYPH,
+                Phase::Queued(_) | Phase::Assigned => QUEUED_GLYPH,
+                _ => RUNNING_GLYPH,
             };
             fill(self.column(during.start, false), self.column(during.end, true), sign);
             // Rounded inwards, so that short runs between two pauses stay visible.
             if phase == Phase::Blocked {
-                fill(self.column(during.start, true), self.column(during.end, false), BLOCKED);
+                fill(self.column(during.start, true), self.column(during.end, false), BLOCKED_GLYPH);
             }
         }
-        if let Some(started) = span.stretch.started.filter(|_| !bar.contains(&RUNS)) {
-            bar[self.column(started.0, false).min(self.columns - 1)] = RUNS;
+        if let Some(started) = span.stretch.started.filter(|_| !bar.contains(&RUNNING_GLYPH)) {
+            bar[self.column(started.0, false).min(self.columns - 1)] = RUNNING_GLYPH;
         }
         bar.into_iter().collect()
     }
@@ -204,7 +204,7 @@ pub(super) mod tests {
             forgotten: 5,
             next: None,
         };
-        Record::of_pages(page.job, vec![page])
+        Record::from_pages(page.job, vec![page])
     }
 
     #[test]
@@ -238,7 +238,7 @@ pub(super) mod tests {
         spans.truncate(2);
         spans.reverse();
         let details = Details { clock_ms: 5000, functions, spans, ..Details::default() };
-        let record = Record::of_history(Run::in_cluster_time(JobId(3), vec![details]));
+        let record = Record::from_history(Run::in_cluster_time(JobId(3), vec![details]));
         let json = serde_json::to_value(record).unwrap();
         let first = &json["attempts"][0];
         assert_eq!((&first["function"], &first["started_us"]), (&"survey".into(), &2000.into()));

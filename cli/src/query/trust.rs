@@ -12,20 +12,20 @@ use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView, Admi
 use anyhow::Context;
 use serde::Serialize;
 
-use super::view::{DoneView, ago};
+use super::view::{DoneView, rough_duration};
 use super::with_operator;
 use crate::args::{CreateToken, Identity, JoinScript, RevokeIdentity, RevokeToken, Token};
 use crate::join;
-use crate::operator::{AskError, Operator};
-use crate::output::{self, Table, say};
+use crate::operator::{AdminError, Operator};
+use crate::output::{self, Table, notice};
 
 pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
     match command {
         Token::Create(create) => self::create(create),
         Token::Ls(query) => {
-            with_operator(query, async |operator| match operator.ask(&AdminRequest::Tokens).await? {
+            with_operator(query, async |operator| match operator.request(&AdminRequest::Tokens).await? {
                 AdminResponse::Tokens(tokens) => output::print(&TokensView::new(&tokens), query.json),
-                _ => Err(AskError::Unexpected.into()),
+                _ => Err(AdminError::Unexpected.into()),
             })
         }
         Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
@@ -38,9 +38,9 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
 pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
     match command {
         Identity::Ls(query) => with_operator(query, async |operator| {
-            match operator.ask(&AdminRequest::Identities).await? {
+            match operator.request(&AdminRequest::Identities).await? {
                 AdminResponse::Identities(all) => output::print(&IdentitiesView::new(all), query.json),
-                _ => Err(AskError::Unexpected.into()),
+                _ => Err(AdminError::Unexpected.into()),
             }
         }),
         Identity::Revoke(RevokeIdentity { name, query }) => {
@@ -53,14 +53,14 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn change_trust(operator: &Operator, change: Change) -> anyhow::Result<String> {
-    match operator.ask(&AdminRequest::Trust(change)).await? {
+    match operator.request(&AdminRequest::Trust(change)).await? {
         AdminResponse::Done(done) => Ok(done),
-        _ => Err(AskError::Unexpected.into()),
+        _ => Err(AdminError::Unexpected.into()),
     }
 }
 
 /// The time `ttl` from now.
-pub(crate) fn until(ttl: Duration) -> UnixSeconds {
+pub(crate) fn expiry_after(ttl: Duration) -> UnixSeconds {
     UnixSeconds(now().0.saturating_add(ttl.as_secs()))
 }
 
@@ -69,20 +69,20 @@ pub(crate) async fn add_token(
     operator: &Operator,
     token: TokenRecord,
 ) -> anyhow::Result<JoinToken> {
-    let drawn = JoinToken::draw(operator.identity());
-    let drawn = drawn.context("cannot get random bytes from the system")?;
-    change_trust(operator, Change::AddToken { id: drawn.id(), token, at: now() }).await?;
-    Ok(drawn)
+    let secret = JoinToken::draw(operator.identity());
+    let secret = secret.context("cannot get random bytes from the system")?;
+    change_trust(operator, Change::AddToken { id: secret.id(), token, at: now() }).await?;
+    Ok(secret)
 }
 
 pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     let JoinScript { uses, ttl, archive, spot, query } = command;
     with_operator(query, async |operator| {
-        let (role, until, days) = (Role::Worker, until(*ttl), IDENTITY_DAYS);
+        let (role, until, days) = (Role::Worker, expiry_after(*ttl), IDENTITY_DAYS);
         let token =
             add_token(operator, TokenRecord { role, name: None, uses: *uses, until, days }).await?;
         let text =
-            join::script(&operator.places(), &token, archive.as_deref(), *spot, toml::Table::new());
+            join::script(&operator.addresses(), &token, archive.as_deref(), *spot, toml::Table::new());
         output::print(&Script { id: token.id().to_string(), text }, query.json)
     })
 }
@@ -106,13 +106,13 @@ fn create(create: &CreateToken) -> anyhow::Result<()> {
     let CreateToken { role, name, ttl, uses, days, query } = create;
     with_operator(query, async |operator| {
         let (role, name, uses, days) = (*role, name.clone(), *uses, *days);
-        let token = TokenRecord { role, name, uses, until: until(*ttl), days };
-        let drawn = add_token(operator, token.clone()).await?;
-        let line = join::line(role, &operator.places(), &drawn);
-        let token = TokenView::new(drawn.id(), &token);
-        let made = NewToken { token, secret: drawn.to_string(), line };
+        let token = TokenRecord { role, name, uses, until: expiry_after(*ttl), days };
+        let secret = add_token(operator, token.clone()).await?;
+        let line = join::command_line(role, &operator.addresses(), &secret);
+        let token = TokenView::new(secret.id(), &token);
+        let made = NewToken { token, secret: secret.to_string(), line };
         if !query.json {
-            say(format_args!("On the other machine, within {}:", ago(1000 * ttl.as_secs())));
+            notice(format_args!("On the other machine, within {}:", rough_duration(1000 * ttl.as_secs())));
         }
         output::print(&made, query.json)
     })
@@ -128,11 +128,11 @@ pub(crate) fn now() -> UnixSeconds {
 }
 
 /// Formats the time that is left until `until`.
-fn left(until: UnixSeconds) -> String {
+fn format_time_left(until: UnixSeconds) -> String {
     match until.0.checked_sub(now().0) {
         None | Some(0) => "expired".into(),
         Some(left) if left > 2 * DAY.as_secs() => format!("{} days", left / DAY.as_secs()),
-        Some(left) => ago(1000 * left),
+        Some(left) => rough_duration(1000 * left),
     }
 }
 
@@ -191,7 +191,7 @@ impl Display for TokensView {
         }
         let mut table = Table::new(["token", "role", "name", "uses left", "valid for"]);
         for one in &self.tokens {
-            let valid = left(UnixSeconds(one.until));
+            let valid = format_time_left(UnixSeconds(one.until));
             let name = one.name.clone().unwrap_or_default();
             table.row([one.id.clone(), one.role.into(), name, one.uses.to_string(), valid]);
         }
@@ -201,12 +201,12 @@ impl Display for TokensView {
 
 #[derive(Debug, Serialize)]
 struct IdentitiesView {
-    identities: Vec<Row>,
+    identities: Vec<IdentityRow>,
     more: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Row {
+struct IdentityRow {
     name: String,
     role: Option<&'static str>,
     connected: bool,
@@ -219,7 +219,7 @@ struct Row {
 
 impl IdentitiesView {
     fn new(Identities { identities, more }: Identities) -> Self {
-        let row = |one: IdentityView| Row {
+        let row = |one: IdentityView| IdentityRow {
             name: one.name,
             role: one.role.map(|role| role.as_str()),
             connected: one.is_connected,
@@ -241,7 +241,7 @@ impl Display for IdentitiesView {
                 (false, true) => "connected",
                 (false, false) => "absent",
             };
-            let valid = one.until.map(|until| left(UnixSeconds(until))).unwrap_or_default();
+            let valid = one.until.map(|until| format_time_left(UnixSeconds(until))).unwrap_or_default();
             table.row([one.name.clone(), one.role.unwrap_or("").into(), state.into(), valid]);
         }
         write!(f, "{table}")?;

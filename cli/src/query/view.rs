@@ -11,8 +11,8 @@ use serde::Serialize;
 use super::history::FinishedJobsView;
 use super::progress::Progress;
 use super::record::Record;
-use super::running::RunningNow;
-use crate::output::{Table, hanging, printable};
+use super::running::RunningTasksView;
+use crate::output::{Table, hanging_indent, printable};
 
 /// `allhands status`.
 #[derive(Debug, Serialize)]
@@ -142,22 +142,22 @@ impl WorkerView {
             relocates_because,
             lost_ms: worker.lost.as_ref().map(|lost| lost.ago_ms),
             why: worker.lost.map(|lost| match lost.silent {
-                true => Self::SILENT,
+                true => Self::UNRESPONSIVE_REASON,
                 false => "its connection has ended",
             }),
         }
     }
 
     /// The JSON value of `why` for a worker that stopped responding.
-    const SILENT: &'static str = "connected, and nothing was heard of it";
+    const UNRESPONSIVE_REASON: &'static str = "connected, and nothing was heard of it";
 
     /// The worker's resources, or when and why it was lost.
-    fn has(&self) -> String {
+    fn details(&self) -> String {
         if let (Some(lost), Some(why)) = (self.lost_ms, self.why) {
-            let why = if why == Self::SILENT { "stopped responding" } else { why };
-            return format!("{} ago: {why}", ago(lost));
+            let why = if why == Self::UNRESPONSIVE_REASON { "stopped responding" } else { why };
+            return format!("{} ago: {why}", rough_duration(lost));
         }
-        let memory = (self.memory_bytes > 0).then(|| memory(self.memory_bytes));
+        let memory = (self.memory_bytes > 0).then(|| format_memory(self.memory_bytes));
         let custom = self.resources.iter().map(|(name, count)| format!("{name}={count}"));
         let paths = self.paths.map(|paths| format!("paths={paths}"));
         memory.into_iter().chain(custom).chain(paths).collect::<Vec<_>>().join(" ")
@@ -165,7 +165,7 @@ impl WorkerView {
 }
 
 /// Formats a duration, roughly.
-pub(super) fn ago(ms: u64) -> String {
+pub(super) fn rough_duration(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms} ms"),
         seconds @ 1..120 => format!("{seconds} s"),
@@ -175,7 +175,7 @@ pub(super) fn ago(ms: u64) -> String {
 }
 
 /// Formats memory as `--resource` takes it, rounded down.
-fn memory(bytes: u64) -> String {
+fn format_memory(bytes: u64) -> String {
     match bytes {
         0..0x4000_0000 => format!("memory={}MiB", bytes >> 20),
         _ => format!("memory={}GiB", bytes >> 30),
@@ -190,7 +190,7 @@ impl Display for StatusView {
         writeln!(f, "jobs {jobs}  tasks pending {pending}  assigned {running}\n")?;
         let mut table = Table::new(["coordinator", "address", "state", "last seen", "lag"]);
         for one in &self.coordinators {
-            let heard = one.heard_ms.map_or_else(String::new, |ms| format!("{} ago", ago(ms)));
+            let heard = one.heard_ms.map_or_else(String::new, |ms| format!("{} ago", rough_duration(ms)));
             let behind = one.behind.map_or_else(String::new, |entries| match entries {
                 0 => "0".into(),
                 1 => "1 entry".into(),
@@ -208,7 +208,7 @@ impl Display for StatusView {
                 one.state.into(),
                 slots,
                 tasks,
-                one.has(),
+                one.details(),
             ]);
         }
         write!(f, "{table}")?;
@@ -239,7 +239,7 @@ pub(crate) struct JobsView {
     /// Earlier jobs that are not listed.
     more_jobs: u64,
     #[serde(flatten)]
-    over: FinishedJobsView,
+    finished: FinishedJobsView,
 }
 
 #[derive(Debug, Serialize)]
@@ -254,7 +254,7 @@ struct JobSummaryView {
     /// As in [`StatusView`].
     running: u64,
     #[serde(flatten)]
-    whole: Option<Progress>,
+    overall: Option<Progress>,
 }
 
 /// `allhands job`.
@@ -268,7 +268,7 @@ pub(crate) struct JobView {
     /// Running tasks that report progress.
     progress: Vec<ProgressView>,
     #[serde(flatten)]
-    pub(super) running: RunningNow,
+    pub(super) running: RunningTasksView,
     /// The job's whole record; only with `--json`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) record: Option<Record>,
@@ -299,13 +299,13 @@ impl JobsView {
     pub(crate) fn new(
         admin::Jobs { jobs, more }: admin::Jobs,
         mut running: BTreeMap<JobId, Progress>,
-        over: FinishedJobsView,
+        finished: FinishedJobsView,
     ) -> Self {
         let view = |job: admin::JobSummary| JobSummaryView {
-            whole: running.remove(&job.job),
+            overall: running.remove(&job.job),
             ..JobSummaryView::new(job)
         };
-        Self { jobs: jobs.into_iter().map(view).collect(), more_jobs: more, over }
+        Self { jobs: jobs.into_iter().map(view).collect(), more_jobs: more, finished }
     }
 }
 
@@ -320,7 +320,7 @@ impl JobSummaryView {
             ended: job.ended,
             failed: job.failed,
             running: job.running,
-            whole: None,
+            overall: None,
         }
     }
 }
@@ -341,13 +341,13 @@ impl JobView {
             batches: batches.into_iter().map(BatchView::new).collect(),
             more_batches: more,
             progress: progress.collect(),
-            running: RunningNow::default(),
+            running: RunningTasksView::default(),
             record: None,
         }
     }
 
-    pub(crate) const fn set_progress(&mut self, whole: Option<Progress>) {
-        self.summary.whole = whole;
+    pub(crate) const fn set_progress(&mut self, overall: Option<Progress>) {
+        self.summary.overall = overall;
     }
 }
 
@@ -388,8 +388,8 @@ impl Display for JobsView {
                 job.ended.to_string(),
                 job.failed.to_string(),
                 job.running.to_string(),
-                job.whole.as_ref().map(|whole| whole.state).unwrap_or_default().into(),
-                job.whole.as_ref().map(ToString::to_string).unwrap_or_default(),
+                job.overall.as_ref().map(|overall| overall.state).unwrap_or_default().into(),
+                job.overall.as_ref().map(ToString::to_string).unwrap_or_default(),
             ]);
         }
         write!(f, "{table}")?;
@@ -397,15 +397,15 @@ impl Display for JobsView {
             let jobs = if self.more_jobs == 1 { "job" } else { "jobs" };
             writeln!(f, "\nand {} earlier {jobs}", self.more_jobs)?;
         }
-        self.over.fmt(f)
+        self.finished.fmt(f)
     }
 }
 
 impl Display for JobView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let JobSummaryView { job, name, owner, whole, .. } = &self.summary;
+        let JobSummaryView { job, name, owner, overall, .. } = &self.summary;
         write!(f, "job {job}  {}  of {owner}", printable(name))?;
-        whole.iter().try_for_each(|whole| write!(f, "  {}  {whole}", whole.state))?;
+        overall.iter().try_for_each(|overall| write!(f, "  {}  {overall}", overall.state))?;
         writeln!(f, "\n")?;
         let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "assigned"];
         let mut table = Table::new(heading);
@@ -465,7 +465,7 @@ impl ExplanationView {
 
 impl Display for ExplanationView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.explanation.iter().try_for_each(|line| writeln!(f, "{}", hanging(line)))
+        self.explanation.iter().try_for_each(|line| writeln!(f, "{}", hanging_indent(line)))
     }
 }
 

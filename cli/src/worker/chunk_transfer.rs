@@ -22,13 +22,13 @@ use rustix::fs::statvfs;
 use tokio::time::sleep;
 
 use crate::args::Worker;
-use crate::directory::{self, PRIVATE};
+use crate::directory::{self, PRIVATE_MODE};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_cli::worker::bulk";
 
 /// How often to retry finding a route to the coordinators.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Must be called inside a tokio runtime. `local_ip` comes from [`local_ip_towards`].
 pub(super) fn open(
@@ -40,12 +40,12 @@ pub(super) fn open(
     let listen = command.data_listen.unwrap_or_else(|| SocketAddr::new(local_ip, 0));
     let endpoint = Endpoint::bind_bulk(identity.clone(), listen)?;
     let bound = endpoint.local_address()?;
-    let addresses = announced(&command.data_addresses, bound, local_ip)?;
+    let addresses = announced_addresses(&command.data_addresses, bound, local_ip)?;
     let dir = command.dir.join("blobs");
-    directory::make(&dir, PRIVATE)?;
+    directory::create(&dir, PRIVATE_MODE)?;
     let quota_bytes = match command.store_bytes {
         Some(bytes) => bytes,
-        None => half_of_what_is_free(&dir)?,
+        None => default_quota(&dir)?,
     };
     let store = Store::open(&dir, identity.own().cluster, quota_bytes)
         .context("cannot use the worker's data store")?;
@@ -74,7 +74,7 @@ pub(super) async fn local_ip_towards(coordinators: &[Place], listen: Option<Sock
         if complaint.is_due(&cause, Instant::now()) {
             tracing::warn!(target: LOG_TARGET, cause, "waiting for a route to the coordinators");
         }
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -94,7 +94,7 @@ fn source_ip(mut addresses: Vec<SocketAddr>, listen: Option<SocketAddr>) -> Opti
 }
 
 /// The addresses that other nodes are told to dial.
-fn announced(
+fn announced_addresses(
     given: &[String],
     bound: SocketAddr,
     local_ip: IpAddr,
@@ -120,19 +120,19 @@ fn announced(
 }
 
 /// Half of the free disk space, counting the store's own as free, so that the quota does not shrink with each restart.
-fn half_of_what_is_free(dir: &Path) -> anyhow::Result<u64> {
+fn default_quota(dir: &Path) -> anyhow::Result<u64> {
     let unknown = || format!("cannot determine the free space in {}", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;
-    let taken = taken(dir).with_context(unknown)?;
-    Ok((disk.f_bavail.saturating_mul(disk.f_frsize)).saturating_add(taken) / 2)
+    let used = disk_usage(dir).with_context(unknown)?;
+    Ok((disk.f_bavail.saturating_mul(disk.f_frsize)).saturating_add(used) / 2)
 }
 
-fn taken(dir: &Path) -> std::io::Result<u64> {
+fn disk_usage(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         bytes += match entry.file_type()?.is_dir() {
-            true => taken(&entry.path())?,
+            true => disk_usage(&entry.path())?,
             false => entry.metadata()?.blocks() * 512,
         };
     }
@@ -163,15 +163,15 @@ mod tests {
     fn worker_advertises_concrete_addresses_instead_of_a_wildcard() {
         let local_ip = IpAddr::from([10, 0, 0, 7]);
         let bound = |text: &str| text.parse().unwrap();
-        let one = announced(&[], bound("10.0.0.5:71"), local_ip).unwrap();
+        let one = announced_addresses(&[], bound("10.0.0.5:71"), local_ip).unwrap();
         assert_eq!(one, [bound("10.0.0.5:71")]);
-        let one = announced(&[], bound("0.0.0.0:71"), local_ip).unwrap();
+        let one = announced_addresses(&[], bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(one, [bound("10.0.0.7:71")]);
         let given = ["10.0.0.8:72".to_owned(), "127.0.0.1:73".to_owned()];
-        let two = announced(&given, bound("0.0.0.0:71"), local_ip).unwrap();
+        let two = announced_addresses(&given, bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(two, [bound("10.0.0.8:72"), bound("127.0.0.1:73")]);
         let many: Vec<String> = (1..=9).map(|port| format!("127.0.0.1:{port}")).collect();
-        let error = announced(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
+        let error = announced_addresses(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
         assert!(error.contains("resolves to 9 addresses"), "{error}");
     }
 
@@ -185,7 +185,7 @@ mod tests {
         file.sync_all().unwrap();
         let bytes = file.metadata().unwrap().blocks() * 512;
         assert!(bytes > 0);
-        assert_eq!(taken(dir.path()).unwrap(), bytes);
-        assert!(half_of_what_is_free(dir.path()).unwrap() >= bytes / 2);
+        assert_eq!(disk_usage(dir.path()).unwrap(), bytes);
+        assert!(default_quota(dir.path()).unwrap() >= bytes / 2);
     }
 }

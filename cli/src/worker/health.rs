@@ -15,13 +15,13 @@ use crate::systemd::worker_status;
 /// Starts serving. `ask` leads to the worker's loop.
 pub(super) async fn start(
     address: SocketAddr,
-    ask: mpsc::Sender<oneshot::Sender<WorkerStatus>>,
+    status_requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>,
 ) -> anyhow::Result<()> {
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("--http: cannot listen on {address}"))?;
     let healthz = move || async move {
-        match worker_status(&ask).await.filter(|status| status.has_joined) {
+        match worker_status(&status_requests).await.filter(|status| status.has_joined) {
             Some(status) => (StatusCode::OK, format!("{status}\n")),
             None => {
                 (StatusCode::SERVICE_UNAVAILABLE, "the worker has not joined its cluster\n".into())

@@ -31,14 +31,14 @@ pub(super) fn check_ids(
 ) -> anyhow::Result<()> {
     let is_other = *users.end() != rustix::process::geteuid().as_raw();
     for (wanted, mapped) in [users, groups].iter().zip(proc::mapped_ids().into_iter().flatten()) {
-        let Some(lack) = lack(wanted, &mapped) else { continue };
+        let Some(unmapped) = unmapped_ids(wanted, &mapped) else { continue };
         let has: Vec<_> =
             mapped.iter().map(|ids| format!("{}-{}", ids.start, ids.end - 1)).collect();
         let cause = format!(
             "the worker's user namespace, as of a rootless container, has only the ids {}; choose among those",
             has.join(", ")
         );
-        ensure!(lack == Lack::Some, "cannot use {flag}: {cause}");
+        ensure!(unmapped == UnmappedIds::Some, "cannot use {flag}: {cause}");
         tracing::warn!(target: LOG_TARGET, "with this {flag}, the tasks of some identities will fail: {cause}");
         break;
     }
@@ -54,17 +54,17 @@ pub(super) fn check_ids(
 }
 
 #[derive(Debug, PartialEq)]
-enum Lack {
+enum UnmappedIds {
     Some,
     All,
 }
 
 /// Which of the `wanted` ids are not `mapped`. The kernel lets no two of those ranges overlap.
-fn lack(wanted: &RangeInclusive<u32>, mapped: &[Range<u64>]) -> Option<Lack> {
+fn unmapped_ids(wanted: &RangeInclusive<u32>, mapped: &[Range<u64>]) -> Option<UnmappedIds> {
     let (start, end) = (u64::from(*wanted.start()), u64::from(*wanted.end()) + 1);
     match mapped.iter().map(|ids| ids.end.min(end).saturating_sub(ids.start.max(start))).sum() {
-        0u64 => Some(Lack::All),
-        count => (count < end - start).then_some(Lack::Some),
+        0u64 => Some(UnmappedIds::All),
+        count => (count < end - start).then_some(UnmappedIds::Some),
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn range_of_ids_may_span_several_mappings() {
         let lacks = [0..=65_536, 60_000..=65_537, 65_537..=79_999]
-            .map(|ids| lack(&ids, &[0..1, 1..65_537]));
-        assert_eq!(lacks, [None, Some(Lack::Some), Some(Lack::All)]);
+            .map(|ids| unmapped_ids(&ids, &[0..1, 1..65_537]));
+        assert_eq!(lacks, [None, Some(UnmappedIds::Some), Some(UnmappedIds::All)]);
     }
 }

@@ -21,16 +21,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::{Dev, DurabilityName};
 use crate::directory;
-use crate::init::{Issuer, coordinator_name, is_vacant, names, worker_name, write_addresses};
+use crate::init::{Issuer, coordinator_name, is_missing_or_empty, initial_identities, worker_name, write_addresses};
 use crate::launch::supervisor::{Daemon, Role, Supervisor};
 use crate::ports::{self, Claim};
 
-const COORDINATORS: u32 = 3;
-const WORKERS: u32 = 2;
+const DEFAULT_COORDINATORS: u32 = 3;
+const DEFAULT_WORKERS: u32 = 2;
 
 /// The content of `dev.json`.
 #[derive(Debug, Serialize, Deserialize)]
-struct Saved {
+struct SavedCluster {
     coordinators: Vec<SocketAddr>,
     workers: u32,
 }
@@ -39,7 +39,7 @@ struct Saved {
 #[derive(Debug)]
 pub(crate) struct DevDir {
     dir: PathBuf,
-    saved: Saved,
+    saved: SavedCluster,
     slots: u32,
     apart: bool,
     relocate: bool,
@@ -49,7 +49,7 @@ pub(crate) struct DevDir {
     /// Whether their metrics were asked for.
     metrics: bool,
     _lock: File,
-    _claims: Vec<Claim>,
+    _port_claims: Vec<Claim>,
 }
 
 impl DevDir {
@@ -58,32 +58,32 @@ impl DevDir {
         let file = command.dir.join("dev.json");
         let is_new = !file.exists();
         ensure!(
-            !is_new || is_vacant(&command.dir)?,
+            !is_new || is_missing_or_empty(&command.dir)?,
             "{} is not empty and has no cluster created by `allhands dev`: give a new directory",
             command.dir.display()
         );
-        directory::make(&command.dir, directory::PRIVATE)?;
+        directory::create(&command.dir, directory::PRIVATE_MODE)?;
         let dir = command
             .dir
             .canonicalize()
             .context("cannot resolve the path of the cluster's directory")?;
         let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
         let (mut saved, claims) = if is_new {
-            let ports = ports::free(
+            let ports = ports::find_free(
                 Ipv4Addr::LOCALHOST.into(),
-                command.coordinators.unwrap_or(COORDINATORS),
+                command.coordinators.unwrap_or(DEFAULT_COORDINATORS),
             )?;
             let (coordinators, claims) = ports.into_iter().unzip();
             Issuer::create(&dir, IDENTITY_DAYS)?;
-            (Saved { coordinators, workers: WORKERS }, claims)
+            (SavedCluster { coordinators, workers: DEFAULT_WORKERS }, claims)
         } else {
             let text =
                 fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-            let saved: Saved = serde_json::from_slice(&text)
+            let saved: SavedCluster = serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", file.display()))?;
             // If a port is taken, its coordinator reports that.
             let ports = saved.coordinators.iter().map(SocketAddr::port);
-            let claims = ports.filter_map(Claim::on).collect();
+            let claims = ports.filter_map(Claim::acquire).collect();
             (saved, claims)
         };
         let coordinators = u32::try_from(saved.coordinators.len())?;
@@ -96,13 +96,13 @@ impl DevDir {
             );
         }
         saved.workers = command.workers.unwrap_or(saved.workers);
-        Issuer::load(&dir, IDENTITY_DAYS)?.complete(names(coordinators, saved.workers))?;
+        Issuer::load(&dir, IDENTITY_DAYS)?.issue_missing(initial_identities(coordinators, saved.workers))?;
         write_addresses(
             &dir,
             &saved.coordinators.iter().map(ToString::to_string).collect::<Vec<_>>(),
         )?;
         for inner in ["data", "logs"] {
-            directory::make(&dir.join(inner), directory::PRIVATE)?;
+            directory::create(&dir.join(inner), directory::PRIVATE_MODE)?;
         }
         write_json(&file, &saved)?;
         let share = machine::cores() / saved.workers.max(1);
@@ -118,7 +118,7 @@ impl DevDir {
             http,
             metrics: command.http,
             _lock: lock,
-            _claims: claims,
+            _port_claims: claims,
         })
     }
 
@@ -135,7 +135,7 @@ impl DevDir {
     }
 
     /// Where metrics and the dashboard are served, a line each.
-    pub(crate) fn links(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn url_lines(&self) -> impl Iterator<Item = String> {
         let metrics = self.http.iter().filter(|_| self.metrics);
         let dashboard = self.http.first().map(|address| format!("dashboard: http://{address}"));
         metrics.map(|address| format!("http://{address}/metrics")).chain(dashboard)
@@ -198,18 +198,18 @@ impl DevDir {
         }
     }
 
-    /// Writes `processes.json`.
-    pub(crate) fn publish(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
-        write_json(&self.processes(), &supervisor.view())
+    /// Writes `process_list_path.json`.
+    pub(crate) fn write_process_list(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
+        write_json(&self.process_list_path(), &supervisor.view())
     }
 
-    /// Removes `processes.json`, after the processes have ended.
-    pub(crate) fn leave(self) {
+    /// Removes `process_list_path.json`, after the processes have ended.
+    pub(crate) fn remove_process_list(self) {
         // It may never have been written.
-        let _ = fs::remove_file(self.processes());
+        let _ = fs::remove_file(self.process_list_path());
     }
 
-    fn processes(&self) -> PathBuf {
+    fn process_list_path(&self) -> PathBuf {
         self.dir.join("processes.json")
     }
 }

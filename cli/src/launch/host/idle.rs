@@ -18,59 +18,59 @@ use crate::operator::Operator;
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// A host waits for unreachable coordinators for the idle timeout, clamped to these bounds.
-const ALONE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
 /// Why a host stops its daemons.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
-    Forgotten,
+pub(super) enum StopReason {
+    Idle,
     /// No leader says whether there are jobs, so the coordinator's data may be needed.
     NoLeader,
 }
 
 /// Returns when this host is no longer needed.
-pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<End> {
+pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> {
     let coordinates = plan.daemons.iter().any(|(role, _)| *role == Role::Coordinator);
     let (name, timeout) = match coordinates {
         true => (ADMIN, plan.idle_timeout),
-        false => (Role::Worker.subcommand(), plan.idle_timeout.clamp(ALONE.0, ALONE.1)),
+        false => (Role::Worker.subcommand(), plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1)),
     };
     let operator = operator(dir, plan, name)?;
-    let (mut needed, mut unused, mut last_job) = (Instant::now(), Duration::ZERO, None);
+    let (mut last_needed_at, mut unused, mut last_job) = (Instant::now(), Duration::ZERO, None);
     loop {
-        sleep(pause(timeout)).await;
+        sleep(poll_interval(timeout)).await;
         let is_needed = match coordinates {
             true => has_jobs(&operator, &mut last_job).await,
             false => Some(operator.any_reachable().await),
         };
         match is_needed {
-            Some(true) => (needed, unused) = (Instant::now(), Duration::ZERO),
-            Some(false) => unused = needed.elapsed(),
+            Some(true) => (last_needed_at, unused) = (Instant::now(), Duration::ZERO),
+            Some(false) => unused = last_needed_at.elapsed(),
             None => {}
         }
-        if needed.elapsed() >= timeout {
-            return Ok(end(unused, timeout));
+        if last_needed_at.elapsed() >= timeout {
+            return Ok(stop_reason(unused, timeout));
         }
     }
 }
 
-fn pause(timeout: Duration) -> Duration {
+fn poll_interval(timeout: Duration) -> Duration {
     (timeout / 4).min(POLL_INTERVAL_MAX)
 }
 
 /// `unused` is how long the cluster is known to have had no job. The last polls may fail, because the other coordinators have stopped first.
-fn end(unused: Duration, timeout: Duration) -> End {
-    if unused + 3 * pause(timeout) >= timeout { End::Forgotten } else { End::NoLeader }
+fn stop_reason(unused: Duration, timeout: Duration) -> StopReason {
+    if unused + 3 * poll_interval(timeout) >= timeout { StopReason::Idle } else { StopReason::NoLeader }
 }
 
 /// Whether the cluster has a job, or has had one since `last_job`. A detached job counts while it keeps results. `None` without
 /// a leader.
 async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<bool> {
-    let Ok(AdminResponse::Jobs(jobs)) = operator.ask(&AdminRequest::Jobs).await else { return None };
+    let Ok(AdminResponse::Jobs(jobs)) = operator.request(&AdminRequest::Jobs).await else { return None };
     if !jobs.jobs.is_empty() {
         return Some(true);
     }
-    let Ok(AdminResponse::Summaries(over)) = operator.ask(&AdminRequest::Over).await else { return None };
+    let Ok(AdminResponse::Summaries(over)) = operator.request(&AdminRequest::Over).await else { return None };
     let latest = over.jobs.iter().map(|job| job.job).max();
     Some(std::mem::replace(last_job, latest) != latest)
 }
@@ -81,8 +81,8 @@ mod tests {
 
     #[test]
     fn unreachable_cluster_counts_as_shut_down_only_if_its_idle_timeout_was_nearly_over() {
-        let after = |minutes| end(Duration::from_mins(minutes), Duration::from_mins(60));
-        assert_eq!([0, 50].map(after), [End::NoLeader, End::NoLeader]);
-        assert_eq!([59, 60].map(after), [End::Forgotten, End::Forgotten]);
+        let after = |minutes| stop_reason(Duration::from_mins(minutes), Duration::from_mins(60));
+        assert_eq!([0, 50].map(after), [StopReason::NoLeader, StopReason::NoLeader]);
+        assert_eq!([59, 60].map(after), [StopReason::Idle, StopReason::Idle]);
     }
 }

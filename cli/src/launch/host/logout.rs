@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 use anyhow::ensure;
 
 /// A command for `executable` whose process outlives this login.
-pub(super) fn surviving(executable: &Path) -> anyhow::Result<Command> {
+pub(super) fn persistent_command(executable: &Path) -> anyhow::Result<Command> {
     let user = uzers::get_current_username().unwrap_or_default().to_string_lossy().into_owned();
-    if std::env::var_os("XDG_SESSION_ID").is_none() || !kills(&settings(), &user) {
+    if std::env::var_os("XDG_SESSION_ID").is_none() || !kills_at_logout(&settings(), &user) {
         return Ok(Command::new(executable));
     }
     ensure!(
-        printed("loginctl show-user --property=Linger --value", &user).trim() == "yes",
+        stdout_of("loginctl show-user --property=Linger --value", &user).trim() == "yes",
         "the host kills a user's processes at logout; run `loginctl enable-linger` there, or ask its administrator to"
     );
     let mut command = Command::new("systemd-run");
@@ -24,18 +24,18 @@ pub(super) fn surviving(executable: &Path) -> anyhow::Result<Command> {
 fn settings() -> String {
     let ask = "busctl --timeout=5 get-property org.freedesktop.login1 /org/freedesktop/login1 \
                org.freedesktop.login1.Manager KillUserProcesses KillOnlyUsers";
-    printed(ask, "KillExcludeUsers")
+    stdout_of(ask, "KillExcludeUsers")
 }
 
 /// The rule of `logind.conf(5)`.
-fn kills(settings: &str, user: &str) -> bool {
+fn kills_at_logout(settings: &str, user: &str) -> bool {
     let [all, only, excluded] = settings.lines().collect::<Vec<_>>()[..] else { return false };
     let names = |list: &str| list.contains(&format!("\"{user}\""));
     let is_excluded = names(excluded) || (excluded == "as 0" && user == "root");
     !is_excluded && if only == "as 0" { all == "b true" } else { names(only) }
 }
 
-fn printed(command: &str, last: &str) -> String {
+fn stdout_of(command: &str, last: &str) -> String {
     let mut words = command.split(' ').chain([last]);
     let ended =
         Command::new(words.next().unwrap_or(last)).args(words).stdin(Stdio::null()).output();
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn logind_settings_decide_whose_processes_die_at_logout() {
-        let killed = |settings| ["root", "ann", "bob"].map(|user| kills(settings, user));
+        let killed = |settings| ["root", "ann", "bob"].map(|user| kills_at_logout(settings, user));
         assert_eq!(killed(""), [false; 3]);
         assert_eq!(killed("b false\nas 0\nas 0\n"), [false; 3]);
         assert_eq!(killed("b true\nas 0\nas 0\n"), [false, true, true]);

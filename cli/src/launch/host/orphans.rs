@@ -13,13 +13,13 @@ pub(super) fn adopt() -> std::io::Result<()> {
 
 /// Reaps the orphans that have exited. `supervisor` reaps the daemons itself.
 pub(super) fn reap(supervisor: &Supervisor) {
-    for orphan in children().filter(|child| !supervisor.has(*child)) {
+    for orphan in children().filter(|child| !supervisor.contains(*child)) {
         _ = waitpid(Some(orphan), WaitOptions::NOHANG);
     }
 }
 
 /// Kills all children, and then theirs. One that `sudo` has started may refuse.
-pub(super) fn end() {
+pub(super) fn kill_all() {
     let kill = |child: &Pid| {
         kill_process(*child, Signal::KILL).is_ok()
             && waitpid(Some(*child), WaitOptions::empty()).is_ok()

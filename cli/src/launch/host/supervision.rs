@@ -16,26 +16,26 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use super::idle::End;
-use super::{PLAN, Plan, STATE, TROUBLE, idle, orphans, read_plan};
+use super::idle::StopReason;
+use super::{PLAN_FILE, Plan, STATE_DIR, FAILURE_FILE, idle, orphans, read_plan};
 use crate::invocation::Invocation;
 use crate::launch::supervisor::{Daemon, Supervisor};
 use crate::{directory, output};
 
 /// The signal that stops the supervisor but keeps the files for its successor.
-pub(super) const MAKE_WAY: Signal = Signal::USR1;
+pub(super) const HANDOVER_SIGNAL: Signal = Signal::USR1;
 
 /// The pause before a daemon is started again.
-const RESTART: Duration = Duration::from_secs(2);
+const RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the supervisor may take to exit. This covers its daemons' grace period and the removal of a large store.
-const STOP_DEADLINE: Duration = Duration::from_secs(40);
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
 pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     let _lock = directory::lock(dir, "lock", "another allhands process")?;
     let plan = read_plan(dir).with_context(|| {
-        format!("cannot read {} (run `allhands up` again to rewrite it)", dir.join(PLAN).display())
+        format!("cannot read {} (run `allhands up` again to rewrite it)", dir.join(PLAN_FILE).display())
     })?;
     if !plan.in_step {
         setsid().context("the host does not let allhands run in the background (setsid)")?;
@@ -45,23 +45,23 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     )?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut end = signal(SignalKind::terminate())?;
-        let mut make_way = signal(SignalKind::from_raw(MAKE_WAY.as_raw()))?;
+        let mut handover = signal(SignalKind::from_raw(HANDOVER_SIGNAL.as_raw()))?;
         directory::write_private(&dir.join("pid"), std::process::id().to_string().as_bytes())?;
         let mut supervisor = Supervisor::new(invocation.clone())?;
         for (role, arguments) in &plan.daemons {
             let name = role.subcommand().to_owned();
-            let log = dir.join(STATE).join(&name).with_extension("log");
+            let log = dir.join(STATE_DIR).join(&name).with_extension("log");
             let arguments = arguments.iter().map(Into::into).collect();
             supervisor.start(Daemon { role: *role, name, arguments, log })?;
         }
         output::line("ready")?;
         let is_over = tokio::select! {
             _ = end.recv() => plan.in_step,
-            _ = make_way.recv() => false,
-            kept = keep(dir, &plan, &mut supervisor) => kept? == End::Forgotten || plan.in_step,
+            _ = handover.recv() => false,
+            kept = supervise(dir, &plan, &mut supervisor) => kept? == StopReason::Idle || plan.in_step,
         };
-        supervisor.end().await;
-        orphans::end();
+        supervisor.stop_all().await;
+        orphans::kill_all();
         // Among those was the remover of a killed worker's scratch directory. Making another one sweeps.
         _ = Directory::for_sockets();
         if is_over { remove(dir) } else { Ok(()) }
@@ -69,13 +69,13 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
 }
 
 /// Returns when the daemons are no longer needed.
-async fn keep(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::Result<End> {
+async fn supervise(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::Result<StopReason> {
     let mut idle = pin!(idle::wait(dir, plan));
     let mut children = signal(SignalKind::child())?;
     loop {
         let ended = tokio::select! {
             idle = &mut idle => return idle,
-            ended = supervisor.next_end() => ended,
+            ended = supervisor.next_exit() => ended,
             _ = children.recv() => {
                 orphans::reap(supervisor);
                 continue;
@@ -83,14 +83,14 @@ async fn keep(dir: &Path, plan: &Plan, supervisor: &mut Supervisor) -> anyhow::R
         };
         if let Some(failure) = ended.failure() {
             // The disk may be full. The cause is in the daemon's log too.
-            _ = directory::write_private(&dir.join(TROUBLE), failure.as_bytes());
+            _ = directory::write_private(&dir.join(FAILURE_FILE), failure.as_bytes());
         }
-        sleep(RESTART).await;
+        sleep(RESTART_DELAY).await;
         supervisor.start(ended.into_daemon())?;
     }
 }
 
-pub(super) fn runs(dir: &Path) -> bool {
+pub(super) fn is_running(dir: &Path) -> bool {
     File::open(dir.join("lock")).is_ok_and(|lock| is_held(&lock))
 }
 
@@ -109,7 +109,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
             // It may just have ended.
             _ = kill_process(pid, signal);
         }
-        let deadline = Instant::now() + STOP_DEADLINE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while Instant::now() < deadline {
             if !is_held(&lock) {
                 return Ok(());

@@ -10,7 +10,7 @@ use allhands_common::trust::{Token, UnixSeconds};
 use allhands_common::wire::admin::{Status, WorkerView};
 
 /// The hexadecimal digits after the pool's name in that of a worker.
-pub(super) const DIGITS: usize = 8;
+pub(super) const SUFFIX_DIGITS: usize = 8;
 
 /// A pool at one moment.
 #[derive(Debug, Default, PartialEq)]
@@ -40,7 +40,7 @@ impl Census {
         let is_own = |name: &str| {
             let digits = name.rsplit_once('-').filter(|(of, _)| *of == pool);
             digits.is_some_and(|(_, digits)| {
-                digits.len() == DIGITS && u32::from_str_radix(digits, 16).is_ok()
+                digits.len() == SUFFIX_DIGITS && u32::from_str_radix(digits, 16).is_ok()
             })
         };
         let own = || status.workers.iter().filter(|one| is_own(&one.name));

@@ -19,20 +19,20 @@ use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::args::UpDir;
-use crate::directory::{self, PRIVATE};
-use crate::init::{coordinator_name, is_vacant, worker_name};
+use crate::directory::{self, PRIVATE_MODE};
+use crate::init::{coordinator_name, is_missing_or_empty, worker_name};
 use crate::launch::slurm;
 
-const SAVED: &str = "up.json";
-const LOCK: &str = "up.lock";
-const LOGS: &str = "logs";
+const STATE_FILE: &str = "up.json";
+const LOCK_FILE: &str = "up.lock";
+const LOGS_DIR: &str = "logs";
 
 /// The default of `--idle-timeout`.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The content of `up.json`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Saved {
+pub(super) struct SavedCluster {
     /// Random; in the names of the hosts' directories.
     pub(super) id: String,
     pub(super) hosts: Vec<Host>,
@@ -69,46 +69,46 @@ pub(super) struct Host {
 #[derive(Debug)]
 pub(super) struct ClusterDir {
     pub(super) dir: PathBuf,
-    pub(super) saved: Saved,
+    pub(super) saved: SavedCluster,
     _lock: File,
 }
 
 impl UpDir {
     pub(super) fn path(&self) -> anyhow::Result<PathBuf> {
         let exported = std::env::var_os(CLUSTER_VARIABLE).map(PathBuf::from);
-        if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| ClusterDir::is_at(dir))) {
+        if let Some(dir) = self.dir.clone().or_else(|| exported.filter(|dir| ClusterDir::exists_at(dir))) {
             return Ok(dir);
         }
         let home = std::env::home_dir().context("cannot find your home directory: give --dir")?;
-        let job = slurm::job().map(|job| format!("-{job}")).unwrap_or_default();
+        let job = slurm::current_job().map(|job| format!("-{job}")).unwrap_or_default();
         Ok(home.join(format!(".allhands-up{job}")))
     }
 }
 
 impl ClusterDir {
-    pub(super) fn is_at(dir: &Path) -> bool {
-        dir.join(SAVED).exists()
+    pub(super) fn exists_at(dir: &Path) -> bool {
+        dir.join(STATE_FILE).exists()
     }
 
     /// Opens the directory, or creates it.
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
         ensure!(
-            dir.join(LOCK).exists() || Self::is_at(dir) || is_vacant(dir)?,
+            dir.join(LOCK_FILE).exists() || Self::exists_at(dir) || is_missing_or_empty(dir)?,
             "cannot use {}: it is not empty and has no cluster created by `allhands up`; give another --dir",
             dir.display()
         );
-        directory::make(dir, PRIVATE)?;
+        directory::create(dir, PRIVATE_MODE)?;
         let dir =
             dir.canonicalize().context("cannot resolve the path of the cluster's directory")?;
-        let lock = directory::lock(&dir, LOCK, "`allhands up` or `allhands down`")?;
-        directory::make(&dir.join(LOGS), PRIVATE)?;
-        let file = dir.join(SAVED);
+        let lock = directory::lock(&dir, LOCK_FILE, "`allhands up` or `allhands down`")?;
+        directory::create(&dir.join(LOGS_DIR), PRIVATE_MODE)?;
+        let file = dir.join(STATE_FILE);
         let saved = if file.exists() {
             let read = || anyhow::Ok(serde_json::from_slice(&fs::read(&file)?)?);
             read().with_context(|| format!("cannot read {}", file.display()))?
         } else {
             let id = format!("{:08x}", u32::from_le_bytes(random::bytes()?));
-            Saved {
+            SavedCluster {
                 id,
                 hosts: vec![],
                 numbers: 0,
@@ -122,11 +122,11 @@ impl ClusterDir {
     }
 
     pub(super) fn logs(&self) -> PathBuf {
-        self.dir.join(LOGS)
+        self.dir.join(LOGS_DIR)
     }
 
     pub(super) fn save(&self) -> anyhow::Result<()> {
-        directory::write_private(&self.dir.join(SAVED), &serde_json::to_vec_pretty(&self.saved)?)
+        directory::write_private(&self.dir.join(STATE_FILE), &serde_json::to_vec_pretty(&self.saved)?)
     }
 
     /// Removes the authority, the identities and the addresses.
@@ -140,7 +140,7 @@ impl ClusterDir {
     /// Removes what `allhands up` has made. The directory stays if it has other files.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         self.forget_cluster()?;
-        [LOGS, SAVED, LOCK].into_iter().try_for_each(|name| self.remove_entry(name))?;
+        [LOGS_DIR, STATE_FILE, LOCK_FILE].into_iter().try_for_each(|name| self.remove_entry(name))?;
         let Self { dir, _lock: lock, .. } = self;
         // On NFS a file that is open keeps a name.
         drop(lock);

@@ -17,14 +17,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cluster_dir::Host;
-use crate::launch::host::MARK;
+use crate::launch::host::LINE_PREFIX;
 use crate::output::quote;
 
 /// How long a host may be silent: time to type a second factor, or to stop daemons.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long `ssh` may take to end once its input has.
-const LOGOUT_DEADLINE: Duration = Duration::from_secs(5);
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of bytes that are read while waiting for one response.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
@@ -60,7 +60,7 @@ pub(super) struct Login {
     name: String,
     /// The same for all names of a host.
     pub(super) machine: String,
-    is_step: bool,
+    is_slurm_step: bool,
     process: Child,
     stream: BufReader<UnixStream>,
     /// Has the standard error of the process.
@@ -78,8 +78,8 @@ impl Login {
     ) -> anyhow::Result<Self> {
         let log = logs.join(format!("{}.log", host.number));
         let (ours, theirs) = UnixStream::pair()?;
-        ours.set_read_timeout(Some(SILENCE_MAX))?;
-        ours.set_write_timeout(Some(SILENCE_MAX))?;
+        ours.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        ours.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         let _turn = (host.job.is_none() && may_prompt()).then(|| TERMINAL.lock());
         let mut command = shell(host);
         command.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs));
@@ -89,9 +89,9 @@ impl Login {
             anyhow!("cannot run `{program}` on this machine: {error}; is it installed?")
         })?;
         drop(command);
-        let (name, is_step) = (host.name.clone(), host.job.is_some());
+        let (name, is_slurm_step) = (host.name.clone(), host.job.is_some());
         let (machine, stream) = (String::new(), BufReader::new(ours));
-        let mut login = Self { name, machine, is_step, process, stream, log };
+        let mut login = Self { name, machine, is_slurm_step, process, stream, log };
         let name = format!(".allhands-{id}-{}", host.number);
         let (base, job) = (host.base.as_deref(), host.job.as_deref());
         let own = [("name", &*name), ("base", base.unwrap_or("")), ("job", job.unwrap_or(""))];
@@ -107,11 +107,11 @@ impl Login {
     }
 
     /// Reads the next response. Uploads `executable` if the host asks for it.
-    pub(super) fn hear<T: DeserializeOwned>(&mut self, command: &[u8]) -> anyhow::Result<T> {
+    pub(super) fn receive<T: DeserializeOwned>(&mut self, executable: &[u8]) -> anyhow::Result<T> {
         loop {
             let line = self.next_line()?;
             match line.split_once(' ').unwrap_or((&line, "")) {
-                ("send", _) => self.write(command),
+                ("send", _) => self.write(executable),
                 ("ok", json) => {
                     return serde_json::from_str(json).context("allhands on the host sent an invalid reply (a bug, unless the connection broke)");
                 }
@@ -121,12 +121,12 @@ impl Login {
         }
     }
 
-    pub(super) fn ask<T: DeserializeOwned>(
+    pub(super) fn request<T: DeserializeOwned>(
         &mut self,
         request: &impl Serialize,
     ) -> anyhow::Result<T> {
         self.write(format!("{}\n", serde_json::to_string(request)?).as_bytes());
-        self.hear(&[])
+        self.receive(&[])
     }
 
     fn write(&mut self, bytes: &[u8]) {
@@ -144,12 +144,12 @@ impl Login {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(
-                        self.failure(&format!("no answer within {} s", SILENCE_MAX.as_secs()))
+                        self.failure(&format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))
                     );
                 }
                 Ok(0) | Err(_) => return Err(self.failure("the shell on the host has exited")),
             }
-            if let Some(response) = String::from_utf8_lossy(&line).strip_prefix(MARK) {
+            if let Some(response) = String::from_utf8_lossy(&line).strip_prefix(LINE_PREFIX) {
                 return Ok(response.trim_end().to_owned());
             }
         }
@@ -169,7 +169,7 @@ impl Login {
             ADVICE.iter().find(|(words, _)| line.contains(words)).map(|(_, advice)| (line, *advice))
         });
         let last = lines.find(|line| !line.is_empty()).unwrap_or(otherwise);
-        let (cause, advice) = match self.is_step {
+        let (cause, advice) = match self.is_slurm_step {
             true => (last, "check that `srun --overlap --nodelist=HOST sh` works"),
             false => diagnosis.unwrap_or((last, "check that `ssh HOST sh` gives a shell")),
         };
@@ -182,7 +182,7 @@ impl Login {
     fn log_out(&mut self) {
         // It fails only if the process has ended.
         _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
-        let deadline = Instant::now() + LOGOUT_DEADLINE;
+        let deadline = Instant::now() + LOGOUT_TIMEOUT;
         while matches!(self.process.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -191,7 +191,7 @@ impl Login {
 
 impl Drop for Login {
     fn drop(&mut self) {
-        if !self.is_step {
+        if !self.is_slurm_step {
             self.log_out();
         }
     }

@@ -11,17 +11,17 @@ use allhands_common::net::host_port::{self, ADMIN};
 use anyhow::Context;
 
 use super::cluster_dir::{ClusterDir, Host};
-use crate::init::{Issuer, coordinator_name, names, worker_name, write_addresses};
-use crate::launch::host::{Facts, Plan, STATE, listen_ip};
+use crate::init::{Issuer, coordinator_name, initial_identities, worker_name, write_addresses};
+use crate::launch::host::{HostInfo, Plan, STATE_DIR, listen_ip};
 use crate::launch::supervisor::Role;
 
 impl ClusterDir {
     /// Makes a new authority, for a cluster with coordinators on these hosts.
-    pub(super) fn found(&mut self, coordinators: &[(&Host, &Facts)]) -> anyhow::Result<()> {
+    pub(super) fn create_cluster(&mut self, coordinators: &[(&Host, &HostInfo)]) -> anyhow::Result<()> {
         self.forget_cluster()?;
-        Issuer::create(&self.dir, IDENTITY_DAYS)?.complete(names(coordinators.len() as u32, 0))?;
-        let places = coordinators.iter().map(|(host, facts)| {
-            (host.number, format!("{}:{}", facts.address, host.port.unwrap_or(facts.port)))
+        Issuer::create(&self.dir, IDENTITY_DAYS)?.issue_missing(initial_identities(coordinators.len() as u32, 0))?;
+        let places = coordinators.iter().map(|(host, info)| {
+            (host.number, format!("{}:{}", info.address, host.port.unwrap_or(info.port)))
         });
         self.saved.coordinators = places.collect();
         write_addresses(&self.dir, &self.addresses())
@@ -42,11 +42,11 @@ impl ClusterDir {
     }
 
     /// `command` is the hash of the command.
-    pub(super) fn plan(&self, host: &Host, facts: &Facts, command: &str) -> anyhow::Result<Plan> {
+    pub(super) fn plan(&self, host: &Host, info: &HostInfo, command: &str) -> anyhow::Result<Plan> {
         let issuer = Issuer::load(&self.dir, IDENTITY_DAYS)?;
-        issuer.complete(vec![(Certified::Worker, worker_name(host.number))])?;
+        issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;
         let (mut files, mut daemons) = (BTreeMap::new(), Vec::new());
-        let state = facts.dir.join(STATE).to_string_lossy().into_owned();
+        let state = info.dir.join(STATE_DIR).to_string_lossy().into_owned();
         let mut add = |role: Role, flags: Vec<(&str, String)>, more: &[String]| {
             let name = role.subcommand();
             let paths =
@@ -68,8 +68,8 @@ impl ClusterDir {
                 ("data-listen", on(address, host.port.map_or(0, |port| port + 1))),
             ];
             add(Role::Coordinator, flags, &[]);
-            self.read(&coordinator_name(id), Role::Coordinator.subcommand(), &mut files)?;
-            self.read(ADMIN, ADMIN, &mut files)?;
+            self.read_identity(&coordinator_name(id), Role::Coordinator.subcommand(), &mut files)?;
+            self.read_identity(ADMIN, ADMIN, &mut files)?;
         }
         let mut flags = vec![
             ("coordinators", self.addresses().join(",")),
@@ -77,10 +77,10 @@ impl ClusterDir {
             // When it is stopped, so is the cluster: nobody waits for its results.
             ("leave-after", "1s".to_owned()),
         ];
-        flags.extend(host.port.map(|port| ("data-listen", on(&facts.address, port + 2))));
+        flags.extend(host.port.map(|port| ("data-listen", on(&info.address, port + 2))));
         if self.has_worker_on(host) {
             add(Role::Worker, flags, &host.worker_flags);
-            self.read(&worker_name(host.number), Role::Worker.subcommand(), &mut files)?;
+            self.read_identity(&worker_name(host.number), Role::Worker.subcommand(), &mut files)?;
         }
         Ok(Plan {
             cluster: issuer.cluster(),
@@ -94,17 +94,17 @@ impl ClusterDir {
     }
 
     /// Adds the files of the identity `name` to `files`. Their directory is called `remote_name` on the host.
-    fn read(
+    fn read_identity(
         &self,
         name: &str,
-        there: &str,
+        remote_name: &str,
         files: &mut BTreeMap<PathBuf, Vec<u8>>,
     ) -> anyhow::Result<()> {
         let directory = self.dir.join(name);
         let mut read = || {
             for entry in fs::read_dir(&directory)? {
                 let entry = entry?;
-                files.insert(PathBuf::from(there).join(entry.file_name()), fs::read(entry.path())?);
+                files.insert(PathBuf::from(remote_name).join(entry.file_name()), fs::read(entry.path())?);
             }
             std::io::Result::Ok(())
         };

@@ -9,24 +9,24 @@ use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
 
 use super::cluster_dir::{ClusterDir, Host};
-use super::{Met, complain};
-use crate::launch::host::{Report, STATE};
-use crate::operator::{AskError, Operator};
+use super::{ConnectedHost, report_failure};
+use crate::launch::host::{Report, STATE_DIR};
+use crate::operator::{AdminError, Operator};
 use crate::output;
 
 /// How long the hosts may take.
-const DEADLINE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long one request may take. Then the hosts are asked whether a daemon has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A coordinator counts as up if the leader has heard from it within this time.
-const HEARD_MS_MAX: u64 = 2_000;
+const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
 
 /// Returns how many of `waiting` have joined, and reports the others.
-pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyhow::Result<usize> {
+pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut ConnectedHost>) -> anyhow::Result<usize> {
     // The connections need a thread while this one asks hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
@@ -36,23 +36,23 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
         let (start, mut joined) = (Instant::now(), 0);
         let mut coordinators_left = cluster_dir.saved.coordinators.len();
         loop {
-            let status = match operator.ask(&AdminRequest::Status).await {
+            let status = match operator.request(&AdminRequest::Status).await {
                 Ok(AdminResponse::Status(status)) => Ok(status),
-                Ok(_) => Err(AskError::Unexpected),
+                Ok(_) => Err(AdminError::Unexpected),
                 Err(error) => Err(error),
             };
-            let (is_slow, is_late) = (start.elapsed() >= REQUEST_TIMEOUT, start.elapsed() >= DEADLINE);
-            waiting.retain_mut(|met| {
-                let daemons = status.as_ref().ok().and_then(|status| daemons(cluster_dir, &met.host, status));
-                let coordinates = cluster_dir.coordinator_on(&met.host).is_some();
+            let (is_slow, is_late) = (start.elapsed() >= REQUEST_TIMEOUT, start.elapsed() >= JOIN_TIMEOUT);
+            waiting.retain_mut(|connected| {
+                let daemons = status.as_ref().ok().and_then(|status| describe_daemons(cluster_dir, &connected.host, status));
+                let coordinates = cluster_dir.coordinator_on(&connected.host).is_some();
                 if let Some(daemons) = daemons {
-                    output::say(format_args!("{}: {daemons}", met.host.name));
+                    output::notice(format_args!("{}: {daemons}", connected.host.name));
                     joined += 1;
                     return false;
                 }
-                let failed = is_slow.then(|| check(cluster_dir, met, is_late && status.is_ok()).err());
+                let failed = is_slow.then(|| check_host(cluster_dir, connected, is_late && status.is_ok()).err());
                 let Some(error) = failed.flatten() else { return true };
-                complain("start", &met.host, &error);
+                report_failure("start", &connected.host, &error);
                 coordinators_left -= usize::from(coordinates);
                 false
             });
@@ -63,11 +63,11 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
                     let advice = "cannot start the cluster (run `allhands up` to try again, or `allhands down` to clean up)";
                     return Err(anyhow!(error).context(advice));
                 }
-                Ok(_) | Err(_) => tokio::time::sleep(POLL).await,
+                Ok(_) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
         if let Some(gateway) = operator.gateway().await {
-            output::say(format_args!("the coordinators do not answer over UDP, so programs go through `{}`", gateway.name()));
+            output::notice(format_args!("the coordinators do not answer over UDP, so programs go through `{}`", gateway.name()));
         }
         operator.close().await;
         Ok(joined)
@@ -75,12 +75,12 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut Met>) -> anyh
 }
 
 /// Describes the daemons of a host, if all of them have joined.
-fn daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> Option<String> {
+fn describe_daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> Option<String> {
     let is_heard = |(id, _): (u32, &str)| {
         let mut heard = status
             .coordinators
             .iter()
-            .filter(|one| one.heard_ms.is_some_and(|ms| ms < HEARD_MS_MAX));
+            .filter(|one| one.heard_ms.is_some_and(|ms| ms < HEARTBEAT_AGE_MS_MAX));
         status.leader.0 == u64::from(id) || heard.any(|one| one.coordinator.0 == u64::from(id))
     };
     let mut all = Vec::new();
@@ -97,9 +97,9 @@ fn daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> Option<Str
 }
 
 /// Fails if a daemon of the host has, or if the host `is_late`.
-fn check(cluster_dir: &ClusterDir, met: &mut Met, is_late: bool) -> anyhow::Result<()> {
-    let logs = met.facts.dir.join(STATE);
-    if let Report { trouble: Some(trouble) } = met.login.ask(&())? {
+fn check_host(cluster_dir: &ClusterDir, connected: &mut ConnectedHost, is_late: bool) -> anyhow::Result<()> {
+    let logs = connected.info.dir.join(STATE_DIR);
+    if let Report { trouble: Some(trouble) } = connected.login.request(&())? {
         bail!("{trouble}; its log is in {}", logs.display());
     }
     if is_late {
@@ -108,7 +108,7 @@ fn check(cluster_dir: &ClusterDir, met: &mut Met, is_late: bool) -> anyhow::Resu
              hosts (--port sets the ports), or give each coordinator's host as HOST=ADDRESS, with \
              an address that the other hosts can reach",
             cluster_dir.addresses().join(","),
-            DEADLINE.as_secs()
+            JOIN_TIMEOUT.as_secs()
         );
     }
     Ok(())
