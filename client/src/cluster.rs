@@ -38,10 +38,10 @@ use crate::error::{Error, ErrorKind, Result, unknown};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The process's default cluster.
-static SHARED: Mutex<Option<Cluster>> = Mutex::new(None);
+static DEFAULT_CLUSTER: Mutex<Option<Cluster>> = Mutex::new(None);
 
-pub(crate) fn shared() -> MutexGuard<'static, Option<Cluster>> {
-    SHARED.lock().unwrap_or_else(PoisonError::into_inner)
+pub(crate) fn default_cluster() -> MutexGuard<'static, Option<Cluster>> {
+    DEFAULT_CLUSTER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Ends the session with the default cluster ([`Cluster::from_env`]), and waits up to a few seconds
@@ -55,7 +55,7 @@ pub(crate) fn shared() -> MutexGuard<'static, Option<Cluster>> {
 /// until its lease of 15 s expires, and the files of an embedded cluster are removed only after the
 /// process has exited.
 pub fn shutdown() {
-    let ended = shared().take();
+    let ended = default_cluster().take();
     if let Some(cluster) = ended {
         cluster.0.end();
     }
@@ -140,11 +140,11 @@ impl Cluster {
     /// # Errors
     /// As for [`connect`](Self::connect). The next call tries again.
     pub fn from_env() -> Result<Self> {
-        let mut shared = shared();
+        let mut shared = default_cluster();
         if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
             return Ok(cluster.clone());
         }
-        let cluster = match place(std::env::var_os(CLUSTER_VARIABLE), identity_variable())? {
+        let cluster = match parse_cluster_variables(std::env::var_os(CLUSTER_VARIABLE), identity_variable())? {
             Some((addresses, identity)) => Self::connect(addresses, identity)?,
             None => Self::embedded().start()?,
         };
@@ -156,18 +156,18 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster is embedded, and so has only one session. Or the session cannot be started.
-    pub(crate) fn again(&self, name: Option<String>, purpose: Purpose) -> Result<Self> {
+    pub(crate) fn open_session(&self, name: Option<String>, purpose: Purpose) -> Result<Self> {
         let Some(data_plane) = self.data().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
         let (identity, places) = data_plane.place();
         let job = JobSpec { name, purpose };
-        let absence = if purpose == Purpose::Runs { self.0.absence } else { Absence::default() };
-        Ok(Self::of(start(Source::Remote { identity, places, job }, absence)?))
+        let timeouts = if purpose == Purpose::Runs { self.0.absence } else { Absence::default() };
+        Ok(Self::from_session(start(Source::Remote { identity, places, job }, timeouts)?))
     }
 
     /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
-    pub(crate) fn of_runs(self) -> Result<Self> {
+    pub(crate) fn for_named_runs(self) -> Result<Self> {
         if self.data().data_plane().is_none() || self.session().purpose() != Purpose::Own {
             return Ok(self);
         }
@@ -175,7 +175,7 @@ impl Cluster {
         if let Some(existing) = &*runs {
             return Ok(Self(Arc::clone(existing)));
         }
-        let (new, own) = (self.again(None, Purpose::Runs)?, Arc::clone(self.session()));
+        let (new, own) = (self.open_session(None, Purpose::Runs)?, Arc::clone(self.session()));
         // Workers are asked by way of the job whether they need the program's files.
         new.session().wait_job(self.0.absence.leader_timeout).map_err(unknown)?;
         new.listen(move |note| own.listeners.tell(vec![note]))?;
@@ -191,7 +191,7 @@ impl Cluster {
     }
 
     /// Wraps a started session, and registers it for [`by_id`](Self::by_id).
-    pub(crate) fn of(running: Running) -> Self {
+    pub(crate) fn from_session(running: Running) -> Self {
         Self(running.listed())
     }
 
@@ -228,8 +228,8 @@ impl Cluster {
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn listen(&self, hear: impl FnMut(Note) + Send + 'static) -> Result<()> {
-        Ok(self.0.session.listeners.add(hear).map_err(ClusterError::thread)?)
+    pub fn listen(&self, callback: impl FnMut(Note) + Send + 'static) -> Result<()> {
+        Ok(self.0.session.listeners.add(callback).map_err(ClusterError::thread)?)
     }
 
     pub(crate) fn session(&self) -> &Arc<Session> {
@@ -246,7 +246,7 @@ fn identity_variable() -> Option<PathBuf> {
 }
 
 /// Reads addresses and identity from the values of the variables. Returns `None` for an embedded cluster.
-fn place(
+fn parse_cluster_variables(
     cluster: Option<OsString>,
     identity: Option<PathBuf>,
 ) -> Result<Option<(String, PathBuf)>> {
@@ -314,13 +314,13 @@ mod tests {
 
     #[test]
     fn environment_gives_the_cluster_as_addresses_or_as_a_directory() {
-        assert_eq!(place(None, None).unwrap(), None);
-        let both = place(Some("a:1,b:2".into()), Some("id".into())).unwrap();
+        assert_eq!(parse_cluster_variables(None, None).unwrap(), None);
+        let both = parse_cluster_variables(Some("a:1,b:2".into()), Some("id".into())).unwrap();
         assert_eq!(both, Some(("a:1,b:2".into(), "id".into())));
 
         let directory = tempfile::tempdir().unwrap();
         let name = directory.path().to_str().unwrap().to_owned();
-        let error = place(Some(name.clone().into()), None).unwrap_err().to_string();
+        let error = parse_cluster_variables(Some(name.clone().into()), None).unwrap_err().to_string();
         assert!(
             error.contains("cannot read")
                 && error.contains("cluster: ")
@@ -328,16 +328,16 @@ mod tests {
             "{error}"
         );
         std::fs::write(directory.path().join(ADDRESSES_FILE), " \n").unwrap();
-        let error = place(Some(name.clone().into()), None).unwrap_err().to_string();
+        let error = parse_cluster_variables(Some(name.clone().into()), None).unwrap_err().to_string();
         assert!(error.contains("cluster is empty"), "{error}");
         std::fs::write(directory.path().join(ADDRESSES_FILE), "c:3\n").unwrap();
-        let found = place(Some(name.into()), None).unwrap();
+        let found = parse_cluster_variables(Some(name.into()), None).unwrap();
         assert_eq!(found, Some(("c:3".into(), directory.path().join("client"))));
     }
 
     #[test]
     fn error_explains_a_missing_or_invalid_cluster_environment_variable() {
-        let error = place(Some("a:1".into()), None).unwrap_err().to_string();
+        let error = parse_cluster_variables(Some("a:1".into()), None).unwrap_err().to_string();
         assert!(error.contains("ALLHANDS_IDENTITY"), "{error}");
         for (value, says) in [
             (OsString::from("/no/such"), "but /no/such is neither a directory"),
@@ -345,7 +345,7 @@ mod tests {
             (OsString::from_vec(vec![b'a', 0xff]), "but a\u{fffd} is neither a directory"),
             (OsString::from(" "), "but its value is empty: unset"),
         ] {
-            let error = place(Some(value), None).unwrap_err().to_string();
+            let error = parse_cluster_variables(Some(value), None).unwrap_err().to_string();
             assert!(error.contains(says), "{error}");
         }
     }

@@ -14,7 +14,7 @@ use crate::init_check;
 use crate::function::entry::Entry;
 use crate::env_settings;
 use crate::parallel::map::forget_context;
-use crate::payload::forget_what_was_read;
+use crate::payload::clear_decoded;
 
 /// The functions of this program, for its executors.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Program for ThisProgram {
     }
 
     fn forget_arguments(&self, batch: BatchId) {
-        forget_what_was_read();
+        clear_decoded();
         forget_context(batch);
     }
 }
@@ -46,8 +46,8 @@ pub fn enter_if_executor() {
 pub fn init() {
     enter_if_executor();
     allhands_session::libraries::note_loaded();
-    env_settings::by_variables();
-    init_check::note(|| std::env::args_os().skip(1).collect());
+    env_settings::at_startup();
+    init_check::record(|| std::env::args_os().skip(1).collect());
 }
 
 /// Calls [`init`], and returns a guard for the rest of `main`.
@@ -120,7 +120,7 @@ impl<T> Unknown for &Returned<'_, T> {}
 /// Like [`init`], for the test `path`. Executors are started with arguments that run only that test.
 pub fn enter_test(path: &str) {
     enter_if_executor();
-    init_check::note(|| init_check::test_arguments(path));
+    init_check::record(|| init_check::test_arguments(path));
 }
 
 #[cfg(test)]

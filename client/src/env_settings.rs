@@ -11,11 +11,11 @@ use allhands_os::hex;
 use allhands_session::data_plane::trees;
 
 use crate::cluster::Cluster;
-use crate::function::call::{CallOptions, Given, ParallelOptions};
+use crate::function::call::{CallOptions, InputsDigest, ParallelOptions};
 
 /// What every call of the program gets.
 #[derive(Debug, Default)]
-pub struct Named {
+pub struct EnvSettings {
     /// `ALLHANDS_FILES`, as absolute paths. They need not exist yet.
     pub files: Vec<PathBuf>,
     /// `ALLHANDS_OUTPUTS`, likewise.
@@ -24,15 +24,15 @@ pub struct Named {
     pub env: Vec<(String, String)>,
 }
 
-impl Named {
+impl EnvSettings {
     /// Reads the variables. Relative paths begin at the working directory.
-    pub fn now() -> Self {
-        let paths = |name| list(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
+    pub fn from_env() -> Self {
+        let paths = |name| split_variable(name).iter().filter_map(|it| path::absolute(it).ok()).collect();
         let variable = |name: &PathBuf| Some((name.to_str()?.into(), std::env::var(name).ok()?));
         Self {
             files: paths("ALLHANDS_FILES"),
             outputs: paths("ALLHANDS_OUTPUTS"),
-            env: list("ALLHANDS_ENV").iter().filter_map(variable).collect(),
+            env: split_variable("ALLHANDS_ENV").iter().filter_map(variable).collect(),
         }
     }
 
@@ -53,40 +53,40 @@ impl Named {
     ) -> crate::Result<ParallelOptions> {
         let (files, mut options) = (self.existing_files(), BatchOptions::from(self.env.clone()));
         if let Some(plane) = cluster.data().data_plane() {
-            name_files(&files, &self.outputs, &mut options)?;
+            add_files_and_outputs(&files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;
         }
-        let given = match is_cached || Given::is_needed_by_tasks() {
-            true => Given::of(&self.env, &files, &self.outputs, None)?,
+        let settings_digest = match is_cached || InputsDigest::is_needed_by_tasks() {
+            true => InputsDigest::compute(&self.env, &files, &self.outputs, None)?,
             false => None,
         };
-        options.env.extend(given.as_ref().map(Given::variable));
-        Ok(ParallelOptions { given, ..ParallelOptions::new(CallOptions::UNSET, options, None) })
+        options.env.extend(settings_digest.as_ref().map(InputsDigest::variable));
+        Ok(ParallelOptions { inputs: settings_digest, ..ParallelOptions::new(CallOptions::UNSET, options, None) })
     }
 }
 
 /// The items of a variable, between colons or commas.
-fn list(name: &str) -> Vec<PathBuf> {
+fn split_variable(name: &str) -> Vec<PathBuf> {
     let all = std::env::var_os(name).unwrap_or_default();
     let items = all.as_bytes().split(|byte| b":,".contains(byte)).filter(|item| !item.is_empty());
     items.map(|item| OsStr::from_bytes(item).into()).collect()
 }
 
 /// What was named when a Rust program started. Nothing in a task, whose calls inherit it, and in an interpreter, which asks itself.
-pub(crate) fn by_variables() -> &'static Named {
-    static NAMED: LazyLock<Named> = LazyLock::new(|| {
+pub(crate) fn at_startup() -> &'static EnvSettings {
+    static SETTINGS: LazyLock<EnvSettings> = LazyLock::new(|| {
         let is_interpreter = allhands_session::program::SCRIPT.get().is_some();
         if allhands_executor::is_executor() || is_interpreter {
-            Named::default()
+            EnvSettings::default()
         } else {
-            Named::now()
+            EnvSettings::from_env()
         }
     });
-    &NAMED
+    &SETTINGS
 }
 
 /// Names the files that tasks read, and the outputs that they write, in the options of a batch for a cluster.
-pub(crate) fn name_files(
+pub(crate) fn add_files_and_outputs(
     files: &[PathBuf],
     outputs: &[PathBuf],
     options: &mut BatchOptions,

@@ -9,7 +9,7 @@ mod task;
 
 pub(crate) use allhands_calls::error::Kind as ErrorKind;
 pub(crate) use allhands_common::chain::chain;
-pub(crate) use run::{Finished, Reason};
+pub(crate) use run::{PartialOutcomes, Reason};
 pub use run::{RunError, TryError};
 pub use task::{FunctionError, TaskError, TaskErrorKind};
 
@@ -56,13 +56,13 @@ impl Error {
     /// Why the data of a [`Shared`](crate::Shared) array could not be fetched from the workers:
     /// [`Cause::BlobLost`] if it is lost, [`Cause::Unlent`] if a later try may succeed.
     pub fn cause(&self) -> Option<&Cause> {
-        self.of_cluster()?.cause()
+        self.as_cluster_error()?.cause()
     }
 
     /// After [`Detached::leave`](crate::Detached::leave) has failed: the arrays and large arguments
     /// of the [detached](crate::Cluster::detached) job that no worker keeps, each with its state.
     pub fn unplaced(&self) -> Option<&[(BlobId, Placement)]> {
-        self.of_cluster()?.unplaced()
+        self.as_cluster_error()?.unplaced()
     }
 
     /// Whether the same operation might succeed if it is simply repeated.
@@ -81,7 +81,7 @@ impl Error {
         }
     }
 
-    pub(crate) const fn of_cluster(&self) -> Option<&ClusterError> {
+    pub(crate) const fn as_cluster_error(&self) -> Option<&ClusterError> {
         match &self.0 {
             Kind::Cluster(error) => Some(error),
             Kind::Run(_) => None,

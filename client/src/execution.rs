@@ -37,7 +37,7 @@ use allhands_common::segment::{ERROR, FAILED};
 use serde::de::DeserializeOwned;
 
 use self::delivery::ClusterRef;
-use self::stale::Recheck;
+use self::stale::StaleCheck;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
 use crate::error::TaskErrorKind;
@@ -93,42 +93,42 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 /// sent as a handle. It implements [`IntoFuture`](std::future::IntoFuture), but is not itself a
 /// future.
 pub struct Execution<R> {
-    untyped: Untyped,
+    untyped: UntypedExecution,
     result: PhantomData<fn() -> R>,
 }
 
 /// An execution without the type of its result. Its outcome is bytes.
 #[derive(Debug, Clone)]
-pub(crate) struct Untyped {
+pub(crate) struct UntypedExecution {
     /// The promise of the call as it was made. Use [`promise`](Self::promise).
-    first: Arc<Promise>,
-    recheck: Option<Arc<Recheck>>,
+    original: Arc<Promise>,
+    recheck: Option<Arc<StaleCheck>>,
     /// Keeps the cluster from ending.
     keep_alive: ClusterRef,
 }
 
-impl Untyped {
+impl UntypedExecution {
     pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
         referenced::begin();
-        Self { first: promise, recheck: None, keep_alive }
+        Self { original: promise, recheck: None, keep_alive }
     }
 
     /// An execution that holds its promise, but does not keep the cluster alive.
-    pub(crate) fn of_promise(promise: &Arc<Promise>) -> Self {
+    pub(crate) fn from_promise(promise: &Arc<Promise>) -> Self {
         Self::new(Arc::clone(promise), ClusterRef::none())
     }
 
     /// An execution of the final outcome: it follows any execution that the task of `promise` returns.
-    pub(crate) fn leading_to(promise: &Arc<Promise>) -> Self {
-        Self::leading(promise, false)
+    pub(crate) fn following(promise: &Arc<Promise>) -> Self {
+        Self::follow(promise, false)
     }
 
-    fn leading(promise: &Arc<Promise>, flattens: bool) -> Self {
+    fn follow(promise: &Arc<Promise>, flattens: bool) -> Self {
         if promise.of().follow {
-            return Self::of_promise(promise);
+            return Self::from_promise(promise);
         }
         let of = Awaited { follow: true, ..promise.of() };
-        Self::of_promise(&Promise::new(Beginning {
+        Self::from_promise(&Promise::new(Beginning {
             of,
             cluster: promise.cluster(),
             home: promise.home().clone(),
@@ -142,25 +142,25 @@ impl Untyped {
     }
 
     fn error(&self) -> Option<TaskError> {
-        match self.wait_read(None)? {
+        match self.wait_outcome(None)? {
             Ok((FAILED, codec, value)) => {
-                let mut error = self.error_of(outcome::own_error(codec, value.bytes()));
+                let mut error = self.task_error(outcome::function_error(codec, value.bytes()));
                 if let Some(Settled::Outcome(promise::Outcome { error: Some(text), .. })) =
                     self.promise().settled()
                 {
-                    error.describe(text.to_string());
+                    error.set_error_text(text.to_string());
                 }
                 Some(error)
             }
             Ok((tag @ ERROR, _, value)) => Some(self.failure(tag, value.bytes())),
             Ok(_) => None,
-            Err(kind) => Some(self.error_of(kind)),
+            Err(kind) => Some(self.task_error(kind)),
         }
     }
 }
 
 impl<R> Execution<R> {
-    pub(crate) const fn of(untyped: Untyped) -> Self {
+    pub(crate) const fn from_untyped(untyped: UntypedExecution) -> Self {
         Self { untyped, result: PhantomData }
     }
 
@@ -181,7 +181,7 @@ impl<R> Execution<R> {
     /// task may need it. On a thread that the task has started, this sees only outcomes that have
     /// already arrived.
     pub fn done(&self) -> bool {
-        delivery::glance(self.untyped.promise());
+        delivery::refresh(self.untyped.promise());
         self.untyped.promise().ask();
         self.untyped.promise().settled().is_some()
     }
@@ -206,7 +206,7 @@ impl<R> Execution<R> {
         R: 'static,
     {
         // The callback holds the promise but not the cluster, so that it does not keep the session open.
-        let own = Self::of(Untyped { keep_alive: ClusterRef::none(), ..self.untyped.clone() });
+        let own = Self::from_untyped(UntypedExecution { keep_alive: ClusterRef::none(), ..self.untyped.clone() });
         delivery::when_done(
             self.untyped.promise(),
             Box::new(move || callbacks::run(Box::new(move || f(own)))),
@@ -235,10 +235,10 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The task failed, for example by a panic, a timeout, a cancellation or a failed dependency.
     /// Or the cluster is unavailable.
     pub fn result(&self) -> Result<R, TaskError> {
-        match self.untyped.wait_read(None) {
+        match self.untyped.wait_outcome(None) {
             Some(read) => self.read(read),
             // Unreachable: there is no deadline.
-            None => Err(self.untyped.overdue(Duration::MAX)),
+            None => Err(self.untyped.timeout_error(Duration::MAX)),
         }
     }
 
@@ -248,9 +248,9 @@ impl<R: DeserializeOwned> Execution<R> {
     /// As for [`result`](Self::result), or [`TaskErrorKind::Overdue`] if the time has passed. The
     /// execution then keeps running, and you can wait for it again.
     pub fn result_timeout(&self, timeout: Duration) -> Result<R, TaskError> {
-        match self.untyped.wait_read(Instant::now().checked_add(timeout)) {
+        match self.untyped.wait_outcome(Instant::now().checked_add(timeout)) {
             Some(read) => self.read(read),
-            None => Err(self.untyped.overdue(timeout)),
+            None => Err(self.untyped.timeout_error(timeout)),
         }
     }
 
@@ -259,7 +259,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        delivery::glance(self.untyped.promise());
+        delivery::refresh(self.untyped.promise());
         let resident = || self.untyped.read_resident().map(|read| self.read(read));
         self.poll_result(std::task::Waker::noop()).or_else(resident)
     }
@@ -272,18 +272,18 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
     /// As for [`result`](Self::result). An `Err` becomes a [`TaskErrorKind::Failed`], which shows
     /// the error in its message. [`downcast`](TaskError::downcast) decodes it.
     pub fn ok(&self) -> Result<T, TaskError> {
-        let (tag, codec, value) = match self.untyped.wait_read(None) {
-            Some(read) => read.map_err(|kind| self.untyped.error_of(kind))?,
-            None => return Err(self.untyped.overdue(Duration::MAX)),
+        let (tag, codec, value) = match self.untyped.wait_outcome(None) {
+            Some(read) => read.map_err(|kind| self.untyped.task_error(kind))?,
+            None => return Err(self.untyped.timeout_error(Duration::MAX)),
         };
         if tag == FAILED {
-            return Err(self.own_error(codec, value.bytes()));
+            return Err(self.function_error(codec, value.bytes()));
         }
         let bytes = bytes::Bytes::copy_from_slice(value.bytes());
         match self.read(Ok((tag, codec, value)))? {
             Ok(ok) => Ok(ok),
             // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
-            Err(_) => Err(self.own_error(codec, &bytes)),
+            Err(_) => Err(self.function_error(codec, &bytes)),
         }
     }
 
@@ -331,13 +331,13 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         }
         let cluster = self.untyped.keep_alive.cluster().cloned();
         submit::submit(call::<_, _, Value, _>(ok::<T>, (self,)).call, cluster.as_ref())
-            .map(Execution::of)
+            .map(Execution::from_untyped)
     }
 
-    fn own_error(&self, codec: u8, bytes: &[u8]) -> TaskError {
-        let mut error = self.untyped.error_of(outcome::own_error(codec, bytes));
+    fn function_error(&self, codec: u8, bytes: &[u8]) -> TaskError {
+        let mut error = self.untyped.task_error(outcome::function_error(codec, bytes));
         if let Some(own) = error.downcast::<E>() {
-            error.describe(format!("{own:?}"));
+            error.set_error_text(format!("{own:?}"));
         }
         error
     }
@@ -366,8 +366,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Fallible for Result<
 impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Untyped::leading_to(self.untyped.to_pass_on());
-        Execution::of(Untyped { keep_alive: self.untyped.keep_alive, ..leads })
+        let leads = UntypedExecution::following(self.untyped.dependency_promise());
+        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..leads })
     }
 }
 
@@ -377,14 +377,14 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// If the task returns an `Err`, that is the new handle's [`error`](Self::error), and its
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Untyped::leading(self.untyped.to_pass_on(), true);
-        Execution::of(Untyped { keep_alive: self.untyped.keep_alive, ..leads })
+        let leads = UntypedExecution::follow(self.untyped.dependency_promise(), true);
+        Execution::from_untyped(UntypedExecution { keep_alive: self.untyped.keep_alive, ..leads })
     }
 }
 
 impl<R> Clone for Execution<R> {
     fn clone(&self) -> Self {
-        Self::of(self.untyped.clone())
+        Self::from_untyped(self.untyped.clone())
     }
 }
 
@@ -395,7 +395,7 @@ impl<R> fmt::Debug for Execution<R> {
             // Asking for its id would submit a task.
             Some(_) => f.write_str("Execution(cached")?,
         }
-        if let Some(function) = entry::of_promise(self.untyped.promise()) {
+        if let Some(function) = entry::for_promise(self.untyped.promise()) {
             write!(f, ", {}", function.label())?;
         }
         f.write_str(")")

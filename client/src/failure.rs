@@ -41,7 +41,7 @@ impl Failure {
         self.causes.iter().map(String::as_str)
     }
 
-    pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
+    pub(crate) fn from_error(error: &(dyn Error + 'static)) -> Self {
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
         Self { message: error.to_string(), causes: causes.map(ToString::to_string).collect() }
     }
@@ -70,7 +70,7 @@ impl<E: AnyError> From<E> for Failure {
     }
 }
 
-/// The errors that `?` converts to a [`Failure`]: every [`std::error::Error`].
+/// The errors that `?` converts to a [`Failure`]: interval [`std::error::Error`].
 #[doc(hidden)]
 // The compiler shows only the label here.
 #[diagnostic::on_unimplemented(
@@ -83,35 +83,35 @@ pub trait AnyError {
 #[diagnostic::do_not_recommend]
 impl<E: Error + 'static> AnyError for E {
     fn into_failure_with_causes(self) -> Failure {
-        Failure::of(&self)
+        Failure::from_error(&self)
     }
 }
 
 /// A [`Failure`] as an `Error`, with its causes as `source()`.
-struct Link {
+struct ErrorChain {
     text: String,
     source: Option<Box<Self>>,
 }
 
-impl fmt::Display for Link {
+impl fmt::Display for ErrorChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for ErrorChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.text)
     }
 }
 
-impl Error for Link {
+impl Error for ErrorChain {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.source.as_deref().map(|link| link as _)
     }
 }
 
-impl From<Failure> for Link {
+impl From<Failure> for ErrorChain {
     fn from(failure: Failure) -> Self {
         let causes = failure.causes.into_iter().rev();
         let source = causes.fold(None, |source, text| Some(Box::new(Self { text, source })));
@@ -121,26 +121,26 @@ impl From<Failure> for Link {
 
 impl From<Failure> for Box<dyn Error + Send + Sync> {
     fn from(failure: Failure) -> Self {
-        Box::new(Link::from(failure))
+        Box::new(ErrorChain::from(failure))
     }
 }
 
 impl From<Failure> for Box<dyn Error> {
     fn from(failure: Failure) -> Self {
-        Box::new(Link::from(failure))
+        Box::new(ErrorChain::from(failure))
     }
 }
 
 impl From<Failure> for anyhow::Error {
     fn from(failure: Failure) -> Self {
-        Self::new(Link::from(failure))
+        Self::new(ErrorChain::from(failure))
     }
 }
 
 #[cfg(feature = "eyre")]
 impl From<Failure> for eyre::Report {
     fn from(failure: Failure) -> Self {
-        Self::new(Link::from(failure))
+        Self::new(ErrorChain::from(failure))
     }
 }
 
@@ -204,13 +204,13 @@ opaque! {
 
 impl OpaqueError for Box<dyn Error + Send + Sync> {
     fn into_failure(self) -> Failure {
-        Failure::of(&*self)
+        Failure::from_error(&*self)
     }
 }
 
 impl OpaqueError for Box<dyn Error> {
     fn into_failure(self) -> Failure {
-        Failure::of(&*self)
+        Failure::from_error(&*self)
     }
 }
 
@@ -224,9 +224,9 @@ mod tests {
 
     #[test]
     fn causes_of_an_error_are_preserved_when_it_is_converted_to_other_error_types() {
-        let inner = std::io::Error::other(Link {
+        let inner = std::io::Error::other(ErrorChain {
             text: "outer".into(),
-            source: Some(Box::new(Link { text: "inner".into(), source: None })),
+            source: Some(Box::new(ErrorChain { text: "inner".into(), source: None })),
         });
         let failure = inner.into_failure();
         assert_eq!(failure.message(), "outer");

@@ -225,7 +225,7 @@ where
     type Value = Result<T, Failure>;
 
     fn into_value(self) -> Result<T, Failure> {
-        self.map_err(|error| Failure::of(&*error))
+        self.map_err(|error| Failure::from_error(&*error))
     }
 }
 
@@ -239,7 +239,7 @@ impl<F: Future<Output: Ret<K>>, K> Ret<Async<K>> for F {
 }
 
 #[inline]
-fn take_one<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> Result<T, BadArgument> {
+fn decode_argument<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> Result<T, BadArgument> {
     match read_argument(codec, args[position]) {
         Ok(value) => Ok(value),
         Err(error) => Err(BadArgument { position: position as u8, message: error.to_string() }),
@@ -252,7 +252,7 @@ const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
     args.len() < wanted
 }
 
-fn write_again(
+fn reencode(
     writer: &mut ArgWriter<'_>,
     value: crate::payload::Encode<'_>,
     position: u8,
@@ -277,13 +277,13 @@ macro_rules! arities {
 
             #[inline]
             fn put(&self, _writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                _writer.next_is_given(true);
+                _writer.set_next_moved(true);
                 $(_writer.put_owned(&self.$place)?;)*
                 Ok(())
             }
 
             fn give(self, _writer: &ArgWriter<'_>) {
-                $(_writer.give($place, self.$place);)*
+                $(_writer.move_in($place, self.$place);)*
             }
 
             const ECHOES: &'static [Echo] = &[$(echo::<$T>),*];
@@ -298,8 +298,8 @@ macro_rules! arities {
                     return Err(wrong_count($arity, args.len()));
                 }
                 $(if _skipped & 1 << $place == 0 {
-                    let value = take_one::<$T>(_codec, args, $place)?;
-                    write_again(_again, &crate::payload::encoder(&value), $place)?;
+                    let value = decode_argument::<$T>(_codec, args, $place)?;
+                    reencode(_again, &crate::payload::encoder(&value), $place)?;
                 })*
                 Ok(())
             }
@@ -313,7 +313,7 @@ macro_rules! arities {
                 if are_too_few(args, $arity) {
                     return Err(wrong_count($arity, args.len()));
                 }
-                Ok(($(take_one(_codec, args, $place)?,)*))
+                Ok(($(decode_argument(_codec, args, $place)?,)*))
             }
 
             type Taker<R: 'static> = Box<dyn Fn($($T),*) -> R + Send + Sync>;
@@ -348,7 +348,7 @@ macro_rules! arities {
                 |$($t),*| {
                     let args = ($($t,)*);
                     let entry = entry::of_type::<Fun, ($($T,)*), K, NotATask>();
-                    Delayed::given(entry, args, Args::put, Args::give)
+                    Delayed::from_owned(entry, args, Args::put, Args::give)
                 }
             }
         }

@@ -18,11 +18,11 @@ use crate::error::{Error, ErrorKind, Result};
 pub static TESTS: [&'static str];
 
 /// The command-line arguments with which a copy of this program reaches the entry statement.
-static ENTERED: OnceLock<Vec<OsString>> = OnceLock::new();
+static EXECUTOR_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Records that this process has passed the entry statement, and the arguments with which a copy reaches it.
-pub(crate) fn note(arguments: impl FnOnce() -> Vec<OsString>) {
-    ENTERED.get_or_init(arguments);
+pub(crate) fn record(arguments: impl FnOnce() -> Vec<OsString>) {
+    EXECUTOR_ARGUMENTS.get_or_init(arguments);
 }
 
 /// The harness arguments that run only the test `path`. The harness names tests without their crate.
@@ -36,13 +36,13 @@ pub(crate) fn test_arguments(path: &str) -> Vec<OsString> {
 ///
 /// # Errors
 /// The program has no entry statement, or this process is itself an executor.
-pub(crate) fn check() -> Result<Vec<OsString>> {
+pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     allhands_executor::refuse_cluster_api();
     if allhands_executor::is_executor() {
         return Err(Error::new(ErrorKind::InExecutor));
     }
     let by_a_test = || TESTS.first().map(|path| test_arguments(path));
-    let arguments = ENTERED.get().cloned().or_else(by_a_test);
+    let arguments = EXECUTOR_ARGUMENTS.get().cloned().or_else(by_a_test);
     let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
     if SCRIPT.get().is_none() {
         libraries::note_loaded();
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn error_for_a_missing_init_call_suggests_a_fix() {
-        let error = check().unwrap_err().to_string();
+        let error = executor_arguments().unwrap_err().to_string();
         assert!(error.contains("allhands::init() was not called"), "{error}");
         assert!(
             error.contains("#[allhands::main]") && error.contains("#[allhands::test]"),

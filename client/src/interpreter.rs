@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 pub use crate::execution::watch::Watch;
 pub use crate::function::call::{CallOptions, CallResources};
 pub use crate::function::entry::TextFn;
-pub use crate::env_settings::Named;
+pub use crate::env_settings::EnvSettings;
 pub use crate::parallel::map::lend as lend_context;
 pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
 pub use allhands_calls::inbox::CallNumber;
@@ -48,7 +48,7 @@ pub use allhands_store::tree::{Kind as RootKind, Selection};
 use crate::cluster::{self, Cluster};
 use crate::entry_point::ThisProgram;
 use crate::init_check;
-use crate::error::{Error, Finished, Result, RunError, TaskError, TaskErrorKind};
+use crate::error::{Error, PartialOutcomes, Result, RunError, TaskError, TaskErrorKind};
 use crate::function::call::{ParallelOptions, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, extension};
@@ -104,7 +104,7 @@ impl<R: DeserializeOwned> Function<R> {
             max_age_ms,
             ignored,
         });
-        let retry_when = Some(entry::judge_of(&retry_when));
+        let retry_when = Some(entry::for_predicate(&retry_when));
         let options = CallOptions { retry_when, ..CallOptions::UNSET };
         let name = name.leak();
         let task =
@@ -120,7 +120,7 @@ impl<R: DeserializeOwned> Function<R> {
     /// A call with `settings`.
     pub fn call(&self, arguments: &impl Args, settings: &Settings) -> Delayed<R> {
         let call = Delayed::new(self.0, |writer| arguments.put(writer));
-        call.patched(|patch| patch.base = Some(Arc::clone(&settings.of_single)))
+        call.patched(|patch| patch.base = Some(Arc::clone(&settings.single_call)))
     }
 
     /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are encoded and judged as this
@@ -155,7 +155,7 @@ impl UntypedFunction {
 #[derive(Debug)]
 pub struct Settings {
     options: Options,
-    of_single: Arc<ParallelOptions>,
+    single_call: Arc<ParallelOptions>,
 }
 
 impl Settings {
@@ -168,25 +168,25 @@ impl Settings {
         env: Vec<(String, String)>,
         call: Option<CallNumber>,
     ) -> Result<Self> {
-        let of_single =
+        let single_call =
             Arc::new(ParallelOptions::new(call_options.clone(), env.clone().into(), call.clone()));
-        let mut options = Options::of(call_options);
+        let mut options = Options::from_policy(call_options);
         options.env = env;
         options.call = call;
-        options.check(None).map_err(|reason| RunError::new(reason, Finished::default()))?;
-        Ok(Self { options, of_single })
+        options.check(None).map_err(|reason| RunError::new(reason, PartialOutcomes::default()))?;
+        Ok(Self { options, single_call })
     }
 
     /// These settings for single calls that are this step of a cached call.
     #[must_use]
     pub fn for_step(&self, step: CacheStep) -> Self {
-        let options = BatchOptions { cache_step: Some(step), ..self.of_single.options.clone() };
-        let of_single = ParallelOptions::new(
+        let options = BatchOptions { cache_step: Some(step), ..self.single_call.options.clone() };
+        let single_call = ParallelOptions::new(
             self.options.call_options.clone(),
             options,
             self.options.call.clone(),
         );
-        Self { options: self.options.clone(), of_single: Arc::new(of_single) }
+        Self { options: self.options.clone(), single_call: Arc::new(single_call) }
     }
 
     /// Opens a run. A run with a `name` can be resumed for the duration `keep`. The interpreter stores large arguments itself.
@@ -213,7 +213,7 @@ impl Settings {
 /// A file cannot be read.
 pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String, String)>> {
     let mut options = BatchOptions::default();
-    crate::env_settings::name_files(files, outputs, &mut options)?;
+    crate::env_settings::add_files_and_outputs(files, outputs, &mut options)?;
     Ok(options.into())
 }
 
@@ -242,7 +242,7 @@ pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
 /// Whether a single call was cancelled because the session's lease had expired.
 pub fn has_expired(error: &TaskError) -> bool {
     let TaskErrorKind::Cluster(error) = error.kind() else { return false };
-    error.of_cluster().is_some_and(|error| error.is_expiry())
+    error.as_cluster_error().is_some_and(|error| error.is_expiry())
 }
 
 /// The batch of the task on this thread.
@@ -270,22 +270,22 @@ pub fn round_trip(cluster: &Cluster) -> Duration {
 pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     let mut bytes = Vec::new();
     // Encoding plain numbers cannot fail.
-    _ = codec::encode(&array.place(), &mut bytes);
+    _ = codec::encode(&array.location(), &mut bytes);
     bytes
 }
 
 /// Lets other processes find `function`, its aliases, the `retry_when` of its task, and the others. The fourth argument of
 /// `function` is its arguments as text.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
-    let judge = function.0.task().and_then(|task| task.options.retry_when).map(|judge| judge.0);
-    let first = [entry::of_return(), function.0];
-    _ = extension::LIST.set(first.into_iter().chain(judge).chain([other.0, untyped.0]).collect());
+    let predicate = function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
+    let first = [entry::identity(), function.0];
+    _ = extension::FUNCTIONS.set(first.into_iter().chain(predicate).chain([other.0, untyped.0]).collect());
 }
 
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
     _ = SCRIPT.set(script);
-    init_check::note(|| arguments.into_iter().map(Into::into).collect());
+    init_check::record(|| arguments.into_iter().map(Into::into).collect());
 }
 
 /// Names the job of the next session. By default it has the program's name.
@@ -341,23 +341,23 @@ pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
 
 /// A share of the total of the default cluster's job. `None` without a session.
 pub fn plan() -> Option<Plan> {
-    cluster::shared().as_ref().map(|cluster| cluster.session().plan())
+    cluster::default_cluster().as_ref().map(|cluster| cluster.session().plan())
 }
 
 /// Ends the callbacks of the default cluster, once the output that has come is printed. Its session goes on.
 pub fn stop_listening() {
-    let cluster = cluster::shared().clone();
+    let cluster = cluster::default_cluster().clone();
     cluster.iter().for_each(|cluster| cluster.session().listeners.end());
 }
 
 /// Makes `cluster` the default cluster.
 pub fn adopt(cluster: Cluster) {
-    *cluster::shared() = Some(cluster);
+    *cluster::default_cluster() = Some(cluster);
 }
 
 /// Call this in the child of a fork. It forgets the parent's session without ending it, so the child can start its own.
 pub fn forked() {
-    std::mem::forget(cluster::shared().take());
+    std::mem::forget(cluster::default_cluster().take());
     thread::forget_sessions();
     mapping::forget_live();
 }

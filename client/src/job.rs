@@ -22,12 +22,12 @@ use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Result};
 use crate::execution::delivery::ClusterRef;
-use crate::execution::type_probe::{self, Layers};
-use crate::execution::{Execution, Untyped};
+use crate::execution::type_probe::{self, TypeKind};
+use crate::execution::{Execution, UntypedExecution};
 use crate::progress::Progress;
 
 /// How long [`Detached`] waits when it is dropped.
-const LEAVE: Duration = Duration::from_secs(10);
+const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A job that continues after this process has ended. See [`Cluster::detached`].
 ///
@@ -70,7 +70,7 @@ impl Detached {
     /// workers cannot keep.
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
-        while let Some(_coming) = self.settle(LEADER_TIMEOUT)? {
+        while let Some(_coming) = self.wait_for_handover(LEADER_TIMEOUT)? {
             // Keep waiting only while a leader answers: a leader would report a transfer that has failed.
             self.cluster.session().job_summary(LEADER_TIMEOUT).map_err(unknown)?;
         }
@@ -78,7 +78,7 @@ impl Detached {
     }
 
     /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers to workers are still running after `timeout`.
-    fn settle(&self, timeout: Duration) -> Result<Option<Error>> {
+    fn wait_for_handover(&self, timeout: Duration) -> Result<Option<Error>> {
         let job = self.job;
         let session = self.cluster.session();
         let committed = session.wait_committed(timeout);
@@ -105,7 +105,7 @@ impl Deref for Detached {
 impl Drop for Detached {
     fn drop(&mut self) {
         if !self.left
-            && let Err(error) | Ok(Some(error)) = self.settle(LEAVE)
+            && let Err(error) | Ok(Some(error)) = self.wait_for_handover(DROP_TIMEOUT)
         {
             notice(error.to_string());
         }
@@ -221,7 +221,7 @@ impl Job {
     ) -> Results<'_, R> {
         let chosen = self.batches().filter(|batch| which(batch));
         self.cluster.session().read_batches(chosen.map(|batch| (batch.id, batch.tasks)));
-        let follows = type_probe::of::<R>() == Layers::Value;
+        let follows = type_probe::classify::<R>() == TypeKind::Value;
         Results { job: self, follows, result: PhantomData }
     }
 
@@ -246,7 +246,7 @@ impl Job {
         if let Some(settled) = settled {
             promise.settle(settled);
         }
-        Execution::of(Untyped::new(promise, ClusterRef::to(self.cluster.clone())))
+        Execution::from_untyped(UntypedExecution::new(promise, ClusterRef::new(self.cluster.clone())))
     }
 }
 
@@ -320,7 +320,7 @@ impl Cluster {
     pub fn detached(&self, name: impl Into<String>, retention: Duration) -> Result<Detached> {
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
         let purpose = Purpose::Detached { retention_ms };
-        let (cluster, opened) = self.of_job(Some(name.into()), purpose)?;
+        let (cluster, opened) = self.open_job_session(Some(name.into()), purpose)?;
         Ok(Detached { cluster, job: opened.job, left: false })
     }
 
@@ -333,7 +333,7 @@ impl Cluster {
     /// The cluster is embedded, this identity has no such job, the job's retention has passed,
     /// another process is attached, or no leader has answered.
     pub fn job(&self, id: JobId) -> Result<Job> {
-        let (cluster, job) = self.of_job(None, Purpose::Attach(id))?;
+        let (cluster, job) = self.open_job_session(None, Purpose::Attach(id))?;
         let named = job.batches.iter();
         let returned = |named: &wire::client::JobBatch| Returned {
             name: named.returns.as_str().into(),
@@ -344,8 +344,8 @@ impl Cluster {
     }
 
     /// Another session with this cluster, for a job.
-    fn of_job(&self, name: Option<String>, purpose: Purpose) -> Result<(Self, AttachedJob)> {
-        let cluster = self.again(name, purpose)?;
+    fn open_job_session(&self, name: Option<String>, purpose: Purpose) -> Result<(Self, AttachedJob)> {
+        let cluster = self.open_session(name, purpose)?;
         let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(unknown)?;
         Ok((cluster, job))
     }

@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::function::call::{MemorySettings, Validation, millis};
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
-use crate::function::registry::{Cached, state_of};
+use crate::function::registry::{CacheSettings, state_of};
 use crate::function::{Args, Function, NoCapture, Ret};
 
 /// Caches the results of any function in a cluster, as `#[task(cache)]` does for a task.
@@ -97,9 +97,9 @@ impl Memory {
         F::Ret: Ret<K, Value: 'static>,
     {
         let entry = entry::of::<F, A, K, NotATask>(&f);
-        state_of(entry).set_place(Location::caller());
+        state_of(entry).set_call_site(Location::caller());
         let cached =
-            Cached::at_call(entry, self.namespace.as_deref(), self.max_age_ms).map(Arc::new);
+            CacheSettings::with_overrides(entry, self.namespace.as_deref(), self.max_age_ms).map(Arc::new);
         let (cluster, validation) = (self.cluster.clone(), self.validation.clone());
         let settings = MemorySettings { cluster, cached, validation };
         A::taker(move |args: A| Delayed::with_memory(entry, &settings, |writer| args.put(writer)))
@@ -128,10 +128,10 @@ impl Memory {
     /// The cluster does not answer.
     pub fn find<R>(&self, call: &Delayed<R>) -> Result<Option<CachedResult>> {
         let Some(key) = call.call.arguments.key() else { return Ok(None) };
-        match self.ask(CacheRequest::Find(vec![key]))? {
+        match self.request(CacheRequest::Find(vec![key]))? {
             CacheResponse::Found(found) => Ok(found.into_iter().next().flatten()),
             CacheResponse::Functions { .. } | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
-                Err(unexpected())
+                Err(unexpected_response())
             }
         }
     }
@@ -165,10 +165,10 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn reduce(&self, which: CacheSelection, room: CacheLimits) -> Result<u64> {
-        match self.ask(CacheRequest::Reduce { which, room })? {
+        match self.request(CacheRequest::Reduce { which, room })? {
             CacheResponse::Gone(gone) => Ok(gone),
             CacheResponse::Functions { .. } | CacheResponse::Found(_) | CacheResponse::Failed { .. } => {
-                Err(unexpected())
+                Err(unexpected_response())
             }
         }
     }
@@ -179,15 +179,15 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn functions(&self) -> Result<Vec<CachedFunction>> {
-        match self.ask(CacheRequest::Functions)? {
+        match self.request(CacheRequest::Functions)? {
             CacheResponse::Functions { functions, .. } => Ok(functions),
             CacheResponse::Found(_) | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
-                Err(unexpected())
+                Err(unexpected_response())
             }
         }
     }
 
-    fn ask(&self, request: CacheRequest) -> Result<CacheResponse> {
+    fn request(&self, request: CacheRequest) -> Result<CacheResponse> {
         if !matches!(request, CacheRequest::Find(_)) {
             self.cluster.session().record_cache_hits();
         }
@@ -195,7 +195,7 @@ impl Memory {
     }
 }
 
-fn unexpected() -> Error {
+fn unexpected_response() -> Error {
     Error::new(ErrorKind::Refused {
         reason: "the result cache's reply does not match the request; this is a bug in allhands"
             .into(),

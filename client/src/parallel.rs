@@ -57,7 +57,7 @@ use self::gather::Gather;
 use self::iter::Results;
 use self::run::{MapContext, Plan};
 use self::sink::Collector;
-use crate::error::{Finished, Reason, RunError, TaskError, TaskErrorKind, TryError};
+use crate::error::{PartialOutcomes, Reason, RunError, TaskError, TaskErrorKind, TryError};
 use crate::function::delayed::{Calls, Delayed};
 use crate::parallel::batch::Batch;
 
@@ -172,7 +172,7 @@ impl<M: OnError> Parallel<M> {
         let mut values = Vec::with_capacity(results.len());
         for (index, result) in results.into_iter().enumerate() {
             // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
-            values.push(result.map_err(|error| TryError::Failed { error, run: unnoticed(index) })?);
+            values.push(result.map_err(|error| TryError::Failed { error, run: undetected_err(index) })?);
         }
         Ok(values)
     }
@@ -304,7 +304,7 @@ impl<M: OnError> Parallel<M> {
             Err(gather) => {
                 let mut all = Collector::<R, Collect>::new(decoder);
                 gather.finish(&mut calls, &mut all)?;
-                Ok(Batch::ran(all.out, self.mode))
+                Ok(Batch::ran_inline(all.out, self.mode))
             }
         }
     }
@@ -329,7 +329,7 @@ impl<M: OnError> Parallel<M> {
         while let Some(pause) = gather.send_some(&mut calls) {
             gather.pause(pause).await;
         }
-        gather.end().await;
+        gather.wait_for_end().await;
         let mut all = Collector::<R, M>::new(decoder);
         gather.finish(&mut calls, &mut all).map(|()| all.out)
     }
@@ -364,12 +364,12 @@ fn collect<R, M: OnError>(
     (gather::run(plan, &mut calls, &mut all), all.out)
 }
 
-fn fail(reason: Reason) -> RunError {
-    RunError::new(reason, Finished::default())
+fn run_error(reason: Reason) -> RunError {
+    RunError::new(reason, PartialOutcomes::default())
 }
 
 /// The error for an `Err` that the executor did not detect. Only its index is known.
-fn unnoticed(index: usize) -> RunError {
+fn undetected_err(index: usize) -> RunError {
     let cause = Cause::BadResult {
         message: "the task returned an `Err`, which was detected only at the end of the call, \
                   because the return type has a custom `Serialize`"

@@ -25,12 +25,12 @@ pub use arg::{Arg, to_borrow_use_allhands_borrowed_or_the_delayed_of_an_allhands
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
 pub(crate) use decoder::{Decoder, result_of};
-pub(crate) use described::{Echo, echo, give_up, has_more_than_its_compact_form, note_echo};
+pub(crate) use described::{Echo, echo, skip_fallbacks, compact_form_is_lossy, register_echo};
 pub use error::{ArgumentError, DecodeError, EncodeError};
-pub(crate) use detect_err::kind_status;
-pub(crate) use arc_cache::{forget_what_was_read, read as read_argument};
+pub(crate) use detect_err::call_status_of;
+pub(crate) use arc_cache::{clear_decoded, read as read_argument};
 pub(crate) use text::{
-    arguments_text, error_text, is_only_shown, shown_array, stand_ins_text, value_text,
+    arguments_text, error_text, is_decoded_for_display, array_display_text, stand_ins_text, value_text,
 };
 
 use std::any::type_name;
@@ -87,7 +87,7 @@ pub(crate) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
 
 /// [`decode`] for a type that is known to be written too.
 #[inline]
-pub(crate) fn decode_written<T: Serialize + DeserializeOwned>(
+pub(crate) fn decode_checked<T: Serialize + DeserializeOwned>(
     codec: Codec,
     bytes: &[u8],
 ) -> Result<T, DecodeError> {

@@ -15,7 +15,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::limit::DEPENDENCIES_MAX;
 use allhands_executor::calls;
 
-use self::offload::Offloaded;
+use self::offload::OffloadedArguments;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Reason};
 use crate::function::call::Call;
@@ -27,17 +27,17 @@ pub(crate) fn caller_of(cluster: Option<&Cluster>) -> Arc<dyn Caller> {
 
 /// A call that can be sent.
 #[derive(Debug)]
-pub(crate) struct Prepared<'a> {
-    offloaded: Offloaded<'a>,
+pub(crate) struct PreparedCall<'a> {
+    offloaded: OffloadedArguments<'a>,
     /// The size of its strings and of its dependencies on executions.
     pub(crate) bytes: usize,
     /// The chunks that its task maps. `None` on an embedded cluster, which has all data already.
-    pub(crate) maps: Option<ChunkNeeds>,
+    pub(crate) chunk_needs: Option<ChunkNeeds>,
     /// Its arrays and stored arguments, which must live until its task has ended.
     pub(crate) keep_alives: Vec<KeepAlive>,
 }
 
-impl<'a> Prepared<'a> {
+impl<'a> PreparedCall<'a> {
     /// Prepares `call` for `cluster` or, with `None`, for the worker of this thread's task.
     ///
     /// The arrays in `provided` are with the cluster already. `index` is the call's place in a `Parallel`.
@@ -48,14 +48,14 @@ impl<'a> Prepared<'a> {
         provided: &KeepAlives,
         index: Option<usize>,
     ) -> Result<Self, Reason> {
-        check_needs(call, cluster).map_err(Reason::Cluster)?;
+        check_dependencies(call, cluster).map_err(Reason::Cluster)?;
         let offloaded = match cluster {
             Some(cluster) => store(call, cluster, offloader, provided).map_err(Reason::Cluster)?,
-            None => Offloaded::nothing_of(&call.arguments),
+            None => OffloadedArguments::unchanged(&call.arguments),
         };
-        let mappings = call.named().iter().map(|named| &named.mapping);
+        let mappings = call.arrays().iter().map(|named| &named.mapping);
         let strings: usize = offloaded.strings.iter().map(|string| string.len()).sum();
-        let bytes = strings + call.needs().len() * DEPENDENCY_BYTES;
+        let bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
         // A task's message lists the arrays.
         let listed =
             cluster.map_or_else(|| handles::arrays(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
@@ -70,10 +70,10 @@ impl<'a> Prepared<'a> {
         }
         // A task cannot know whether its cluster is embedded.
         let is_remote = cluster.is_none_or(|cluster| cluster.data().data_plane().is_some());
-        let maps = is_remote.then(|| ChunkNeeds::of(call.named(), offloaded.references()));
+        let chunk_needs = is_remote.then(|| ChunkNeeds::of(call.arrays(), offloaded.references()));
         let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
         let keep_alives = arrays.chain(offloaded.keep_alives.iter().cloned()).collect();
-        Ok(Self { offloaded, bytes, maps, keep_alives })
+        Ok(Self { offloaded, bytes, chunk_needs, keep_alives })
     }
 
     /// The row: one string for each argument, then the key if there is one.
@@ -83,7 +83,7 @@ impl<'a> Prepared<'a> {
 
     /// A bit for each argument that is a stand-in.
     pub(crate) const fn stand_ins(&self) -> u8 {
-        self.offloaded.which
+        self.offloaded.stand_ins
     }
 
     /// What the newly stored arguments weigh among the bytes in flight.
@@ -93,9 +93,9 @@ impl<'a> Prepared<'a> {
 }
 
 /// Checks that the cluster can follow the executions that `call` names.
-fn check_needs(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
-    if call.needs().len() > DEPENDENCIES_MAX {
-        let (function, named) = (call.entry.label(), call.needs().len());
+fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
+    if call.dependencies().len() > DEPENDENCIES_MAX {
+        let (function, named) = (call.entry.label(), call.dependencies().len());
         return Err(Error::new(ErrorKind::TooManyNamed {
             function,
             named,
@@ -103,7 +103,7 @@ fn check_needs(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
         }));
     }
     let Some(ours) = cluster.map(|cluster| cluster.data().cluster()) else { return Ok(()) };
-    for named in call.needs() {
+    for named in call.dependencies() {
         let theirs = named.promise.cluster();
         if theirs != ours && theirs != ClusterId::default() {
             let (execution, cluster) = (named.promise.of().task, theirs);
@@ -119,12 +119,12 @@ fn store<'a>(
     cluster: &Cluster,
     offloader: &mut Offloader,
     provided: &KeepAlives,
-) -> Result<Offloaded<'a>, Error> {
-    let mut new = call.named().iter().filter(|named| !provided.names(&named.mapping));
+) -> Result<OffloadedArguments<'a>, Error> {
+    let mut new = call.arrays().iter().filter(|named| !provided.names(&named.mapping));
     new.try_for_each(|named| cluster.data().provide(&named.mapping))?;
     let offloaded = offloader.offload(cluster.data(), &call.arguments, call.entry)?;
     let large: Vec<_> = offloaded.references().collect();
-    cluster.session().persist(call.named(), (&large, &offloaded.keep_alives))?;
+    cluster.session().persist(call.arrays(), (&large, &offloaded.keep_alives))?;
     Ok(offloaded)
 }
 
@@ -133,14 +133,14 @@ mod tests {
     use allhands_common::id::{BatchId, TaskId};
 
     use super::*;
-    use crate::error::{Finished, RunError};
+    use crate::error::{PartialOutcomes, RunError};
     use crate::execution::tests::unknown;
     use crate::{Execution, delayed};
 
     fn refusal(call: &Call, index: Option<usize>) -> String {
         let prepared =
-            Prepared::new(call, None, &mut Offloader::new(None), &KeepAlives::default(), index);
-        RunError::new(prepared.unwrap_err(), Finished::default()).to_string()
+            PreparedCall::new(call, None, &mut Offloader::new(None), &KeepAlives::default(), index);
+        RunError::new(prepared.unwrap_err(), PartialOutcomes::default()).to_string()
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 mod display;
 
-pub(crate) use display::{Callback, Display};
+pub(crate) use display::{Callback, ProgressDisplay};
 
 use std::time::Duration;
 

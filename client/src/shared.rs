@@ -97,7 +97,7 @@ pub struct Shared<T: ?Sized> {
     /// Elements along each axis, the first one outermost; their product is the number of elements.
     shape: Box<[u64]>,
     /// A map of only this range, if the whole content is not mapped.
-    part: OnceLock<Arc<Map>>,
+    range_map: OnceLock<Arc<Map>>,
     elements: PhantomData<fn() -> Box<T>>,
 }
 
@@ -146,17 +146,17 @@ impl<T: Pod> Shared<[T]> {
 
     /// The elements of `mapping` from byte `offset` of its content on.
     pub(crate) fn new(mapping: Arc<Mapping>, offset: u64, shape: &[u64]) -> Result<Self> {
-        let bytes = handle::bytes_of::<T>(offset, shape, mapping.content(), mapping.path())?;
-        Ok(Self::of(mapping, bytes, shape.into()))
+        let bytes = handle::byte_range::<T>(offset, shape, mapping.content(), mapping.path())?;
+        Ok(Self::from_parts(mapping, bytes, shape.into()))
     }
 
     /// What it is a handle on, and which bytes of that.
-    pub(crate) fn place(&self) -> (Content, u64, u64) {
+    pub(crate) fn location(&self) -> (Content, u64, u64) {
         (self.mapping.content(), self.bytes.start, self.bytes.end)
     }
 
-    pub(crate) const fn of(mapping: Arc<Mapping>, bytes: Range<u64>, shape: Box<[u64]>) -> Self {
-        Self { mapping, bytes, shape, part: OnceLock::new(), elements: PhantomData }
+    pub(crate) const fn from_parts(mapping: Arc<Mapping>, bytes: Range<u64>, shape: Box<[u64]>) -> Self {
+        Self { mapping, bytes, shape, range_map: OnceLock::new(), elements: PhantomData }
     }
 
     /// Returns the elements as a slice. Unlike dereferencing, this returns an error instead of
@@ -174,24 +174,24 @@ impl<T: Pod> Shared<[T]> {
     /// * [`Cause::Unlent`](crate::Cause::Unlent): the data is unavailable for now, for example
     ///   because there is no leader or no room.
     pub fn load(&self) -> Result<&[T]> {
-        self.held().map(elements_of).map_err(Error::blob)
+        self.load_bytes().map(elements_of).map_err(Error::blob)
     }
 
     #[inline]
-    fn held(&self) -> Result<&[u8], Cause> {
+    fn load_bytes(&self) -> Result<&[u8], Cause> {
         match self.mapping.bytes(&self.bytes) {
             Some(bytes) => Ok(bytes),
-            None => self.fetched(),
+            None => self.fetch(),
         }
     }
 
     #[cold]
-    fn fetched(&self) -> Result<&[u8], Cause> {
-        if let Some(part) = self.part.get() {
+    fn fetch(&self) -> Result<&[u8], Cause> {
+        if let Some(part) = self.range_map.get() {
             return Ok(part);
         }
         match self.mapping.load(&self.bytes)? {
-            Some(part) => Ok(self.part.get_or_init(|| Arc::new(part))),
+            Some(part) => Ok(self.range_map.get_or_init(|| Arc::new(part))),
             None => Ok(self.mapping.bytes(&self.bytes).unwrap_or_default()),
         }
     }
@@ -206,7 +206,7 @@ impl<T: Pod> Shared<[T]> {
             range.start <= range.end && range.end <= len,
             "range {range:?} is out of bounds for a shared array of {len} elements"
         );
-        self.part(range.start as u64..range.end as u64, Box::new([range.len() as u64]))
+        self.subarray(range.start as u64..range.end as u64, Box::new([range.len() as u64]))
     }
 
     /// Returns handles on consecutive [slices](Self::slice) of `size` elements. The last may be
@@ -247,7 +247,7 @@ impl<T: Pod> Shared<[T]> {
             .unwrap_or(0);
         let mut shape = self.shape.clone();
         shape[0] = end - start;
-        self.part(start * row..end * row, shape)
+        self.subarray(start * row..end * row, shape)
     }
 
     #[cfg(test)]
@@ -255,11 +255,11 @@ impl<T: Pod> Shared<[T]> {
         &self.mapping
     }
 
-    fn part(&self, elements: Range<u64>, shape: Box<[u64]>) -> Self {
+    fn subarray(&self, elements: Range<u64>, shape: Box<[u64]>) -> Self {
         let size = size_of_element::<T>();
         let start = self.bytes.start;
         let bytes = start + elements.start * size..start + elements.end * size;
-        Self::of(Arc::clone(&self.mapping), bytes, shape)
+        Self::from_parts(Arc::clone(&self.mapping), bytes, shape)
     }
 
     /// Returns a handle on the same elements with another shape.
@@ -333,7 +333,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The system cannot create another map, or a file in place has changed.
     pub fn to_mut(&self) -> Result<SharedMut<[T]>> {
-        Ok(SharedMut::of(self.mapping.private(&self.bytes)?, self.shape()))
+        Ok(SharedMut::from_map(self.mapping.private(&self.bytes)?, self.shape()))
     }
 }
 
@@ -355,21 +355,21 @@ impl<T: Pod> Deref for Shared<[T]> {
     /// # Panics
     /// If the array is a task's result and has been lost. See [`load`](Shared::load).
     fn deref(&self) -> &[T] {
-        match self.held() {
+        match self.load_bytes() {
             Ok(bytes) => elements_of(bytes),
-            Err(cause) => lost(cause),
+            Err(cause) => panic_unavailable(cause),
         }
     }
 }
 
 /// Panics, because `deref` cannot return an error. A task then fails with `cause`, not with the panic.
 #[cold]
-fn lost(cause: Cause) -> ! {
-    let words = cause.to_string();
+fn panic_unavailable(cause: Cause) -> ! {
+    let message = cause.to_string();
     if context::is_set() {
         task::refuse(Some(cause));
     }
-    panic!("cannot read a shared array: {words}")
+    panic!("cannot read a shared array: {message}")
 }
 
 impl<T: Pod> AsRef<[T]> for Shared<[T]> {
@@ -384,7 +384,7 @@ impl<T: ?Sized> Clone for Shared<T> {
             mapping: Arc::clone(&self.mapping),
             bytes: self.bytes.clone(),
             shape: self.shape.clone(),
-            part: self.part.clone(),
+            range_map: self.range_map.clone(),
             elements: PhantomData,
         }
     }

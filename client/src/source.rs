@@ -29,7 +29,7 @@ impl Digest {
     }
 
     /// The digest folded to 64 bits. Never 0.
-    pub(crate) const fn short(self) -> u64 {
+    pub(crate) const fn to_u64(self) -> u64 {
         ((self.0 >> 64) as u64 ^ self.0 as u64) | 1
     }
 

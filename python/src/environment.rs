@@ -3,12 +3,12 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use allhands::interpreter::{self, Named, variables, warnings, workspace};
+use allhands::interpreter::{self, EnvSettings, variables, warnings, workspace};
 use pyo3::prelude::*;
 
 #[pyfunction]
 pub(crate) fn named_by_variables() -> (Vec<OsString>, Vec<OsString>, Vec<(String, String)>) {
-    let Named { files, outputs, env } = Named::now();
+    let EnvSettings { files, outputs, env } = EnvSettings::from_env();
     let [files, outputs] = [files, outputs].map(|all| all.into_iter().map(Into::into).collect());
     (files, outputs, env)
 }

@@ -64,7 +64,7 @@ impl State {
 
     fn send(&mut self) -> PyResult<()> {
         let Some(run) = &mut self.run else { return Ok(()) };
-        run.measure_window();
+        run.update_window();
         while !self.is_paused
             && run.has_room()
             && let Some(call) = self.queue.pop_front()
@@ -140,7 +140,7 @@ impl Run {
         let ahead = ReadAhead { per_slot, calls, grows };
         let open = || options.settings.open(name, keep.map(duration), ahead);
         let mut run = py.detach(open).map_err(of_cluster)?;
-        run.measure_window();
+        run.update_window();
         let (run, queue) = (Some(run), VecDeque::new());
         Ok(Self(Local::new(Mutex::new(State { run, queue, is_paused: false, is_complete: false }))))
     }
@@ -220,7 +220,7 @@ impl Run {
     }
 
     fn expect(&self, py: Python<'_>, total: u64) -> PyResult<()> {
-        self.state(py)?.run()?.expect(Some(total));
+        self.state(py)?.run()?.set_total(Some(total));
         Ok(())
     }
 
@@ -257,7 +257,7 @@ impl Run {
                 state.queue.clear();
             }
             if let Some(run) = &mut state.run {
-                run.expect(Some((run.appended() + state.queue.len()) as u64));
+                run.set_total(Some((run.appended() + state.queue.len()) as u64));
             }
             state.send()
         })

@@ -187,7 +187,7 @@ impl Display for LinksView {
 mod tests {
     use super::*;
 
-    /// Like `ssh` if the port `TAKEN` is in use, or else the one that it was asked to forward.
+    /// Like `ssh` if the port `OCCURRENCES` is in use, or else the one that it was asked to forward.
     const SSH: &str = r#"
         printf 'channel_setup_fwd_listener_tcpip: cannot listen to port: %s\r\n' "${TAKEN:-$(echo "$*" | cut -d : -f 2)}" >&2
         case $* in *ExitOnForwardFailure=no*) echo allhands-forwards ;; esac"#;

@@ -56,7 +56,7 @@ impl EmbeddedBuilder {
     /// # Errors
     /// The cluster cannot be started, or `init()` was not called.
     pub fn start(self) -> Result<Cluster> {
-        let arguments = init_check::check()?;
+        let arguments = init_check::executor_arguments()?;
         let slots = self.slots.unwrap_or_else(machine::cores);
         let cluster = ClusterId(random_id().map_err(ClusterError::thread)?);
         let config = EmbeddedConfig {
@@ -69,6 +69,6 @@ impl EmbeddedBuilder {
         let running = start(Source::Embedded(config), Absence::default())?;
         // The embedded coordinator leads from the start. Its first message reports the slots.
         _ = running.session.wait_attached(LEADER_TIMEOUT);
-        Ok(Cluster::of(running))
+        Ok(Cluster::from_session(running))
     }
 }

@@ -47,7 +47,7 @@ impl RemoteBuilder {
     /// # Errors
     /// As for [`Cluster::connect`].
     pub fn connect(self) -> Result<Cluster> {
-        init_check::check()?;
+        init_check::executor_arguments()?;
         let identity = Identity::load(&self.identity);
         let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::of(one, notice).is_empty());
         let places = resolve(&self.addresses, has_gateways)?;
@@ -57,8 +57,8 @@ impl RemoteBuilder {
         })?;
         let names: Vec<String> = places.iter().map(|place| place.name().to_owned()).collect();
         let least = self.lease.map_or(LEADER_TIMEOUT, |lease| lease.max(LEADER_TIMEOUT));
-        let absence = Absence { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
-        let running = start(Source::Remote { identity, places, job: JobSpec::ATTACHED }, absence)?;
+        let timeouts = Absence { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
+        let running = start(Source::Remote { identity, places, job: JobSpec::ATTACHED }, timeouts)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
             // Followers name the others, among them the leader.
@@ -66,6 +66,6 @@ impl RemoteBuilder {
             let causes = names.into_iter().chain(others).zip(causes).collect();
             Error::new(ErrorKind::NoCluster { causes })
         })?;
-        Ok(Cluster::of(running))
+        Ok(Cluster::from_session(running))
     }
 }

@@ -19,7 +19,7 @@ pub struct RunError(Box<Inner>);
 
 struct Inner {
     reason: Reason,
-    finished: Finished,
+    finished: PartialOutcomes,
 }
 
 /// Why a call failed.
@@ -27,7 +27,7 @@ pub(crate) enum Reason {
     /// A task has no value.
     Task(TaskError),
     /// Too many tasks have no value.
-    TooMany { failures: u64, first: TaskError },
+    TooManyFailures { failures: u64, first: TaskError },
     /// The cluster is unavailable, or rejects the call.
     Cluster(Error),
     /// An argument cannot be encoded.
@@ -41,21 +41,21 @@ pub(crate) enum Reason {
     /// The batch's spec (name, environment and functions) is too large.
     SpecTooLarge { bytes: usize, limit: usize },
     /// An option is invalid.
-    Option(&'static str),
+    InvalidOption(&'static str),
     /// The initializer cannot be sent.
     Initializer(String),
 }
 
 /// Outcomes that came before a call failed, still encoded.
 #[derive(Default)]
-pub(crate) struct Finished {
+pub(crate) struct PartialOutcomes {
     /// Tasks that the call had taken from its iterator.
     pub(crate) tasks: usize,
     pub(crate) segments: Vec<(Vec<IndexRun>, Outcomes)>,
 }
 
 impl RunError {
-    pub(crate) fn new(reason: Reason, finished: Finished) -> Self {
+    pub(crate) fn new(reason: Reason, finished: PartialOutcomes) -> Self {
         Self(Box::new(Inner { reason, finished }))
     }
 
@@ -73,7 +73,7 @@ impl RunError {
     /// println!("{error}; {done} of 9 had finished");
     /// ```
     pub fn partial<R: DeserializeOwned>(&self) -> Vec<Option<R>> {
-        let Finished { tasks, segments } = &self.0.finished;
+        let PartialOutcomes { tasks, segments } = &self.0.finished;
         let mut results: Vec<Option<R>> = Vec::new();
         results.resize_with(*tasks, || None);
         for (runs, segment) in segments {
@@ -100,7 +100,7 @@ impl RunError {
     /// The error of the first failed task, if failed tasks ended the call.
     pub fn task(&self) -> Option<&TaskError> {
         match &self.0.reason {
-            Reason::Task(error) | Reason::TooMany { first: error, .. } => Some(error),
+            Reason::Task(error) | Reason::TooManyFailures { first: error, .. } => Some(error),
             Reason::Cluster(_)
             | Reason::Argument { .. }
             | Reason::Context { .. }
@@ -108,7 +108,7 @@ impl RunError {
             | Reason::TooLarge { .. }
             | Reason::SpecTooLarge { .. }
             | Reason::Initializer(_)
-            | Reason::Option(_) => None,
+            | Reason::InvalidOption(_) => None,
         }
     }
 
@@ -123,7 +123,7 @@ impl RunError {
     /// Whether the call might succeed if it is repeated.
     pub fn retry_can_help(&self) -> bool {
         match &self.0.reason {
-            Reason::Task(error) | Reason::TooMany { first: error, .. } => error.retry_can_help(),
+            Reason::Task(error) | Reason::TooManyFailures { first: error, .. } => error.retry_can_help(),
             Reason::Cluster(error) => error.retry_can_help(),
             Reason::Argument { .. }
             | Reason::Context { .. }
@@ -131,26 +131,26 @@ impl RunError {
             | Reason::TooLarge { .. }
             | Reason::SpecTooLarge { .. }
             | Reason::Initializer(_)
-            | Reason::Option(_) => false,
+            | Reason::InvalidOption(_) => false,
         }
     }
 
     pub(crate) fn describe(&mut self, text: String) {
         if let Reason::Task(error) = &mut self.0.reason {
-            error.describe(text);
+            error.set_error_text(text);
         }
     }
 }
 
 impl From<TaskError> for RunError {
     fn from(error: TaskError) -> Self {
-        Self::new(Reason::Task(error), Finished::default())
+        Self::new(Reason::Task(error), PartialOutcomes::default())
     }
 }
 
 impl From<Error> for RunError {
     fn from(error: Error) -> Self {
-        Self::new(Reason::Cluster(error), Finished::default())
+        Self::new(Reason::Cluster(error), PartialOutcomes::default())
     }
 }
 
@@ -158,7 +158,7 @@ impl fmt::Display for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0.reason {
             Reason::Task(error) => error.fmt(f),
-            Reason::TooMany { failures, first } => {
+            Reason::TooManyFailures { failures, first } => {
                 write!(
                     f,
                     "{failures} tasks failed, which reaches the failure limit; the first: {first}"
@@ -187,7 +187,7 @@ impl fmt::Display for RunError {
                  environment values as the context of `map_with`, or in a file that every worker \
                  can read"
             ),
-            Reason::Option(text) => f.write_str(text),
+            Reason::InvalidOption(text) => f.write_str(text),
             Reason::Initializer(text) => f.write_str(text),
         }
     }

@@ -94,7 +94,7 @@ impl TaskError {
         }))
     }
 
-    pub(crate) fn at(
+    pub(crate) fn with_attempt(
         mut self,
         worker: Option<WorkerId>,
         attempt: Option<AttemptId>,
@@ -105,13 +105,13 @@ impl TaskError {
     }
 
     /// Marks the error as that of an execution, not of a task of a `Parallel`.
-    pub(crate) fn of_execution(mut self, execution: TaskId) -> Self {
+    pub(crate) fn with_execution(mut self, execution: TaskId) -> Self {
         self.0.execution = Some(execution);
         self
     }
 
     /// Sets the worker's name, if it is known.
-    pub(crate) fn on(mut self, worker_name: Option<String>) -> Self {
+    pub(crate) fn with_worker_name(mut self, worker_name: Option<String>) -> Self {
         self.0.worker_name = worker_name;
         self
     }
@@ -122,7 +122,7 @@ impl TaskError {
     }
 
     /// Sets the text of the function's own error.
-    pub(crate) fn describe(&mut self, text: String) {
+    pub(crate) fn set_error_text(&mut self, text: String) {
         if let TaskErrorKind::Failed(error) = &mut self.0.kind {
             error.text = Some(text);
         }

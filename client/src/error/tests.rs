@@ -21,14 +21,14 @@ fn error_message_shows_the_task_the_cause_the_location_and_the_number_of_attempt
         backtrace: "app::heavy".into(),
     };
     let attempt = AttemptId { term: Term(2), number: 40 };
-    let error = task(TaskErrorKind::Ended(cause)).at(Some(WorkerId(8)), Some(attempt), 3);
+    let error = task(TaskErrorKind::Ended(cause)).with_attempt(Some(WorkerId(8)), Some(attempt), 3);
     let text = "task 17, app::heavy(5, \"x\"): panicked at src/main.rs:3:5: boom \
                 (on worker 8, tried 3 times)";
     assert_eq!(error.to_string(), text);
     assert_eq!(format!("{error:?}"), format!("{text}\napp::heavy"));
     assert!(error.retry_can_help());
 
-    let error = error.on(Some("oak".into()));
+    let error = error.with_worker_name(Some("oak".into()));
     assert!(error.to_string().ends_with("(on worker oak, tried 3 times)"), "{error}");
     assert_eq!((error.worker(), error.worker_name()), (Some(WorkerId(8)), Some("oak")));
 }
@@ -122,7 +122,7 @@ fn debug_output_of_an_error_ends_with_its_cause() {
 #[test]
 fn size_limit_error_states_the_limit() {
     let what = "the arguments of task 3, app::heavy".to_owned();
-    let error = RunError::new(Reason::TooLarge { what, bytes: 9, limit: 8 }, Finished::default());
+    let error = RunError::new(Reason::TooLarge { what, bytes: 9, limit: 8 }, PartialOutcomes::default());
     assert!(
         error.to_string().starts_with(
             "cannot send the arguments of task 3, app::heavy: 9 bytes, the limit is 8"

@@ -13,7 +13,7 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::DONE;
 use serde::de::DeserializeOwned;
 
-use super::Untyped;
+use super::UntypedExecution;
 use super::delivery::ClusterRef;
 use super::send::send;
 use crate::cluster::Cluster;
@@ -41,7 +41,7 @@ impl Unsent for CacheHit {
             if let Some(call) = &self.call {
                 return send(call, Some(&self.cluster)).ok();
             }
-            send(&Call::of(entry::of_return(), as_argument(&self.found)?), Some(&self.cluster)).ok()
+            send(&Call::with_arguments(entry::identity(), as_argument(&self.found)?), Some(&self.cluster)).ok()
         };
         match self.submitted.get_or_init(submit) {
             Some(promise) => promise.of(),
@@ -53,7 +53,7 @@ impl Unsent for CacheHit {
 
 impl CacheHit {
     /// The call whose outcome is in `promise`, if it was not sent.
-    fn of(promise: &Promise) -> Option<&Self> {
+    fn from_promise(promise: &Promise) -> Option<&Self> {
         let call: &dyn Any = promise.unsent_call()?;
         call.downcast_ref()
     }
@@ -72,7 +72,7 @@ fn is_complete(found: &Outcome) -> bool {
 }
 
 fn as_argument(found: &Outcome) -> Option<Arguments> {
-    Arguments::written(Codec::from_byte(found.codec)?, &found.bytes).ok()
+    Arguments::from_encoded(Codec::from_byte(found.codec)?, &found.bytes).ok()
 }
 
 /// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
@@ -87,13 +87,13 @@ fn drop_call(call: Call) {
 pub(super) fn values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
-    let values: Option<Vec<T>> = promises.map(|promise| CacheHit::of(promise)?.value()).collect();
+    let values: Option<Vec<T>> = promises.map(|promise| CacheHit::from_promise(promise)?.value()).collect();
     values.filter(|values| !values.is_empty())
 }
 
 /// Looks up a call in this process's cache. Returns the call as `Err` if it has to be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
-pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
+pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<UntypedExecution, Call> {
     let key = call.arguments.key();
     let session = cluster.session();
     let of_cluster = cluster.data().cluster();
@@ -102,7 +102,7 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
     let function = call.entry;
     let home = Arc::clone(cluster.session());
     let (cluster, submitted) = (cluster.clone(), OnceLock::new());
-    let keep_alive = ClusterRef::to(cluster.clone());
+    let keep_alive = ClusterRef::new(cluster.clone());
     let outcome = Settled::Outcome(found.clone());
     let mut call = Some(call);
     if is_complete(&found) {
@@ -111,5 +111,5 @@ pub(super) fn look_up(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
     let hit = CacheHit { cluster, call, found, submitted };
     let promise = Promise::unsent(Box::new(hit), (of_cluster, home, function));
     promise.settle(outcome);
-    Ok(Untyped::new(promise, keep_alive))
+    Ok(UntypedExecution::new(promise, keep_alive))
 }

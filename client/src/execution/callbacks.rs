@@ -9,7 +9,7 @@ use std::sync::mpsc::{Sender, channel};
 pub(super) type Callback = Box<dyn FnOnce() + Send>;
 
 /// The queue needs no bound: it holds at most the callbacks that the user has registered.
-static DUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
+static QUEUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
     let (due, callbacks) = channel::<Callback>();
     let run = move || {
         for callback in callbacks {
@@ -23,7 +23,7 @@ static DUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
 
 /// Runs `callback` on the callback thread, or here if that thread could not start.
 pub(super) fn run(callback: Callback) {
-    match DUE.as_ref() {
+    match QUEUE.as_ref() {
         // The thread lives as long as the process.
         Some(due) => _ = due.send(callback),
         None => callback(),

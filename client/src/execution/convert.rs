@@ -15,8 +15,8 @@ use allhands_common::execution::{Filling, Need};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::type_probe::{self, Layers};
-use super::{Execution, Untyped, cache_hit, fill};
+use super::type_probe::{self, TypeKind};
+use super::{Execution, UntypedExecution, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
 use crate::function::into_arg::IntoArg;
@@ -40,10 +40,10 @@ pub(crate) trait Conversion: 'static {
 }
 
 /// The record of a conversion in the program.
-struct Converts<C>(PhantomData<C>);
+struct ConversionEntry<C>(PhantomData<C>);
 
-impl<C: Conversion> Converts<C> {
-    const ENTRY: &'static Entry = &Entry::own::<C, C::Writes>(fill::convert::<C>);
+impl<C: Conversion> ConversionEntry<C> {
+    const ENTRY: &'static Entry = &Entry::builtin::<C, C::Writes>(fill::convert::<C>);
 }
 
 /// The value of one outcome.
@@ -76,14 +76,14 @@ fn one<T>(read: Vec<T>) -> Result<T, String> {
 }
 
 fn ok<T, E>(read: Vec<Result<T, E>>) -> Result<T, String> {
-    ok_of(one(read)?)
+    require_ok(one(read)?)
 }
 
 fn all_ok<T, E>(read: Vec<Result<T, E>>) -> Result<Vec<T>, String> {
-    read.into_iter().map(ok_of).collect()
+    read.into_iter().map(require_ok).collect()
 }
 
-fn ok_of<T, E>(read: Result<T, E>) -> Result<T, String> {
+fn require_ok<T, E>(read: Result<T, E>) -> Result<T, String> {
     read.map_err(|_| {
         "this argument needs the `Ok` value of another task, but that task returned an error"
             .to_owned()
@@ -122,18 +122,18 @@ fn put<'a, C: Conversion>(
     need: Need,
 ) -> Result<(), EncodeError> {
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
-    match type_probe::of::<C::Reads>() {
-        Layers::Value => {}
+    match type_probe::classify::<C::Reads>() {
+        TypeKind::Value => {}
         // The parameter wants the inner execution. Pass a handle that follows the outer one, without waiting.
-        Layers::Execution => {
-            let handle = |promise| Execution::of(Untyped::leading_to(promise));
+        TypeKind::Execution => {
+            let handle = |promise| Execution::from_untyped(UntypedExecution::following(promise));
             let handles: Vec<Execution<()>> = promises.map(handle).collect();
             return match &handles[..] {
                 [only] if C::PLAIN => writer.put(only),
                 all => writer.put(all),
             };
         }
-        Layers::ResultOfExecution => {
+        TypeKind::ResultOfExecution => {
             return Err(refused(
                 "an execution that returns `Result<Execution<T>, E>` needs a parameter of type \
                  `T`: change the parameter's type, or pass `execution.result()?`",
@@ -144,7 +144,7 @@ fn put<'a, C: Conversion>(
     if let Some(Ok(value)) = cache_hit::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
-    let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
+    let made_by = ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
     let of = promises.map(|promise| {
         referenced::add(promise, need, place);
@@ -159,14 +159,14 @@ macro_rules! of_one {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for &Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(self.untyped.to_pass_on()), Need::$need)
+                put::<$conversion>(writer, std::iter::once(self.untyped.dependency_promise()), Need::$need)
             }
         }
 
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(self.untyped.to_pass_on()), Need::$need)
+                put::<$conversion>(writer, std::iter::once(self.untyped.dependency_promise()), Need::$need)
             }
         }
     )*};
@@ -189,7 +189,7 @@ macro_rules! of_many {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for $from {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, self.iter().map(|one| one.untyped.to_pass_on()), Need::$need)
+                put::<$conversion>(writer, self.iter().map(|one| one.untyped.dependency_promise()), Need::$need)
             }
         }
     )*};

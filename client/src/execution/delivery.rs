@@ -22,9 +22,9 @@ use crate::error::{Error, ErrorKind};
 
 /// The source of outcomes for a handle whose cluster was unknown when it was decoded. It searches for a session again on each use.
 #[derive(Debug)]
-struct Nowhere;
+struct NoSession;
 
-impl Home for Nowhere {
+impl Home for NoSession {
     fn ask(&self, promise: &Arc<Promise>) {
         match Cluster::by_id(promise.cluster()) {
             Some(cluster) => cluster.session().await_outcome(promise),
@@ -50,8 +50,8 @@ impl Home for Nowhere {
 }
 
 /// The home for executions without a session.
-pub(super) fn nowhere() -> Arc<dyn Home> {
-    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(Nowhere));
+pub(super) fn no_session() -> Arc<dyn Home> {
+    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(NoSession));
     Arc::clone(&HOME)
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct ClusterRef(Option<Cluster>);
 
 impl ClusterRef {
     /// Keeps `cluster` alive.
-    pub(crate) const fn to(cluster: Cluster) -> Self {
+    pub(crate) const fn new(cluster: Cluster) -> Self {
         Self(Some(cluster))
     }
 
@@ -76,18 +76,18 @@ impl ClusterRef {
 }
 
 /// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
-pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
+pub(crate) fn for_decoded_handle(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
     if executor::is_executor() {
         return (calls::caller(), ClusterRef::none());
     }
     match Cluster::by_id(cluster) {
-        Some(running) => (Arc::clone(running.session()) as _, ClusterRef::to(running)),
-        None => (nowhere(), ClusterRef::none()),
+        Some(running) => (Arc::clone(running.session()) as _, ClusterRef::new(running)),
+        None => (no_session(), ClusterRef::none()),
     }
 }
 
 /// The error for a task that cannot call or wait.
-pub(super) fn not_here(error: TaskCallError) -> Error {
+pub(super) fn in_task_error(error: TaskCallError) -> Error {
     Error::new(ErrorKind::InTask(error.to_string()))
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn park(
 
 /// In a task, registers that a future awaits `promises`, so that the task can free its slot. The registration ends when
 /// the returned guard is dropped.
-pub(super) fn awaiting<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
+pub(super) fn register_await<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
     let of = |promise: &'a Arc<Promise>| {
         promise.outer().into_iter().chain([promise]).map(|promise| promise.of())
     };
@@ -137,15 +137,15 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
 }
 
 /// Call this before a non-blocking check of `promise`: a task has to ask for the outcome first.
-pub(super) fn glance(promise: &Arc<Promise>) {
+pub(super) fn refresh(promise: &Arc<Promise>) {
     if executor::is_executor() {
         calls::glance(promise);
     }
 }
 
 /// The error for an execution whose cluster this process has no session with.
-pub(super) fn homeless(cluster: ClusterId) -> Error {
-    match init_check::check() {
+pub(super) fn no_session_error(cluster: ClusterId) -> Error {
+    match init_check::executor_arguments() {
         Err(error) => error,
         Ok(_) => Error::new(ErrorKind::Homeless { cluster, others: has_sessions() }),
     }

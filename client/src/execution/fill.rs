@@ -9,11 +9,11 @@ use allhands_common::execution::{Awaited, Filling, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
 
-use super::Untyped;
+use super::UntypedExecution;
 use super::convert::Conversion;
 use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
-use crate::payload::{Codec, decode_written, encode};
+use crate::payload::{Codec, decode_checked, encode};
 
 /// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte, then the value.
 pub(crate) fn convert<C: Conversion>(
@@ -41,7 +41,7 @@ pub(crate) fn convert<C: Conversion>(
             out.extend_from_slice(bytes);
             return CallStatus::Done;
         }
-        match decode_written::<C::Reads>(theirs, bytes) {
+        match decode_checked::<C::Reads>(theirs, bytes) {
             Ok(value) => read.push(value),
             Err(error) => return bad(error.to_string()),
         }
@@ -58,14 +58,14 @@ pub(crate) fn convert<C: Conversion>(
 ///
 /// # Errors
 /// A dependency failed, or its value cannot be converted. The call must not run.
-pub(crate) fn here<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>, Cause> {
+pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>, Cause> {
     let stand_ins = call.arguments.stand_ins();
     let fill = |(place, string): (usize, &'a [u8])| match stand_ins & 1 << place {
         0 => Ok(string.into()),
-        _ => fill(string, call.codec(), call.needs(), place).map(Cow::from),
+        _ => fill(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    call.needs().iter().filter(|named| named.need == Need::End).for_each(|named| {
-        Untyped::of_promise(&named.promise).wait_end(None);
+    call.dependencies().iter().filter(|named| named.need == Need::End).for_each(|named| {
+        UntypedExecution::from_promise(&named.promise).wait_end(None);
     });
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
 }
@@ -92,7 +92,7 @@ fn fill(
                 && usize::from(named.place) == place
                 && named.need.takes()
         });
-        strings.push(string_of(named.ok_or_else(damaged)?)?);
+        strings.push(encoded_outcome(named.ok_or_else(damaged)?)?);
     }
     let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
     let mut out = Vec::new();
@@ -105,11 +105,11 @@ fn fill(
 }
 
 /// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the value.
-fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
+fn encoded_outcome(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
     let Awaited { task: root, .. } = named.promise.of();
     let failed = |message: String| Cause::DependencyFailed { root, message };
-    let execution = Untyped::leading_to(&named.promise);
-    let read = execution.wait_read(None).ok_or_else(|| {
+    let execution = UntypedExecution::following(&named.promise);
+    let read = execution.wait_outcome(None).ok_or_else(|| {
         failed("the wait for its result ended too early; this is a bug in allhands".into())
     })?;
     let (tag, codec, value) = read.map_err(|why| failed(why.to_string()))?;

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use allhands_executor::tasks::Awaiting;
 use serde::de::DeserializeOwned;
 
-use super::outcome::{kind_of_task, missing};
+use super::outcome::{wait_error_kind, pending_outcome};
 use super::{Execution, delivery};
 use crate::error::TaskError;
 
@@ -35,11 +35,11 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
-        if missing(of.untyped.promise()).is_some() {
+        if pending_outcome(of.untyped.promise()).is_some() {
             match delivery::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
-                Err(error) => return Poll::Ready(Err(of.untyped.error_of(kind_of_task(error)))),
+                Err(error) => return Poll::Ready(Err(of.untyped.task_error(wait_error_kind(error)))),
             }
         }
         let before = Arc::as_ptr(of.untyped.promise());
@@ -51,7 +51,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
             *awaiting = None;
             return self.poll(context);
         } else if awaiting.is_none() {
-            *awaiting = delivery::awaiting([of.untyped.promise()].into_iter());
+            *awaiting = delivery::register_await([of.untyped.promise()].into_iter());
         }
         result.map_or(Poll::Pending, Poll::Ready)
     }

@@ -12,7 +12,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::delivery::{self, ClusterRef};
-use super::{Execution, Untyped};
+use super::{Execution, UntypedExecution};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
 /// Serialises a slice as a byte string, not as a sequence.
@@ -26,7 +26,7 @@ impl Serialize for Bytes<'_> {
 
 impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let promise = self.untyped.to_pass_on();
+        let promise = self.untyped.dependency_promise();
         referenced::note(promise);
         serializer.serialize_newtype_struct(NAME, &Bytes(&write(promise.of(), promise.cluster())))
     }
@@ -34,16 +34,16 @@ impl<R> Serialize for Execution<R> {
 
 impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, Handle)?;
+        let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, HandleVisitor)?;
         let (promise, keep_alive) = find(of, cluster);
-        Ok(Self::of(Untyped::new(promise, keep_alive)))
+        Ok(Self::from_untyped(UntypedExecution::new(promise, keep_alive)))
     }
 }
 
 /// Reads a handle from any form in which a format presents a byte string.
-struct Handle;
+struct HandleVisitor;
 
-impl<'de> Visitor<'de> for Handle {
+impl<'de> Visitor<'de> for HandleVisitor {
     type Value = (Awaited, ClusterId);
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -87,7 +87,7 @@ thread_local! {
 
 /// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise` alive, and share
 /// its home.
-pub(super) fn reading<R>(
+pub(super) fn with_origin<R>(
     promise: &Arc<Promise>,
     keep_alive: &ClusterRef,
     read: impl FnOnce() -> R,
@@ -114,14 +114,14 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
     referenced::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
     // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
-    let near = |origin: &Origin| {
+    let is_same_cluster = |origin: &Origin| {
         let its = origin.promise.cluster();
         cluster == its || cluster == ClusterId::default() || its == ClusterId::default()
     };
-    let (home, keep_alive, origin) = match origin.filter(near) {
+    let (home, keep_alive, origin) = match origin.filter(is_same_cluster) {
         Some(Origin { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
         None => {
-            let (home, keep_alive) = delivery::of_read(cluster);
+            let (home, keep_alive) = delivery::for_decoded_handle(cluster);
             (home, keep_alive, None)
         }
     };

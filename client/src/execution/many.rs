@@ -14,15 +14,15 @@ use allhands_executor::tasks::{Awaiting, TaskCallError};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
-use super::outcome::{block, kind_of_task, open};
+use super::outcome::{block_until, wait_error_kind, unfinished};
 use super::{Execution, delivery};
 use crate::cluster::Cluster;
 use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
 use crate::function::delayed::Delayed;
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 
 /// How many executions a task names in one wait, when it waits for all of a longer list.
-const TOGETHER: usize = 32;
+const WAIT_WINDOW: usize = 32;
 
 /// When [`wait`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,10 +83,10 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
         Until::All => {
             // Wait for each in turn. Each wait also names the next few, so that their outcomes come along.
             for at in 0..executions.len() {
-                let near = || open(&executions[at..executions.len().min(at + TOGETHER)]);
+                let near = || unfinished(&executions[at..executions.len().min(at + WAIT_WINDOW)]);
                 let ended =
                     |waker: &Waker| executions[at].untyped.promise().poll(waker).map(|_| ());
-                match block(near, deadline, ended) {
+                match block_until(near, deadline, ended) {
                     Ok(Some(())) => {}
                     Ok(None) => break,
                     Err(_) => return Waited::all(executions.len()),
@@ -94,9 +94,9 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             }
         }
         Until::First | Until::FirstError => {
-            let ended = EndedQueue::of(promises.clone());
+            let ended = EndedQueue::new(promises.clone());
             let (mut left, mut cursor) = (executions.len(), WaitCursor::default());
-            let waited = block(
+            let waited = block_until(
                 || cursor.next(executions),
                 deadline,
                 |waker| {
@@ -125,19 +125,19 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
 /// waits name at most [`BLOCKED_ON_MAX`]: from that number on, the task is also told about the others.
 #[derive(Debug, Default)]
 struct WaitCursor {
-    named_all: bool,
+    has_named_all: bool,
     /// All executions before this index have ended.
-    from: usize,
+    first_open: usize,
 }
 
 impl WaitCursor {
     fn next<R>(&mut self, executions: &[Execution<R>]) -> Vec<Awaited> {
-        if !std::mem::replace(&mut self.named_all, true) {
-            return open(executions);
+        if !std::mem::replace(&mut self.has_named_all, true) {
+            return unfinished(executions);
         }
         let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
-        self.from += executions[self.from..].iter().take_while(|one| !is_open(one)).count();
-        let open = executions[self.from..].iter().filter(is_open).take(BLOCKED_ON_MAX);
+        self.first_open += executions[self.first_open..].iter().take_while(|one| !is_open(one)).count();
+        let open = executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_MAX);
         open.map(|execution| execution.untyped.promise().of()).collect()
     }
 }
@@ -148,12 +148,12 @@ struct EndedQueue(Arc<Mutex<Queue>>);
 
 #[derive(Debug, Default)]
 struct Queue {
-    places: VecDeque<usize>,
+    indices: VecDeque<usize>,
     waker: Option<Waker>,
 }
 
 impl EndedQueue {
-    fn of<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
+    fn new<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
         let ended = Self(Arc::default());
         for (place, promise) in promises.enumerate() {
             // Weak, because a promise may outlive the reader of the queue.
@@ -161,7 +161,7 @@ impl EndedQueue {
             let put = move || {
                 let Some(queue) = queue.upgrade() else { return };
                 let mut queue = queue.lock().unwrap_or_else(PoisonError::into_inner);
-                queue.places.push_back(place);
+                queue.indices.push_back(place);
                 let waker = queue.waker.take();
                 drop(queue);
                 if let Some(waker) = waker {
@@ -180,7 +180,7 @@ impl EndedQueue {
     /// Takes the next index, or registers `waker` if there is none.
     fn next(&self, waker: &Waker) -> Option<usize> {
         let mut queue = self.queue();
-        let next = queue.places.pop_front();
+        let next = queue.indices.pop_front();
         if next.is_none() {
             queue.waker = Some(waker.clone());
         }
@@ -202,18 +202,18 @@ impl EndedQueue {
 /// # Ok::<(), allhands::Error>(())
 /// ```
 pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
-    let ended = EndedQueue::of(executions.iter().map(|execution| execution.untyped.promise()));
+    let ended = EndedQueue::new(executions.iter().map(|execution| execution.untyped.promise()));
     let of = Arc::from(executions);
-    let (cursor, left) = (WaitCursor::default(), Remaining::of(executions.len()));
+    let (cursor, remaining) = (WaitCursor::default(), Remaining::new(executions.len()));
     let display = None;
     AsCompleted {
-        of,
+        executions: of,
         ended,
-        left,
+        remaining,
         next: None,
         cursor,
         awaiting: None,
-        stopped: None,
+        wait_error: None,
         display,
         failed: 0,
     }
@@ -222,17 +222,17 @@ pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
 /// The results of executions as they finish. See [`as_completed`].
 #[derive(Debug)]
 pub struct AsCompleted<R> {
-    of: Arc<[Execution<R>]>,
+    executions: Arc<[Execution<R>]>,
     ended: EndedQueue,
-    left: Remaining,
+    remaining: Remaining,
     /// An execution that has ended, but whose large result may still be on its way.
     next: Option<usize>,
     cursor: WaitCursor,
     /// In a task: registers the wait, from the first pending poll on.
     awaiting: Option<Awaiting>,
     /// Set when this thread's task turns out to be unable to wait.
-    stopped: Option<TaskCallError>,
-    display: Option<Display>,
+    wait_error: Option<TaskCallError>,
+    display: Option<ProgressDisplay>,
     /// The number of errors yielded so far.
     failed: u64,
 }
@@ -251,13 +251,13 @@ impl<R> AsCompleted<R> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     pub fn verbose(mut self, n: u32) -> Self {
-        self.display = Display::of(None, n, None, Some(self.of.len() as u64));
+        self.display = ProgressDisplay::new(None, n, None, Some(self.executions.len() as u64));
         self
     }
 
     /// Updates the display after a result was taken.
     fn show(&mut self, failed: bool) {
-        let (done, left) = ((self.of.len() - self.left.count) as u64, self.left.count);
+        let (done, left) = ((self.executions.len() - self.remaining.count) as u64, self.remaining.count);
         self.failed += u64::from(failed);
         if left == 0 {
             self.display.take().into_iter().for_each(|display| display.finish(done, self.failed));
@@ -270,26 +270,26 @@ impl<R> AsCompleted<R> {
 /// The indices that were not yielded yet.
 #[derive(Debug)]
 struct Remaining {
-    given: Vec<bool>,
+    is_yielded: Vec<bool>,
     count: usize,
     /// All indices before this one were yielded.
-    from: usize,
+    cursor: usize,
 }
 
 impl Remaining {
-    fn of(count: usize) -> Self {
-        Self { given: vec![false; count], count, from: 0 }
+    fn new(count: usize) -> Self {
+        Self { is_yielded: vec![false; count], count, cursor: 0 }
     }
 
-    fn give(&mut self, place: usize) {
-        self.given[place] = true;
+    fn mark_yielded(&mut self, place: usize) {
+        self.is_yielded[place] = true;
         self.count -= 1;
     }
 
     /// The first remaining index.
     fn first(&mut self) -> Option<usize> {
-        self.from += self.given[self.from..].iter().take_while(|given| **given).count();
-        (self.from < self.given.len()).then_some(self.from)
+        self.cursor += self.is_yielded[self.cursor..].iter().take_while(|given| **given).count();
+        (self.cursor < self.is_yielded.len()).then_some(self.cursor)
     }
 }
 
@@ -298,28 +298,28 @@ impl<R> Unpin for AsCompleted<R> {}
 
 impl<R: DeserializeOwned> AsCompleted<R> {
     fn poll(&mut self, waker: &Waker) -> Option<Option<(usize, Result<R, TaskError>)>> {
-        if let Some(error) = self.stopped {
+        if let Some(error) = self.wait_error {
             return Some(self.stop(error));
         }
         let place = match self.next {
             Some(place) => place,
-            None if self.left.count == 0 => return Some(None),
+            None if self.remaining.count == 0 => return Some(None),
             None => *self.next.insert(self.ended.next(waker)?),
         };
-        let result = self.of[place].poll_result(waker)?;
+        let result = self.executions[place].poll_result(waker)?;
         self.next = None;
-        self.left.give(place);
+        self.remaining.mark_yielded(place);
         self.show(result.is_err());
         Some(Some((place, result)))
     }
 
     /// Yields the next remaining execution when the task cannot wait. An unfinished one gets `error`.
     fn stop(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
-        self.stopped = Some(error);
-        let place = self.left.first()?;
-        self.left.give(place);
-        let one = &self.of[place];
-        let cannot = || Err(one.untyped.error_of(kind_of_task(error)));
+        self.wait_error = Some(error);
+        let place = self.remaining.first()?;
+        self.remaining.mark_yielded(place);
+        let one = &self.executions[place];
+        let cannot = || Err(one.untyped.task_error(wait_error_kind(error)));
         Some((place, one.poll_result(Waker::noop()).unwrap_or_else(cannot)))
     }
 }
@@ -328,9 +328,9 @@ impl<R: DeserializeOwned> Iterator for AsCompleted<R> {
     type Item = (usize, Result<R, TaskError>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let of = Arc::clone(&self.of);
+        let executions = Arc::clone(&self.executions);
         let mut cursor = std::mem::take(&mut self.cursor);
-        let next = block(|| cursor.next(&of), None, |waker| self.poll(waker));
+        let next = block_until(|| cursor.next(&executions), None, |waker| self.poll(waker));
         self.cursor = cursor;
         match next {
             Ok(next) => next.flatten(),
@@ -339,7 +339,7 @@ impl<R: DeserializeOwned> Iterator for AsCompleted<R> {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left.count, Some(self.left.count))
+        (self.remaining.count, Some(self.remaining.count))
     }
 }
 
@@ -353,7 +353,7 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         match delivery::is_polled() {
             Ok(true) => {
                 if self.awaiting.is_none() {
-                    self.awaiting = delivery::awaiting(self.of.iter().map(|one| one.untyped.promise()));
+                    self.awaiting = delivery::register_await(self.executions.iter().map(|one| one.untyped.promise()));
                 }
                 Poll::Pending
             }

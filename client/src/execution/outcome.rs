@@ -22,7 +22,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::delivery;
-use super::{Execution, Untyped, handle, type_probe};
+use super::{Execution, UntypedExecution, handle, type_probe};
 use crate::error::{TaskError, TaskErrorKind, error_of_end};
 use crate::function::entry::{self, Entry};
 use crate::payload::released::shape::{self, Shape};
@@ -30,16 +30,16 @@ use crate::payload::{Codec, Decode, Decoder, result_of};
 
 /// The bytes of an outcome.
 #[derive(Debug)]
-pub(super) enum Value {
-    Short(Bytes),
+pub(super) enum OutcomeBytes {
+    InMemory(Bytes),
     Mapped(Map),
     Lent(Arc<Mapping>),
 }
 
-impl Value {
+impl OutcomeBytes {
     pub(super) fn bytes(&self) -> &[u8] {
         match self {
-            Self::Short(bytes) => bytes,
+            Self::InMemory(bytes) => bytes,
             Self::Mapped(map) => map,
             Self::Lent(mapping) => mapping.all(),
         }
@@ -47,31 +47,31 @@ impl Value {
 }
 
 /// The prefix of the type name of an `Execution`.
-const EXECUTION: &str = "allhands::execution::Execution<";
+const EXECUTION_TYPE_PREFIX: &str = "allhands::execution::Execution<";
 
 /// Long enough for the dials to both replicas of a resident value to fail, and for fetching it through the leader.
 const RESIDENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An outcome's tag, codec and bytes.
-pub(super) type Read = (u16, u8, Value);
+pub(super) type RawOutcome = (u16, u8, OutcomeBytes);
 
 fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
 /// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first, and gets the tag [`DONE`].
-fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
+fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
     // If the outer execution returned an `Err`, there is no inner one, and the error has another type.
     if let Some(outer) = promise.outer()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
-        return Some(Err(own_error(*codec, bytes)));
+        return Some(Err(function_error(*codec, bytes)));
     }
     let outcome = match promise.poll(waker)? {
         Settled::Outcome(outcome) => outcome,
-        Settled::Ended(end) => return Some(Err(kind_of(end))),
+        Settled::Ended(end) => return Some(Err(end_error_kind(end))),
         Settled::Homeless => {
-            let error = delivery::homeless(promise.cluster());
+            let error = delivery::no_session_error(promise.cluster());
             return Some(Err(TaskErrorKind::Cluster(Arc::new(error))));
         }
     };
@@ -79,7 +79,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
     let reference = match *tag {
         STORED => BlobRef::from_bytes(bytes).map(Reference::Blob),
         RESIDENT => Resident::of(*tag, bytes).map(Reference::Resident),
-        _ => return Some(Ok((*tag, *codec, Value::Short(bytes.clone())))),
+        _ => return Some(Ok((*tag, *codec, OutcomeBytes::InMemory(bytes.clone())))),
     };
     let Some(reference) = reference else {
         return Some(Err(undecodable(
@@ -88,10 +88,10 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
     };
     let value = match promise.poll_large(reference, waker)? {
         Ok(FetchedValue::Here(blob, _)) => {
-            blob.map(0..blob.manifest().bytes()).map(Value::Mapped).map_err(|error| error.to_string())
+            blob.map(0..blob.manifest().bytes()).map(OutcomeBytes::Mapped).map_err(|error| error.to_string())
         }
-        Ok(FetchedValue::Lent(mapping)) => Ok(Value::Lent(Arc::clone(mapping))),
-        Ok(FetchedValue::Bytes(bytes)) => Ok(Value::Short(bytes.clone())),
+        Ok(FetchedValue::Lent(mapping)) => Ok(OutcomeBytes::Lent(Arc::clone(mapping))),
+        Ok(FetchedValue::Bytes(bytes)) => Ok(OutcomeBytes::InMemory(bytes.clone())),
         Err(why) => Err(why.clone()),
     };
     let lost = |message| match reference {
@@ -104,13 +104,13 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
 }
 
 /// The outcome that [`poll`] waits for. A task receives only the outcomes that it names.
-pub(super) fn missing(promise: &Arc<Promise>) -> Option<Awaited> {
+pub(super) fn pending_outcome(promise: &Arc<Promise>) -> Option<Awaited> {
     let mut needed = promise.outer().into_iter().chain([promise]);
     needed.find(|promise| promise.settled().is_none()).map(|promise| promise.of())
 }
 
 /// The function's own error.
-pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
+pub(super) fn function_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     match Codec::from_byte(codec) {
         Some(codec) => TaskErrorKind::failed(Bytes::copy_from_slice(bytes), codec),
         None => undecodable(
@@ -121,7 +121,7 @@ pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
 }
 
 /// The error for a task that cannot wait for another.
-pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
+pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
     match error {
         TaskCallError::Cancelled => {
             let reason = "the task that waits for it was cancelled".into();
@@ -131,12 +131,12 @@ pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
         | TaskCallError::UnknownTask
         | TaskCallError::Ended
         | TaskCallError::TooManyCalls
-        | TaskCallError::NoThread => TaskErrorKind::Cluster(Arc::new(delivery::not_here(error))),
+        | TaskCallError::NoThread => TaskErrorKind::Cluster(Arc::new(delivery::in_task_error(error))),
     }
 }
 
 /// The error for a task whose batch ended without its outcome.
-fn kind_of(end: &End) -> TaskErrorKind {
+fn end_error_kind(end: &End) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
         (End::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
@@ -152,7 +152,7 @@ fn kind_of(end: &End) -> TaskErrorKind {
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
-pub(super) fn block<T>(
+pub(super) fn block_until<T>(
     mut open: impl FnMut() -> Vec<Awaited>,
     deadline: Option<Instant>,
     mut poll: impl FnMut(&Waker) -> Option<T>,
@@ -170,7 +170,7 @@ pub(super) fn block<T>(
 }
 
 /// Those of `executions` that have not ended.
-pub(super) fn open<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
+pub(super) fn unfinished<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     let open =
         executions.iter().filter(|execution| execution.untyped.promise().settled().is_none());
     open.map(|execution| execution.untyped.promise().of()).collect()
@@ -178,7 +178,7 @@ pub(super) fn open<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
 
 /// Whether two type names certainly denote different types. This is known only for standard types: the reading program
 /// may define its own type for another program's result.
-fn differ(one: &str, other: &str) -> bool {
+fn certainly_differ(one: &str, other: &str) -> bool {
     let is_std = |name: &str| {
         let mut paths = name.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
         paths.all(|path| {
@@ -190,14 +190,14 @@ fn differ(one: &str, other: &str) -> bool {
 }
 
 /// Describes the mismatch between a function's return type and `R`, if there certainly is one.
-fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<String> {
+fn type_mismatch(Returned { name, shape }: &Returned, expected: &ExpectedType) -> Option<String> {
     let wanted = expected.name;
-    if differ(name, wanted) {
+    if certainly_differ(name, wanted) {
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
     }
     // A returned execution is followed, and its result has another type.
-    let is_known = *shape != 0 && !name.contains(EXECUTION);
-    (is_known && (expected.shape)().digest.short() != *shape).then(|| {
+    let is_known = *shape != 0 && !name.contains(EXECUTION_TYPE_PREFIX);
+    (is_known && (expected.shape)().digest.to_u64() != *shape).then(|| {
         format!(
             "the task returns `{name}`, but its result is read as `{wanted}`, which has a \
              different structure: the two types differ in names, fields or variants"
@@ -206,13 +206,13 @@ fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<St
 }
 
 /// The type that an outcome is read as.
-struct Expected {
+struct ExpectedType {
     name: &'static str,
     shape: fn() -> Shape,
     is_result: fn() -> bool,
 }
 
-impl Expected {
+impl ExpectedType {
     fn of<R: DeserializeOwned>() -> Self {
         let name = std::any::type_name::<R>();
         Self { name, shape: shape::of::<R>, is_result: type_probe::is_result::<R> }
@@ -222,24 +222,24 @@ impl Expected {
 impl<R: DeserializeOwned> Execution<R> {
     /// The result, if it has arrived. Otherwise registers `waker`.
     pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>> {
-        self.untyped.poll_read(waker).map(|read| self.read(read))
+        self.untyped.poll_outcome(waker).map(|read| self.read(read))
     }
 
     /// Decodes an outcome.
-    pub(super) fn read(&self, read: Result<Read, TaskErrorKind>) -> Result<R, TaskError> {
-        let expected = Expected::of::<R>();
+    pub(super) fn read(&self, read: Result<RawOutcome, TaskErrorKind>) -> Result<R, TaskError> {
+        let expected = ExpectedType::of::<R>();
         let (read, value) =
-            Decoder::new().lend(|decode| self.untyped.read(read, &expected, decode));
+            Decoder::new().with_decode(|decode| self.untyped.read(read, &expected, decode));
         result_of(read, value)
     }
 }
 
-impl Untyped {
+impl UntypedExecution {
     /// Returns the outcome with all its bytes, or registers `waker`.
-    fn poll_read(&self, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
+    fn poll_outcome(&self, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
         let promise = self.promise();
         match poll(promise, waker)? {
-            Ok(read) if Arc::ptr_eq(promise, &self.first) && self.repeat_if_stale(&read) => {
+            Ok(read) if Arc::ptr_eq(promise, &self.original) && self.repeat_if_stale(&read) => {
                 poll(self.promise(), waker)
             }
             read => Some(read),
@@ -248,36 +248,36 @@ impl Untyped {
 
     /// Waits for the outcome, and gives its value to `decode`.
     pub(crate) fn wait_decode(&self, decode: Decode<'_>) -> Result<(), TaskError> {
-        let read = self.wait_read(None).ok_or_else(|| self.overdue(Duration::MAX))?;
-        self.read(read, &Expected::of::<()>(), decode)
+        let read = self.wait_outcome(None).ok_or_else(|| self.timeout_error(Duration::MAX))?;
+        self.read(read, &ExpectedType::of::<()>(), decode)
     }
 
     /// Waits for the outcome. Returns `None` if `deadline` passes first.
-    pub(super) fn wait_read(
+    pub(super) fn wait_outcome(
         &self,
         deadline: Option<Instant>,
-    ) -> Option<Result<Read, TaskErrorKind>> {
+    ) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.read_until(deadline).or_else(|| self.read_resident())
     }
 
     /// Waits a little for the value, if the execution has ended with a resident one. Programs rely on it that a result of this size
     /// can be read as soon as the execution is done.
-    pub(super) fn read_resident(&self) -> Option<Result<Read, TaskErrorKind>> {
+    pub(super) fn read_resident(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
             .resident()
             .and_then(|_| self.read_until(Some(Instant::now() + RESIDENT_TIMEOUT)))
     }
 
-    fn read_until(&self, deadline: Option<Instant>) -> Option<Result<Read, TaskErrorKind>> {
-        let open = || missing(self.promise()).into_iter().collect();
-        let read = block(open, deadline, |waker| self.poll_read(waker));
-        read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
+    fn read_until(&self, deadline: Option<Instant>) -> Option<Result<RawOutcome, TaskErrorKind>> {
+        let open = || pending_outcome(self.promise()).into_iter().collect();
+        let read = block_until(open, deadline, |waker| self.poll_outcome(waker));
+        read.unwrap_or_else(|error| Some(Err(wait_error_kind(error))))
     }
 
     /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.
     pub(super) fn wait_end(&self, deadline: Option<Instant>) -> bool {
         let ended = |waker: &Waker| self.promise().poll(waker).map(|_| ());
-        let ended = block(
+        let ended = block_until(
             || {
                 self.promise()
                     .settled()
@@ -295,14 +295,14 @@ impl Untyped {
     /// Gives the value of an outcome to `decode`.
     fn read(
         &self,
-        read: Result<Read, TaskErrorKind>,
-        expected: &Expected,
+        read: Result<RawOutcome, TaskErrorKind>,
+        expected: &ExpectedType,
         decode: Decode<'_>,
     ) -> Result<(), TaskError> {
-        let (tag, codec, value) = read.map_err(|kind| self.error_of(kind))?;
+        let (tag, codec, value) = read.map_err(|kind| self.task_error(kind))?;
         // A followed chain of executions may have ended in an `Err` on the way.
         if tag == FAILED && self.promise().of().follow && !(expected.is_result)() {
-            return Err(self.error_of(own_error(codec, value.bytes())));
+            return Err(self.task_error(function_error(codec, value.bytes())));
         }
         let bytes = match tag {
             DONE | FAILED => Some(value.bytes()),
@@ -310,23 +310,23 @@ impl Untyped {
             _ => return Err(self.failure(tag, value.bytes())),
         };
         let returned = self.promise().returned_elsewhere().filter(|_| tag == DONE);
-        if let Some(message) = returned.and_then(|returned| unlike(returned, expected)) {
-            return Err(self.error_of(undecodable(message)));
+        if let Some(message) = returned.and_then(|returned| type_mismatch(returned, expected)) {
+            return Err(self.task_error(undecodable(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
                 let arrays = self.promise().arrays();
                 let decode = || mapping::near(arrays, || decode(codec, bytes));
-                handle::reading(self.promise(), &self.keep_alive, decode)
-                    .map_err(|error| self.unlike(expected.name, &error))
+                handle::with_origin(self.promise(), &self.keep_alive, decode)
+                    .map_err(|error| self.decode_error_message(expected.name, &error))
             }
             _ => Err("it is damaged, or comes from another release of allhands".into()),
         };
-        read.map_err(|message| self.error_of(undecodable(message)))
+        read.map_err(|message| self.task_error(undecodable(message)))
     }
 
     /// The message for a result that does not decode as `R`. It names the function's return type, if that is known.
-    fn unlike(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
+    fn decode_error_message(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
         match self.promise().returns() {
             Some(returns) if returns != wanted => {
                 format!(
@@ -357,12 +357,12 @@ impl Untyped {
                         Some(Settled::Outcome(outcome)) => outcome.error.clone(),
                         _ => None,
                     };
-                    let error = self.error_of(TaskErrorKind::Ended(cause));
-                    error.at(worker, attempt, tries).on(name).with_stack(stack)
+                    let error = self.task_error(TaskErrorKind::Ended(cause));
+                    error.with_attempt(worker, attempt, tries).with_worker_name(name).with_stack(stack)
                 }
-                Err(error) => self.error_of(undecodable(error)),
+                Err(error) => self.task_error(undecodable(error)),
             },
-            _ => self.error_of(undecodable(
+            _ => self.task_error(undecodable(
                 "its format is unknown, so it probably comes from a newer release of \
                  allhands",
             )),
@@ -370,14 +370,14 @@ impl Untyped {
     }
 
     /// The error for a wait that timed out.
-    pub(super) fn overdue(&self, waited: Duration) -> TaskError {
-        self.error_of(TaskErrorKind::Overdue { waited })
+    pub(super) fn timeout_error(&self, waited: Duration) -> TaskError {
+        self.task_error(TaskErrorKind::Overdue { waited })
     }
 
-    pub(super) fn error_of(&self, kind: TaskErrorKind) -> TaskError {
-        let label = entry::of_promise(self.promise()).map(Entry::label).unwrap_or_default();
+    pub(super) fn task_error(&self, kind: TaskErrorKind) -> TaskError {
+        let label = entry::for_promise(self.promise()).map(Entry::label).unwrap_or_default();
         let arguments = self.arguments_text().unwrap_or_default();
-        TaskError::new(0, label, arguments, kind).of_execution(self.promise().of().task)
+        TaskError::new(0, label, arguments, kind).with_execution(self.promise().of().task)
     }
 
     /// The arguments of a failed task, as text.
@@ -392,7 +392,7 @@ impl Untyped {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(*row, &mut strings)?;
         let (_, stand_ins) = allhands_common::segment::split_argument_tag(tag);
-        Some(entry::of_promise(self.promise())?.text(codec, &strings[..arity], stand_ins))
+        Some(entry::for_promise(self.promise())?.text(codec, &strings[..arity], stand_ins))
     }
 }
 
@@ -423,12 +423,12 @@ mod tests {
     #[test]
     fn error_for_a_mismatched_result_type_names_both_types() {
         let name = std::any::type_name::<before::Point>();
-        let shape = shape::of::<before::Point>().digest.short();
+        let shape = shape::of::<before::Point>().digest.to_u64();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
         let promise = Promise::new(Beginning {
             of: Awaited { task, follow: true },
             cluster: ClusterId([1; 16]),
-            home: delivery::nowhere(),
+            home: delivery::no_session(),
             function: None,
             returns: Some(Returned { name: name.into(), shape }),
             origin: None,
@@ -448,10 +448,10 @@ mod tests {
             arrays,
             error: None,
         }));
-        let same = Execution::<before::Point>::of(Untyped::of_promise(&promise)).result().unwrap();
+        let same = Execution::<before::Point>::from_untyped(UntypedExecution::from_promise(&promise)).result().unwrap();
         assert_eq!((same.x, same.y), (1, 2));
         let error =
-            Execution::<Point>::of(Untyped::of_promise(&promise)).result().unwrap_err().to_string();
+            Execution::<Point>::from_untyped(UntypedExecution::from_promise(&promise)).result().unwrap_err().to_string();
         let both = format!(
             "the task returns `{name}`, but its result is read as `{}`",
             std::any::type_name::<Point>()
@@ -462,9 +462,9 @@ mod tests {
     #[test]
     fn result_type_check_accepts_different_names_if_either_type_is_user_defined() {
         let vec = "alloc::vec::Vec<u64>";
-        assert!(differ("u64", "f64") && differ(vec, "alloc::vec::Vec<(u32, i8)>"));
-        assert!(!differ(vec, vec));
-        assert!(!differ("theirs::Point", "ours::Point"), "they may be the same");
-        assert!(!differ("u64", "ours::Number") && !differ("alloc::vec::Vec<theirs::P>", vec));
+        assert!(certainly_differ("u64", "f64") && certainly_differ(vec, "alloc::vec::Vec<(u32, i8)>"));
+        assert!(!certainly_differ(vec, vec));
+        assert!(!certainly_differ("theirs::Point", "ours::Point"), "they may be the same");
+        assert!(!certainly_differ("u64", "ours::Number") && !certainly_differ("alloc::vec::Vec<theirs::P>", vec));
     }
 }

@@ -13,10 +13,10 @@ use allhands_os::env_snapshot::Moment;
 use allhands_protocol::Purpose;
 
 use crate::cluster::Cluster;
-use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};
+use crate::error::{Error, ErrorKind, PartialOutcomes, Reason, Result, RunError, error_of_end};
 use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
-use crate::prepare::{Offloader, Prepared, caller_of};
+use crate::prepare::{Offloader, PreparedCall, caller_of};
 
 /// A longer argument is stored once, as for a `Parallel`.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
@@ -54,10 +54,10 @@ impl Key for BatchKey {
     }
 }
 
-pub(super) fn fail(reason: Reason) -> Error {
+pub(super) fn into_error(reason: Reason) -> Error {
     match reason {
         Reason::Cluster(error) => error,
-        reason => RunError::new(reason, Finished::default()).into(),
+        reason => RunError::new(reason, PartialOutcomes::default()).into(),
     }
 }
 
@@ -66,13 +66,13 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     if let Some(Purpose::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
         return Err(Error::new(ErrorKind::OthersJob { job }));
     }
-    call.check_options().map_err(|wrong| fail(Reason::Option(wrong)))?;
+    call.check_options().map_err(|wrong| into_error(Reason::InvalidOption(wrong)))?;
     let name =
-        call.function_name().map_err(|source| fail(Reason::Function { index: 0, source }))?;
+        call.function_name().map_err(|source| into_error(Reason::Function { index: 0, source }))?;
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
     let mut prepared =
-        Prepared::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(fail)?;
-    let maps = prepared.maps.take().filter(|_| !prepared.keep_alives.is_empty());
+        PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(into_error)?;
+    let maps = prepared.chunk_needs.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
         key: &BatchKey { entry: call.entry, patch: call.patch().cloned(), moment: Moment::now() },
         function: Some(call.entry),
@@ -81,8 +81,8 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         maps,
         keep_alives: std::mem::take(&mut prepared.keep_alives),
         strings: &prepared.strings().collect::<Vec<_>>(),
-        needs: call.needs(),
-        arrays: call.named(),
+        needs: call.dependencies(),
+        arrays: call.arrays(),
         stored_bytes: prepared.stored_bytes(),
     };
     let plane = cluster.and_then(|cluster| cluster.data().data_plane());

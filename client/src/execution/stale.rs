@@ -10,9 +10,9 @@ use allhands_calls::promise::{Beginning, Promise, Settled};
 use allhands_common::segment::DONE;
 use allhands_executor as executor;
 
-use super::Untyped;
+use super::UntypedExecution;
 use super::delivery::{self, ClusterRef};
-use super::outcome::Read;
+use super::outcome::RawOutcome;
 use super::send::send;
 use crate::cluster::Cluster;
 use crate::error::Result;
@@ -21,69 +21,69 @@ use crate::payload::Codec;
 
 /// A call whose cached result may be stale.
 #[derive(Debug)]
-pub(super) struct Recheck {
+pub(super) struct StaleCheck {
     /// The call to repeat. `None` once its outcome needs no more checking.
     call: Mutex<Option<Call>>,
     /// The promise of the repeated call.
-    again: OnceLock<Arc<Promise>>,
+    repeated: OnceLock<Arc<Promise>>,
 }
 
-impl Recheck {
-    pub(super) fn of(call: &Call) -> Option<Arc<Self>> {
-        let new = || Self { call: Mutex::new(Some(call.clone())), again: OnceLock::new() };
+impl StaleCheck {
+    pub(super) fn for_call(call: &Call) -> Option<Arc<Self>> {
+        let new = || Self { call: Mutex::new(Some(call.clone())), repeated: OnceLock::new() };
         call.may_be_stale().then(new).map(Arc::new)
     }
 }
 
 /// Submits `call` once more, and lets its result replace the cached one.
-pub(crate) fn compute_again(mut call: Call, cluster: Option<&Cluster>) -> Result<Untyped> {
+pub(crate) fn recompute(mut call: Call, cluster: Option<&Cluster>) -> Result<UntypedExecution> {
     call.patch_mut().refresh = true;
-    let keep_alive = cluster.cloned().map_or_else(ClusterRef::none, ClusterRef::to);
-    Ok(Untyped::new(send(&call, cluster)?, keep_alive))
+    let keep_alive = cluster.cloned().map_or_else(ClusterRef::none, ClusterRef::new);
+    Ok(UntypedExecution::new(send(&call, cluster)?, keep_alive))
 }
 
-impl Untyped {
+impl UntypedExecution {
     /// The promise in which the outcome arrives: that of the repeated call, if there is one.
     pub(crate) fn promise(&self) -> &Arc<Promise> {
-        self.recheck.as_ref().and_then(|recheck| recheck.again.get()).unwrap_or(&self.first)
+        self.recheck.as_ref().and_then(|recheck| recheck.repeated.get()).unwrap_or(&self.original)
     }
 
     /// The cluster to send to. The inner `None` means the worker of this thread's task.
-    fn way(&self) -> Option<Option<Cluster>> {
+    fn destination(&self) -> Option<Option<Cluster>> {
         if executor::is_executor() {
             Some(None)
         } else {
-            Cluster::by_id(self.first.cluster()).map(Some)
+            Cluster::by_id(self.original.cluster()).map(Some)
         }
     }
 
     /// Checks `read`, which is the first outcome. Returns whether the call was repeated, now or earlier.
-    pub(super) fn repeat_if_stale(&self, (tag, codec, value): &Read) -> bool {
+    pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
         let Some(recheck) = &self.recheck else { return false };
         // Held to the end, so that no other thread takes the stale result meanwhile.
         let mut unchecked = recheck.call.lock().unwrap_or_else(PoisonError::into_inner);
         if let (Some(call), DONE, Some(codec)) = (unchecked.take(), *tag, Codec::from_byte(*codec))
-            && !mapping::near(self.first.arrays(), || {
+            && !mapping::near(self.original.arrays(), || {
                 (call.entry.result.fits)(codec, value.bytes())
             })
         {
-            let again = self.way().and_then(|way| compute_again(call, way.as_ref()).ok());
-            _ = recheck.again.set(again.map_or_else(|| self.homeless(), |again| again.first));
+            let again = self.destination().and_then(|destination| recompute(call, destination.as_ref()).ok());
+            _ = recheck.repeated.set(again.map_or_else(|| self.no_session_promise(), |again| again.original));
         }
-        recheck.again.get().is_some()
+        recheck.repeated.get().is_some()
     }
 
     /// The promise for another task to depend on. Nobody can check the outcome there, so a cached one is awaited and checked here.
-    pub(super) fn to_pass_on(&self) -> &Arc<Promise> {
-        let Some(recheck) = &self.recheck else { return &self.first };
+    pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
+        let Some(recheck) = &self.recheck else { return &self.original };
         let unchecked = || recheck.call.lock().unwrap_or_else(PoisonError::into_inner);
         let lookup = unchecked().as_ref().and_then(Call::lookup);
         match lookup {
-            Some(lookup) if self.first.settled().is_none() && self.is_missing(&lookup) => {
+            Some(lookup) if self.original.settled().is_none() && self.is_cache_miss(&lookup) => {
                 unchecked().take();
             }
             Some(_) => {
-                if let Some(Ok(read)) = Self::of_promise(&self.first).wait_read(None) {
+                if let Some(Ok(read)) = Self::from_promise(&self.original).wait_outcome(None) {
                     self.repeat_if_stale(&read);
                 }
             }
@@ -93,21 +93,21 @@ impl Untyped {
     }
 
     /// Whether `lookup` finds nothing in the cache, so that this build computes the result.
-    fn is_missing(&self, lookup: &Call) -> bool {
-        let Some(Ok(found)) = self.way().map(|way| send(lookup, way.as_ref())) else {
+    fn is_cache_miss(&self, lookup: &Call) -> bool {
+        let Some(Ok(found)) = self.destination().map(|destination| send(lookup, destination.as_ref())) else {
             return false;
         };
-        Self::of_promise(&found).wait_end(None);
+        Self::from_promise(&found).wait_end(None);
         matches!(found.settled(), Some(Settled::Outcome(it)) if it.tag == DONE && it.bytes.is_empty())
     }
 
     /// The promise of a call that cannot be repeated, because its session has ended.
-    fn homeless(&self) -> Arc<Promise> {
+    fn no_session_promise(&self) -> Arc<Promise> {
         let promise = Promise::new(Beginning {
-            of: self.first.of(),
-            cluster: self.first.cluster(),
-            home: delivery::nowhere(),
-            function: self.first.function(),
+            of: self.original.of(),
+            cluster: self.original.cluster(),
+            home: delivery::no_session(),
+            function: self.original.function(),
             returns: None,
             origin: None,
             flattens: false,

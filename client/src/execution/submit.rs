@@ -6,12 +6,12 @@ use allhands_executor as executor;
 use serde::de::DeserializeOwned;
 
 use super::delivery::ClusterRef;
-use super::send::{fail, send};
-use super::stale::Recheck;
-use super::{Execution, Untyped, cache_hit};
+use super::send::{into_error, send};
+use super::stale::StaleCheck;
+use super::{Execution, UntypedExecution, cache_hit};
 use crate::cluster::Cluster;
 use crate::error::{Reason, Result, unknown};
-use crate::function::call::{Call, inherited_given};
+use crate::function::call::{Call, inherited_inputs};
 use crate::function::delayed::Delayed;
 use crate::env_settings;
 use crate::payload::Codec;
@@ -46,7 +46,7 @@ impl<R: DeserializeOwned> Delayed<R> {
     /// # Errors
     /// The cluster is unavailable, or the call cannot be sent.
     pub fn submit(self) -> Result<Execution<R>> {
-        submit(self.call, None).map(Execution::of)
+        submit(self.call, None).map(Execution::from_untyped)
     }
 }
 
@@ -56,7 +56,7 @@ impl Cluster {
     /// # Errors
     /// The session has ended, or the call cannot be sent.
     pub fn submit<R: DeserializeOwned>(&self, call: Delayed<R>) -> Result<Execution<R>> {
-        submit(call.call, Some(self)).map(Execution::of)
+        submit(call.call, Some(self)).map(Execution::from_untyped)
     }
 
     /// Waits for all calls that this session has submitted singly, and for all calls that tasks
@@ -103,13 +103,13 @@ impl Cluster {
 }
 
 /// Submits `call` to the cluster `on`, or else to its own or the default one.
-pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
+pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<UntypedExecution> {
     if let Some(source) = call.take_error() {
-        return Err(fail(Reason::Argument { index: 0, source }));
+        return Err(into_error(Reason::Argument { index: 0, source }));
     }
     let own = call.take_cluster();
     let on = on.or(own.as_ref());
-    let named = env_settings::by_variables();
+    let named = env_settings::at_startup();
     if !named.is_empty() && call.patch().is_none_or(|patch| patch.base.is_none()) {
         let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
         let base = named.for_single_call(&cluster, call.arguments.key().is_some())?;
@@ -117,19 +117,19 @@ pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
     }
     if call.arguments.key().is_some() && call.codec() == Codec::Described {
         let base = call.patch().and_then(|patch| patch.base.as_deref());
-        if let Some(given) = base.map_or_else(inherited_given, |base| base.given) {
-            call.add_to_key(&given);
+        if let Some(inputs) = base.map_or_else(inherited_inputs, |base| base.inputs) {
+            call.add_to_key(&inputs);
         }
     }
     call.validate(on);
-    let recheck = Recheck::of(&call);
+    let recheck = StaleCheck::for_call(&call);
     if executor::is_executor() {
-        return Ok(Untyped { recheck, ..Untyped::new(send(&call, None)?, ClusterRef::none()) });
+        return Ok(UntypedExecution { recheck, ..UntypedExecution::new(send(&call, None)?, ClusterRef::none()) });
     }
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
     let submitted = match cache_hit::look_up(call, &cluster) {
         Ok(hit) => hit,
-        Err(call) => Untyped::new(send(&call, Some(&cluster))?, ClusterRef::to(cluster)),
+        Err(call) => UntypedExecution::new(send(&call, Some(&cluster))?, ClusterRef::new(cluster)),
     };
-    Ok(Untyped { recheck, ..submitted })
+    Ok(UntypedExecution { recheck, ..submitted })
 }

@@ -15,10 +15,10 @@ use crate::{Cause, Parallel, call, delayed};
 
 /// A handle on a task that nobody knows, of a cluster that nobody is connected to.
 pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
-    Execution::of(Untyped::of_promise(&Promise::new(Beginning {
+    Execution::from_untyped(UntypedExecution::from_promise(&Promise::new(Beginning {
         of: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
-        home: delivery::nowhere(),
+        home: delivery::no_session(),
         function: None,
         returns: None,
         origin: None,
@@ -290,7 +290,7 @@ fn task_handle_still_yields_its_result_after_a_serde_round_trip() {
 fn pending_tasks_fail_when_the_cluster_session_ends() {
     let cluster = stuck();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
-    let own = Execution::<u64>::of(Untyped::of_promise(one.untyped.promise()));
+    let own = Execution::<u64>::from_untyped(UntypedExecution::from_promise(one.untyped.promise()));
     drop((one, cluster));
     let text = own.result().unwrap_err().to_string();
     assert!(text.contains("cannot get the task's result"), "{text}");
@@ -304,7 +304,7 @@ fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
         origin = Some(Promise::new(Beginning {
             of,
             cluster: ClusterId::default(),
-            home: delivery::nowhere(),
+            home: delivery::no_session(),
             function: None,
             returns: None,
             origin,

@@ -15,7 +15,7 @@ use crate::payload::handle;
 
 /// Whether a type is or wraps an execution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Layers {
+pub(crate) enum TypeKind {
     /// Neither.
     Value,
     /// An `Execution<_>`.
@@ -24,28 +24,28 @@ pub(crate) enum Layers {
     ResultOfExecution,
 }
 
-pub(crate) fn of<T: DeserializeOwned>() -> Layers {
+pub(crate) fn classify<T: DeserializeOwned>() -> TypeKind {
     match T::deserialize(Probe { in_result: false }) {
         Err(ProbeResult(layers)) => layers,
         // The type deserialised without reading anything.
-        Ok(_) => Layers::Value,
+        Ok(_) => TypeKind::Value,
     }
 }
 
 /// Whether a type is a `Result`.
 pub(super) fn is_result<T: DeserializeOwned>() -> bool {
     let mut met = false;
-    _ = T::deserialize(IsResult(&mut met));
+    _ = T::deserialize(ResultProbe(&mut met));
     met
 }
 
-struct IsResult<'a>(&'a mut bool);
+struct ResultProbe<'a>(&'a mut bool);
 
-impl<'de> Deserializer<'de> for IsResult<'_> {
+impl<'de> Deserializer<'de> for ResultProbe<'_> {
     type Error = ProbeResult;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeResult> {
-        Err(NEITHER)
+        Err(PLAIN_VALUE)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -55,7 +55,7 @@ impl<'de> Deserializer<'de> for IsResult<'_> {
         _: V,
     ) -> Result<V::Value, ProbeResult> {
         *self.0 = name == "Result" && variants == ["Ok", "Err"];
-        Err(NEITHER)
+        Err(PLAIN_VALUE)
     }
 
     forward_to_deserialize_any! {
@@ -69,9 +69,9 @@ struct Probe {
 }
 
 #[derive(Debug)]
-struct ProbeResult(Layers);
+struct ProbeResult(TypeKind);
 
-const NEITHER: ProbeResult = ProbeResult(Layers::Value);
+const PLAIN_VALUE: ProbeResult = ProbeResult(TypeKind::Value);
 
 impl fmt::Display for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -83,7 +83,7 @@ impl std::error::Error for ProbeResult {}
 
 impl serde::de::Error for ProbeResult {
     fn custom<T: fmt::Display>(_: T) -> Self {
-        NEITHER
+        PLAIN_VALUE
     }
 }
 
@@ -91,7 +91,7 @@ impl<'de> Deserializer<'de> for Probe {
     type Error = ProbeResult;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeResult> {
-        Err(NEITHER)
+        Err(PLAIN_VALUE)
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
@@ -100,9 +100,9 @@ impl<'de> Deserializer<'de> for Probe {
         _: V,
     ) -> Result<V::Value, ProbeResult> {
         Err(match (name == handle::NAME, self.in_result) {
-            (false, _) => NEITHER,
-            (true, false) => ProbeResult(Layers::Execution),
-            (true, true) => ProbeResult(Layers::ResultOfExecution),
+            (false, _) => PLAIN_VALUE,
+            (true, false) => ProbeResult(TypeKind::Execution),
+            (true, true) => ProbeResult(TypeKind::ResultOfExecution),
         })
     }
 
@@ -113,7 +113,7 @@ impl<'de> Deserializer<'de> for Probe {
         visitor: V,
     ) -> Result<V::Value, ProbeResult> {
         if name != "Result" || self.in_result {
-            return Err(NEITHER);
+            return Err(PLAIN_VALUE);
         }
         visitor.visit_enum(self)
     }
@@ -138,7 +138,7 @@ impl<'de> VariantAccess<'de> for Probe {
     type Error = ProbeResult;
 
     fn unit_variant(self) -> Result<(), ProbeResult> {
-        Err(NEITHER)
+        Err(PLAIN_VALUE)
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ProbeResult> {
@@ -146,7 +146,7 @@ impl<'de> VariantAccess<'de> for Probe {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, ProbeResult> {
-        Err(NEITHER)
+        Err(PLAIN_VALUE)
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -154,7 +154,7 @@ impl<'de> VariantAccess<'de> for Probe {
         _: &'static [&'static str],
         _: V,
     ) -> Result<V::Value, ProbeResult> {
-        Err(NEITHER)
+        Err(PLAIN_VALUE)
     }
 }
 
@@ -173,19 +173,19 @@ mod tests {
 
     #[test]
     fn return_type_counts_as_a_task_handle_only_if_the_handle_is_bare_or_wrapped_in_ok() {
-        assert_eq!(of::<Execution<u8>>(), Layers::Execution);
-        assert_eq!(of::<Execution<Execution<u8>>>(), Layers::Execution);
-        assert_eq!(of::<Result<Execution<u8>, String>>(), Layers::ResultOfExecution);
+        assert_eq!(classify::<Execution<u8>>(), TypeKind::Execution);
+        assert_eq!(classify::<Execution<Execution<u8>>>(), TypeKind::Execution);
+        assert_eq!(classify::<Result<Execution<u8>, String>>(), TypeKind::ResultOfExecution);
         for value in [
-            of::<u8>(),
-            of::<()>(),
-            of::<Option<Execution<u8>>>(),
-            of::<Vec<Execution<u8>>>(),
-            of::<Result<u8, Execution<u8>>>(),
-            of::<Result<Result<Execution<u8>, u8>, u8>>(),
-            of::<(Execution<u8>,)>(),
+            classify::<u8>(),
+            classify::<()>(),
+            classify::<Option<Execution<u8>>>(),
+            classify::<Vec<Execution<u8>>>(),
+            classify::<Result<u8, Execution<u8>>>(),
+            classify::<Result<Result<Execution<u8>, u8>, u8>>(),
+            classify::<(Execution<u8>,)>(),
         ] {
-            assert_eq!(value, Layers::Value);
+            assert_eq!(value, TypeKind::Value);
         }
     }
 }

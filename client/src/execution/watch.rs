@@ -8,7 +8,7 @@ use std::time::Instant;
 use allhands_calls::promise::Promise;
 use allhands_calls::promise::wait_cell::Waiter;
 
-use super::outcome::block;
+use super::outcome::block_until;
 use super::{Execution, delivery};
 use crate::error::Result;
 
@@ -18,7 +18,7 @@ pub struct Watch(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    open: BTreeMap<u64, Arc<Promise>>,
+    pending: BTreeMap<u64, Arc<Promise>>,
     ended: Vec<u64>,
     waker: Option<Waker>,
 }
@@ -26,7 +26,7 @@ struct State {
 impl Watch {
     /// Makes [`wait`](Self::wait) return `number` when `execution` has ended.
     pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
-        self.state().open.insert(number, Arc::clone(execution.untyped.promise()));
+        self.state().pending.insert(number, Arc::clone(execution.untyped.promise()));
         let state = Arc::downgrade(&self.0);
         execution.untyped.promise().tell(Waiter::Run(Box::new(move || {
             if let Some(watch) = state.upgrade().map(Self)
@@ -40,7 +40,7 @@ impl Watch {
     /// Removes an execution. Returns `false` if it has ended, or was not in the set.
     pub fn remove(&self, number: u64) -> bool {
         // Dropping a promise calls into its session, so drop it outside the lock.
-        let promise = self.state().open.remove(&number);
+        let promise = self.state().pending.remove(&number);
         promise.is_some()
     }
 
@@ -58,13 +58,13 @@ impl Watch {
     /// # Errors
     /// The task of this thread cannot wait, or was cancelled.
     pub fn wait(&self, deadline: Option<Instant>) -> Result<Option<Vec<u64>>> {
-        let open = || self.state().open.values().map(|promise| promise.of()).collect();
+        let open = || self.state().pending.values().map(|promise| promise.of()).collect();
         let ended = |waker: &Waker| {
             let mut state = self.state();
             state.waker = state.ended.is_empty().then(|| waker.clone());
             Some(std::mem::take(&mut state.ended)).filter(|ended| !ended.is_empty())
         };
-        block(open, deadline, ended).map_err(delivery::not_here)
+        block_until(open, deadline, ended).map_err(delivery::in_task_error)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

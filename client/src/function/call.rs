@@ -8,7 +8,7 @@ mod options;
 mod patch;
 mod validation;
 
-pub(crate) use key::{Given, inherited_given};
+pub(crate) use key::{InputsDigest, inherited_inputs};
 pub use options::{CallOptions, CallResources, TaskResources};
 pub(crate) use options::{check_group, millis};
 pub(crate) use patch::{ParallelOptions, Patch};
@@ -28,11 +28,11 @@ use allhands_common::policy::{BatchSpec, Policy};
 use crate::cluster::Cluster;
 use crate::error::NotInExecutable;
 use crate::function::entry::{self, Entry};
-use crate::function::registry::{Cached, described, state_of};
+use crate::function::registry::{CacheSettings, function_spec, state_of};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
 /// Encodes all arguments of a call.
-pub(crate) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
+pub(crate) type EncodeArguments<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
 /// A call that has not been made.
 #[derive(Debug, Clone)]
@@ -43,7 +43,7 @@ pub(crate) struct Call {
 }
 
 /// An iterator of calls. Unlike `dyn Iterator`, it makes the compiler write only these two methods for each of the user's.
-pub(crate) trait Source {
+pub(crate) trait CallSource {
     /// The next call. After `None`, always `None`.
     fn next(&mut self) -> Option<Call>;
 
@@ -57,9 +57,9 @@ struct Extra {
     patch: Patch,
     error: Option<ArgumentError>,
     /// Arrays that the arguments refer to.
-    named: Vec<handles::NamedArray>,
+    arrays: Vec<handles::NamedArray>,
     /// Executions that the arguments depend on or contain.
-    needs: Vec<NamedExecution>,
+    dependencies: Vec<NamedExecution>,
     /// Bytes of the arrays that the caller has stored for this call.
     stored_bytes: usize,
     /// The cluster to submit to, if the call is bound to one.
@@ -73,7 +73,7 @@ struct Extra {
 pub(crate) struct MemorySettings {
     pub(crate) cluster: Cluster,
     /// `None` if the function's version cannot be determined.
-    pub(crate) cached: Option<Arc<Cached>>,
+    pub(crate) cached: Option<Arc<CacheSettings>>,
     pub(crate) validation: Option<Validation>,
 }
 
@@ -81,37 +81,37 @@ impl Call {
     /// A call whose arguments are still to be written.
     #[inline(always)]
     pub(crate) fn new(entry: &'static Entry) -> Self {
-        Self::of(entry, Arguments::new(state_of(entry).codec()))
+        Self::with_arguments(entry, Arguments::new(state_of(entry).codec()))
     }
 
     /// A call with arguments that refer to no array and no execution.
     #[inline(always)]
-    pub(crate) const fn of(entry: &'static Entry, arguments: Arguments) -> Self {
+    pub(crate) const fn with_arguments(entry: &'static Entry, arguments: Arguments) -> Self {
         Self { entry, arguments, extra: None }
     }
 
     /// A call whose arguments are encoded already, and refer to no array and no execution.
     #[inline]
-    pub(crate) fn of_strings(entry: &'static Entry, strings: &[&[u8]]) -> Self {
-        let mut call = Self::of(entry, Arguments::new(Codec::Bincode));
+    pub(crate) fn from_encoded(entry: &'static Entry, strings: &[&[u8]]) -> Self {
+        let mut call = Self::with_arguments(entry, Arguments::new(Codec::Bincode));
         let mut writer = ArgWriter::new(&mut call.arguments);
-        if let Err(error) = strings.iter().try_for_each(|string| writer.put_written(string)) {
-            call.refuse(&error);
+        if let Err(error) = strings.iter().try_for_each(|string| writer.put_bytes(string)) {
+            call.set_encode_error(&error);
         }
         call
     }
 
     /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were stored for this call.
-    pub(crate) fn put_handles(&mut self, put: Put<'_>, stored_bytes: usize) {
+    pub(crate) fn put_handles(&mut self, put: EncodeArguments<'_>, stored_bytes: usize) {
         let (written, needs) = referenced::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
-        self.refer_to(handles::take(), needs);
+        self.set_references(handles::take(), needs);
         self.extra.get_or_insert_default().stored_bytes = stored_bytes;
-        written.unwrap_or_else(|error| self.refuse(&error));
+        written.unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
     #[cold]
-    fn refuse(&mut self, error: &EncodeError) {
-        let error = refused(self.entry, self.arguments.arity() as u8, error);
+    fn set_encode_error(&mut self, error: &EncodeError) {
+        let error = argument_error(self.entry, self.arguments.arity() as u8, error);
         self.extra.get_or_insert_default().error = Some(error);
     }
 
@@ -120,30 +120,30 @@ impl Call {
     pub(super) fn write(
         &mut self,
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
-        is_given: bool,
+        is_owned: bool,
     ) {
         let ((), needs) = referenced::gather(|| match state_of(self.entry).cached() {
-            Some(cached) => self.write_with_key(cached, &put, is_given),
+            Some(cached) => self.write_with_key(cached, &put, is_owned),
             None => {
                 if let Err(error) = put(&mut ArgWriter::new(&mut self.arguments)) {
-                    self.refuse(&error);
+                    self.set_encode_error(&error);
                 }
             }
         });
         let named = handles::take();
         if !needs.is_empty() || !named.is_empty() {
-            self.refer_to(named, needs);
+            self.set_references(named, needs);
         }
     }
 
     /// Encodes the arguments, and appends their key. With `is_owned`, the encoding of large arguments may be postponed.
     #[cold]
-    fn write_with_key(&mut self, cached: &Cached, put: Put<'_>, is_given: bool) {
+    fn write_with_key(&mut self, cached: &CacheSettings, put: EncodeArguments<'_>, is_owned: bool) {
         let arguments = &mut self.arguments;
         let mut writer =
-            if is_given { ArgWriter::of_given(arguments) } else { ArgWriter::new(arguments) };
+            if is_owned { ArgWriter::deferring(arguments) } else { ArgWriter::new(arguments) };
         if let Err(error) = put(&mut writer) {
-            return self.refuse(&error);
+            return self.set_encode_error(&error);
         }
         if let Err(error) = key::write(self.entry, cached, referenced::places(), put, arguments) {
             self.extra.get_or_insert_default().error = Some(error);
@@ -152,20 +152,20 @@ impl Call {
 
     /// Records what the arguments refer to.
     #[cold]
-    fn refer_to(&mut self, named: Vec<handles::NamedArray>, needs: Vec<NamedExecution>) {
+    fn set_references(&mut self, named: Vec<handles::NamedArray>, needs: Vec<NamedExecution>) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
         let extra = self.extra.get_or_insert_default();
-        (extra.named, extra.needs) = (named, waiting(needs, waits));
+        (extra.arrays, extra.dependencies) = (named, apply_wait_mask(needs, waits));
     }
 
     /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the key.
-    pub(super) fn cache_in(&mut self, memory: &MemorySettings, put: Put<'_>) {
+    pub(super) fn cache_in(&mut self, memory: &MemorySettings, put: EncodeArguments<'_>) {
         let extra = self.extra.get_or_insert_default();
         extra.cluster = Some(memory.cluster.clone());
         extra.validation = memory.validation.clone();
         let Some(cached) = &memory.cached else { return };
         if extra.error.is_none() {
-            let named = referenced::places_of(&extra.needs);
+            let named = referenced::places_of(&extra.dependencies);
             let write = || key::write(self.entry, cached, named, put, &mut self.arguments);
             extra.error = referenced::gather(write).0.err();
         }
@@ -174,33 +174,33 @@ impl Call {
 
     /// Sets what stands for the arguments in [`key_again`](Self::key_again).
     pub(crate) fn set_digest(&mut self, digest: CacheKey) {
-        self.arguments.set_key(Some(digest)).unwrap_or_else(|error| self.refuse(&error));
+        self.arguments.set_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
     /// Caches the result of a call whose arguments are encoded already. `change` makes the final key of the usual one.
-    pub(crate) fn key_again(
+    pub(crate) fn rekey(
         &mut self,
-        cached: Arc<Cached>,
+        cached: Arc<CacheSettings>,
         change: &mut dyn FnMut(CacheKey) -> CacheKey,
     ) -> Result<(), ArgumentError> {
         self.take_error().map_or(Ok(()), Err)?;
         let key = match self.arguments.key() {
-            _ if !self.needs().is_empty() => None,
+            _ if !self.dependencies().is_empty() => None,
             Some(digest) => Some(cached.key(&digest.0)),
-            None => Some(key::of_encoded(self.entry, &cached, &self.arguments)?),
+            None => Some(key::from_encoded(self.entry, &cached, &self.arguments)?),
         };
         self.patch_mut().cached = Some(cached);
-        self.arguments.set_key(key.map(change)).map_err(|error| refused(self.entry, 0, &error))
+        self.arguments.set_key(key.map(change)).map_err(|error| argument_error(self.entry, 0, &error))
     }
 
     /// Adds to the key of a cached call what the program has `given` to it beside its arguments.
-    pub(crate) fn add_to_key(&mut self, given: &Given) {
+    pub(crate) fn add_to_key(&mut self, inputs: &InputsDigest) {
         if let Some(key) = self.arguments.key() {
-            self.set_digest(given.added_to(key));
+            self.set_digest(inputs.mix_into(key));
         }
     }
 
-    fn cached(&self) -> Option<&Cached> {
+    fn cached(&self) -> Option<&CacheSettings> {
         let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
         at_call.or_else(|| state_of(self.entry).cached())
     }
@@ -219,7 +219,7 @@ impl Call {
 
     /// A call that ends with the cached result of this one, or with no bytes if there is none. It needs no worker.
     pub(crate) fn lookup(&self) -> Option<Self> {
-        let mut lookup = Self::of(entry::of_return(), Arguments::written(self.codec(), &[]).ok()?);
+        let mut lookup = Self::with_arguments(entry::identity(), Arguments::from_encoded(self.codec(), &[]).ok()?);
         lookup.set_digest(self.arguments.key()?);
         let options = BatchOptions { cache_step: Some(CacheStep::Find), ..BatchOptions::default() };
         let patch = lookup.patch_mut();
@@ -249,14 +249,14 @@ impl Call {
 
     /// Arrays that the arguments refer to. They must be kept until the call has ended.
     #[inline]
-    pub(crate) fn named(&self) -> &[handles::NamedArray] {
-        self.extra.as_ref().map_or(&[], |extra| &extra.named)
+    pub(crate) fn arrays(&self) -> &[handles::NamedArray] {
+        self.extra.as_ref().map_or(&[], |extra| &extra.arrays)
     }
 
     /// Executions that the arguments depend on or contain.
     #[inline]
-    pub(crate) fn needs(&self) -> &[NamedExecution] {
-        self.extra.as_ref().map_or(&[], |extra| &extra.needs)
+    pub(crate) fn dependencies(&self) -> &[NamedExecution] {
+        self.extra.as_ref().map_or(&[], |extra| &extra.dependencies)
     }
 
     /// Bytes of the arrays that the caller has stored for this call. They count for the window.
@@ -324,11 +324,11 @@ impl Call {
     /// # Errors
     /// The function, or a predicate of the call, is not in the executable.
     pub(crate) fn function_name(&self) -> Result<FunctionName, NotInExecutable> {
-        let judges = self
+        let predicates = self
             .patch()
             .into_iter()
             .flat_map(|patch| [patch.options.retry_when, patch.options.recurs]);
-        judges.flatten().try_for_each(|judge| judge.name().map(drop))?;
+        predicates.flatten().try_for_each(|predicate| predicate.name().map(drop))?;
         self.entry.name()
     }
 
@@ -341,7 +341,7 @@ impl Call {
         batch.env.splice(..0, env);
         let (policy, options) = self.encode_options(call_options, batch);
         let label = self.entry.label();
-        let functions = vec![described(self.entry, name, label.clone())];
+        let functions = vec![function_spec(self.entry, name, label.clone())];
         BatchSpec { name: label, functions, policy, options }
     }
 
@@ -353,12 +353,12 @@ impl Call {
 }
 
 /// The error for an argument that cannot be encoded.
-fn refused(entry: &'static Entry, position: u8, cause: &dyn Display) -> ArgumentError {
+fn argument_error(entry: &'static Entry, position: u8, cause: &dyn Display) -> ArgumentError {
     ArgumentError { function: entry.label(), position, cause: cause.to_string() }
 }
 
 /// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
-pub(super) fn waiting(mut needs: Vec<NamedExecution>, waits: u8) -> Vec<NamedExecution> {
+pub(super) fn apply_wait_mask(mut needs: Vec<NamedExecution>, waits: u8) -> Vec<NamedExecution> {
     for named in &mut needs {
         if named.need == Need::Handle && waits & 1 << named.place != 0 {
             named.need = Need::End;

@@ -13,7 +13,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::policy::Policy;
 use serde::de::DeserializeOwned;
 
-use crate::function::call::{Call, CallOptions, MemorySettings, Patch, Source};
+use crate::function::call::{Call, CallOptions, MemorySettings, Patch, CallSource};
 use crate::function::entry::{self, Entry, Marker, NotATask};
 use crate::function::into_arg::IntoArgs;
 use crate::function::registry::state_of;
@@ -49,7 +49,7 @@ where
     F::Ret: Ret<K>,
 {
     let () = F::CHECKED;
-    state_of(entry::of::<F, A, K, NotATask>(&f)).set_place(Location::caller());
+    state_of(entry::of::<F, A, K, NotATask>(&f)).set_call_site(Location::caller());
     f.into_call::<K>()
 }
 
@@ -76,8 +76,8 @@ where
 {
     let () = F::CHECKED;
     let entry = entry::of::<F, A, K, NotATask>(&f);
-    state_of(entry).set_place(Location::caller());
-    Delayed::given(entry, args, IntoArgs::put_all, IntoArgs::give_all)
+    state_of(entry).set_call_site(Location::caller());
+    Delayed::from_owned(entry, args, IntoArgs::put_all, IntoArgs::give_all)
 }
 
 /// Builds a call of a `#[task]` function. `M` is the marker type that the attribute generated.
@@ -92,7 +92,7 @@ where
     X: IntoArgs<A>,
 {
     let entry = entry::of::<F, A, K, M>(&f);
-    Delayed::given(entry, args, IntoArgs::put_all, IntoArgs::give_all)
+    Delayed::from_owned(entry, args, IntoArgs::put_all, IntoArgs::give_all)
 }
 
 /// A call that has not been made, of a function that returns `R`.
@@ -126,7 +126,7 @@ impl<R: DeserializeOwned> Delayed<R> {
 
     /// Builds a call that owns `args`. `put` encodes them, but may postpone large ones until the call is sent. `give` then moves those into the call.
     #[inline]
-    pub(crate) fn given<X>(
+    pub(crate) fn from_owned<X>(
         entry: &'static Entry,
         args: X,
         put: impl Fn(&X, &mut ArgWriter<'_>) -> Result<(), EncodeError>,
@@ -134,7 +134,7 @@ impl<R: DeserializeOwned> Delayed<R> {
     ) -> Self {
         let mut delayed = Self::unwritten(entry);
         delayed.call.write(|writer| put(&args, writer), true);
-        if delayed.call.arguments.has_once() {
+        if delayed.call.arguments.has_external() {
             give(args, &ArgWriter::new(&mut delayed.call.arguments));
         }
         delayed
@@ -191,7 +191,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Calls<R, I> {
     }
 }
 
-impl<R, I: Iterator<Item = Delayed<R>>> Source for Calls<R, I> {
+impl<R, I: Iterator<Item = Delayed<R>>> CallSource for Calls<R, I> {
     fn next(&mut self) -> Option<Call> {
         let Delayed { call, decoder } = self.calls.next()?;
         self.decoder = Some(decoder);

@@ -29,18 +29,18 @@ use allhands_executor::program::{Begin, Callable};
 use thiserror::Error;
 
 use crate::error::NotInExecutable;
-use crate::function::predicate::{self, Judge, RetryWhen};
+use crate::function::predicate::{self, Predicate, RetryWhen};
 use crate::function::registry::{Task, state_of};
 use crate::function::{Args, BadArgument, CapturesNothing, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Codec, Echo, stand_ins_text};
 
 pub use allhands_executor::program::{CallFn, CallFuture, CallStatus};
 
-pub(crate) use builtin::{of_recurrence, of_return};
+pub(crate) use builtin::{for_recurrence, identity};
 pub(crate) use result::{ResultType, write as write_result};
 
 /// Limit on the name of a result type. Names of generic types can have any length, and are stored in the log.
-const RETURNS_BYTES_MAX: usize = 256;
+const RESULT_TYPE_NAME_BYTES_MAX: usize = 256;
 
 /// Starts an `async fn` whose future is `Send`: decodes one byte string per argument, and returns the future unpolled.
 /// It does not catch panics.
@@ -50,7 +50,7 @@ pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 type RewriteFn = fn(Codec, &[&[u8]], u8, &mut ArgWriter<'_>) -> Result<(), BadArgument>;
 
 /// Formats encoded arguments, with the names of their parameters if known.
-pub type TextFn = fn(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
+pub type TextFn = fn(codec: Codec, args: &[&[u8]], parameter_names: &[&str]) -> String;
 
 /// The first bytes of every entry. Checked before an offset is trusted.
 const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
@@ -66,7 +66,7 @@ pub struct Entry {
     pub(crate) result: ResultType,
     text: TextFn,
     /// The names of the parameters. Empty without `#[task]`.
-    names: &'static [&'static str],
+    parameter_names: &'static [&'static str],
     task: Option<&'static Task>,
     type_name: fn() -> &'static str,
     type_id: fn() -> TypeId,
@@ -95,14 +95,14 @@ impl Entry {
     }
 
     /// The name of the result type, cut to the length that a batch's spec allows.
-    pub(crate) fn returns(&self) -> &'static str {
+    pub(crate) fn truncated_result_type_name(&self) -> &'static str {
         let name = self.result_type_name();
-        &name[..name.floor_char_boundary(RETURNS_BYTES_MAX)]
+        &name[..name.floor_char_boundary(RESULT_TYPE_NAME_BYTES_MAX)]
     }
 
     /// Formats encoded arguments in parentheses.
     pub(crate) fn debug_text(&self, codec: Codec, args: &[&[u8]]) -> String {
-        (self.text)(codec, args, self.names)
+        (self.text)(codec, args, self.parameter_names)
     }
 
     /// The function's type.
@@ -121,9 +121,9 @@ impl Entry {
         codec: Codec,
         args: &[&[u8]],
         skipped: u8,
-        again: &mut ArgWriter<'_>,
+        writer: &mut ArgWriter<'_>,
     ) -> Result<(), BadArgument> {
-        (self.rewrite)(codec, args, skipped, again)
+        (self.rewrite)(codec, args, skipped, writer)
     }
 
     /// The codec of its calls.
@@ -141,9 +141,9 @@ impl Entry {
             return Ok(name);
         }
         let refused = || NotInExecutable { function: self.type_name() };
-        let program = ElfImage::this().ok_or_else(refused)?;
+        let program = ElfImage::current().ok_or_else(refused)?;
         let offset = (&raw const *self).addr().wrapping_sub(program.header) as u64;
-        if !program.holds(offset, size_of::<Self>(), Access::Read) {
+        if !program.contains(offset, size_of::<Self>(), Access::Read) {
             return Err(refused());
         }
         Ok(FunctionName { module: 0, offset })
@@ -159,8 +159,8 @@ impl Entry {
     }
 
     fn find(name: FunctionName) -> Option<&'static Self> {
-        let program = ElfImage::this().filter(|_| name.module == 0)?;
-        if !program.holds(name.offset, size_of::<Self>(), Access::Read) {
+        let program = ElfImage::current().filter(|_| name.module == 0)?;
+        if !program.contains(name.offset, size_of::<Self>(), Access::Read) {
             return None;
         }
         let address = program.header + usize::try_from(name.offset).ok()?;
@@ -175,7 +175,7 @@ impl Entry {
         // SAFETY: as above, further on in the record; read as a number, not as a function yet.
         let call = unsafe { call.read_volatile() };
         let code = call.wrapping_sub(program.header) as u64;
-        if magic != MAGIC || !program.holds(code, 1, Access::Execute) {
+        if magic != MAGIC || !program.contains(code, 1, Access::Execute) {
             return None;
         }
         // SAFETY: an aligned record of this program with the magic and a pointer into code behind
@@ -192,7 +192,7 @@ impl Entry {
             return task.name.to_owned();
         }
         let path = self.type_name();
-        match state.place() {
+        match state.call_site() {
             Some(place) if path.contains("{{closure}}") => {
                 format!("{path} ({}:{})", place.file(), place.line())
             }
@@ -243,7 +243,7 @@ impl promise::Function for Entry {
 }
 
 /// The record of the function whose outcome `promise` receives, if this process made the call.
-pub(crate) fn of_promise(promise: &promise::Promise) -> Option<&'static Entry> {
+pub(crate) fn for_promise(promise: &promise::Promise) -> Option<&'static Entry> {
     let function: &'static dyn Any = promise.function()?;
     function.downcast_ref()
 }
@@ -283,9 +283,9 @@ impl Marker for NotATask {
     const PARAMETERS: &'static [&'static str] = &[];
 }
 
-struct Typed<F, A, K, M>(PhantomData<(F, A, K, M)>);
+struct TypedEntry<F, A, K, M>(PhantomData<(F, A, K, M)>);
 
-impl<F, A, K, M> Typed<F, A, K, M>
+impl<F, A, K, M> TypedEntry<F, A, K, M>
 where
     F: Function<A> + CapturesNothing,
     A: Args,
@@ -305,7 +305,7 @@ where
             echoes: A::ECHOES,
             result: ResultType::of::<<F::Ret as Ret<K>>::Value>(),
             text: A::text,
-            names: M::PARAMETERS,
+            parameter_names: M::PARAMETERS,
             task: M::TASK,
             type_name: name,
             type_id,
@@ -393,9 +393,9 @@ where
 }
 
 /// The record of a predicate on failures of a task that returns `R`.
-struct Judges<F, R, K>(PhantomData<(F, R, K)>);
+struct PredicateEntry<F, R, K>(PhantomData<(F, R, K)>);
 
-impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
+impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
     const ENTRY: &'static Entry = {
         assert!(
             size_of::<F>() == 0,
@@ -410,7 +410,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
             echoes: &[],
             result: ResultType::of::<bool>(),
             text: |_, _, _| String::new(),
-            names: &[],
+            parameter_names: &[],
             task: None,
             type_name: type_name::<F>,
             type_id: TypeId::of::<F>,
@@ -424,7 +424,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         // It is inhabited: the only way to this code, `judge_of`, was given a value. It is
         // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
-        let should_retry = predicate::judged(strings).and_then(|judged| predicate.judge(codec, judged));
+        let should_retry = predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
         match should_retry {
             // A failure that cannot be decoded is retried.
             Some(true) | None => CallStatus::Done,
@@ -434,13 +434,13 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
 }
 
 /// The entry of a predicate.
-pub(crate) const fn judge_of<R, F: RetryWhen<R, K>, K>(_predicate: &F) -> Judge {
-    Judge(Judges::<F, R, K>::ENTRY)
+pub(crate) const fn for_predicate<R, F: RetryWhen<R, K>, K>(_predicate: &F) -> Predicate {
+    Predicate(PredicateEntry::<F, R, K>::ENTRY)
 }
 
 /// The entry of a predicate, for `#[task]`, which knows only the function's return type `O`.
-pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(predicate: &F) -> Judge {
-    judge_of::<O::Value, F, K>(predicate)
+pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(predicate: &F) -> Predicate {
+    for_predicate::<O::Value, F, K>(predicate)
 }
 
 /// The entry of `function`.
@@ -452,7 +452,7 @@ where
     F::Ret: Ret<K>,
     M: Marker,
 {
-    Typed::<F, A, K, M>::ENTRY
+    TypedEntry::<F, A, K, M>::ENTRY
 }
 
 /// The entry of functions of type `F`. Used by the plain `fn` that `Function::into_call` returns, which cannot hold a
@@ -465,7 +465,7 @@ where
     F::Ret: Ret<K>,
     M: Marker,
 {
-    Typed::<F, A, K, M>::ENTRY
+    TypedEntry::<F, A, K, M>::ENTRY
 }
 
 /// Where the executable's file segments lie in memory.
@@ -510,7 +510,7 @@ const PROGRAM_HEADER_BYTES: usize = 56;
 
 impl ElfImage {
     /// The executable, if this library is part of it.
-    fn this() -> Option<&'static Self> {
+    fn current() -> Option<&'static Self> {
         static PROGRAM: LazyLock<Option<ElfImage>> = LazyLock::new(ElfImage::read);
         PROGRAM.as_ref()
     }
@@ -550,7 +550,7 @@ impl ElfImage {
     }
 
     /// Whether the bytes from `offset` on lie in one segment with that access.
-    fn holds(&self, offset: u64, bytes: usize, access: Access) -> bool {
+    fn contains(&self, offset: u64, bytes: usize, access: Access) -> bool {
         self.segments.iter().any(|segment| {
             let inside = offset.checked_sub(segment.start);
             segment.flags & access as u32 != 0

@@ -45,7 +45,7 @@ pub trait IntoArg<T> {
     }
 }
 
-macro_rules! handed_over {
+macro_rules! owned_conversions {
     ($($from:ty => $to:ty;)*) => {$(
         #[diagnostic::do_not_recommend]
         impl<T: Arg> IntoArg<$to> for $from {
@@ -57,18 +57,18 @@ macro_rules! handed_over {
             }
 
             fn give(self, writer: &ArgWriter<'_>, place: usize) {
-                writer.give(place, self);
+                writer.move_in(place, self);
             }
         }
     )*};
 }
 
-handed_over! {
+owned_conversions! {
     T => T;
     Vec<T> => Slice<T>;
 }
 
-macro_rules! written_alike {
+macro_rules! slice_conversions {
     ($([$($generics:tt)*] $from:ty => $to:ty;)*) => {$(
         #[diagnostic::do_not_recommend]
         impl<$($generics)*> IntoArg<$to> for $from {
@@ -80,7 +80,7 @@ macro_rules! written_alike {
     )*};
 }
 
-written_alike! {
+slice_conversions! {
     [] &str => String;
     [] &String => String;
     [T: Serialize] &[T] => Vec<T>;
@@ -138,7 +138,7 @@ macro_rules! arities {
             #[inline]
             fn put_all(&self, _writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
                 $(
-                    _writer.next_is_given(<$X as IntoArg<$T>>::GIVES);
+                    _writer.set_next_moved(<$X as IntoArg<$T>>::GIVES);
                     self.$place.put(_writer)?;
                 )*
                 Ok(())

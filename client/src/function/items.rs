@@ -56,7 +56,7 @@ impl<I: Iterator<Item: Lendable>> Borrowed<I> {
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        calls::<Self, Like<F>, _, R, K>(self, f)
+        calls::<Self, SameAs<F>, _, R, K>(self, f)
     }
 }
 
@@ -262,12 +262,12 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByRef
 }
 
 /// Marks a closure that does just what the user's `F` does: it has the name and the `#[task]` of `F`.
-pub(crate) struct Like<F>(PhantomData<F>);
+pub(crate) struct SameAs<F>(PhantomData<F>);
 
 /// Marks a closure that uses `F`: it has its name. It must not have its cache, whose keys know only the arguments of `F`.
-pub(crate) struct Around<F>(PhantomData<F>);
+pub(crate) struct WrapperOf<F>(PhantomData<F>);
 
-impl<F: CapturesNothing> Marker for Like<F> {
+impl<F: CapturesNothing> Marker for SameAs<F> {
     const TASK: Option<&'static Task> = None;
     const PARAMETERS: &'static [&'static str] = &[];
     const WRAPS: Option<Wrapped> = {
@@ -277,7 +277,7 @@ impl<F: CapturesNothing> Marker for Like<F> {
     };
 }
 
-impl<F: CapturesNothing> Marker for Around<F> {
+impl<F: CapturesNothing> Marker for WrapperOf<F> {
     const TASK: Option<&'static Task> = None;
     const PARAMETERS: &'static [&'static str] = &[];
     const WRAPS: Option<Wrapped> = {
@@ -294,7 +294,7 @@ where
     R: Ret<K>,
 {
     let entry = entry::of::<F, (T,), K, W>(&f);
-    state_of(entry).set_place(Location::caller());
+    state_of(entry).set_call_site(Location::caller());
     entry
 }
 
@@ -313,9 +313,9 @@ where
     let entry = entry_of::<W, Decoded<I>, _, R, K>(move |item| I::Form::lend(item, f));
     items.into_items().map(move |item| {
         let put = |item: &I::Item, writer: &mut ArgWriter<'_>| {
-            writer.next_is_given(I::GIVES);
+            writer.set_next_moved(I::GIVES);
             I::put(item, writer)
         };
-        Delayed::given(entry, item, put, I::give)
+        Delayed::from_owned(entry, item, put, I::give)
     })
 }

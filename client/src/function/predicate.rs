@@ -35,13 +35,13 @@ use crate::payload::{Codec, decode};
 pub trait RetryWhen<R, K>: NoCapture {
     /// Whether to retry. `None` if the failure cannot be decoded.
     #[doc(hidden)]
-    fn judge(&self, codec: Codec, judged: Judged<'_>) -> Option<bool>;
+    fn judge(&self, codec: Codec, failure: EncodedFailure<'_>) -> Option<bool>;
 }
 
 /// A task's failure, still encoded.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
-pub enum Judged<'a> {
+pub enum EncodedFailure<'a> {
     /// The whole `Result`.
     Returned(&'a [u8]),
     /// A panic's message.
@@ -50,39 +50,39 @@ pub enum Judged<'a> {
 
 /// Marks a predicate on the error itself.
 #[derive(Debug)]
-pub enum OfError {}
+pub enum ByError {}
 
 /// Marks a predicate on its text.
 #[derive(Debug)]
-pub enum OfText {}
+pub enum ByText {}
 
 #[diagnostic::do_not_recommend]
-impl<F, T, E> RetryWhen<Result<T, E>, OfError> for F
+impl<F, T, E> RetryWhen<Result<T, E>, ByError> for F
 where
     F: Fn(&E) -> bool + NoCapture,
     Result<T, E>: DeserializeOwned,
 {
-    fn judge(&self, codec: Codec, judged: Judged<'_>) -> Option<bool> {
-        let Judged::Returned(bytes) = judged else { return Some(false) };
+    fn judge(&self, codec: Codec, failure: EncodedFailure<'_>) -> Option<bool> {
+        let EncodedFailure::Returned(bytes) = failure else { return Some(false) };
         let error = decode::<Result<T, E>>(codec, bytes).ok()?.err()?;
         Some(self(&error))
     }
 }
 
 #[diagnostic::do_not_recommend]
-impl<F, T, E> RetryWhen<Result<T, E>, OfText> for F
+impl<F, T, E> RetryWhen<Result<T, E>, ByText> for F
 where
     F: Fn(&str) -> bool + NoCapture,
     E: Display,
     Result<T, E>: DeserializeOwned,
 {
-    fn judge(&self, codec: Codec, judged: Judged<'_>) -> Option<bool> {
-        match judged {
-            Judged::Returned(bytes) => {
+    fn judge(&self, codec: Codec, failure: EncodedFailure<'_>) -> Option<bool> {
+        match failure {
+            EncodedFailure::Returned(bytes) => {
                 let error = decode::<Result<T, E>>(codec, bytes).ok()?.err()?;
                 Some(self(&error.to_string()))
             }
-            Judged::Panicked(message) => Some(self(&String::from_utf8_lossy(message))),
+            EncodedFailure::Panicked(message) => Some(self(&String::from_utf8_lossy(message))),
         }
     }
 }
@@ -127,10 +127,10 @@ where
 }
 
 /// Parses the byte strings that the executor passes to a predicate.
-pub(crate) fn judged<'a>(strings: &[&'a [u8]]) -> Option<Judged<'a>> {
+pub(crate) fn parse_failure<'a>(strings: &[&'a [u8]]) -> Option<EncodedFailure<'a>> {
     match strings {
-        [first, bytes] if *first == RETURNED => Some(Judged::Returned(bytes)),
-        [first, message] if *first == PANICKED => Some(Judged::Panicked(message)),
+        [first, bytes] if *first == RETURNED => Some(EncodedFailure::Returned(bytes)),
+        [first, message] if *first == PANICKED => Some(EncodedFailure::Panicked(message)),
         _ => None,
     }
 }
@@ -159,24 +159,24 @@ pub(crate) fn call_recurs<R: Recurs>(
 /// The record of a retry predicate, or of the function that unwraps a recurrent task's result.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
-pub struct Judge(pub(crate) &'static Entry);
+pub struct Predicate(pub(crate) &'static Entry);
 
-impl Judge {
+impl Predicate {
     /// The function's name between processes.
     pub(crate) fn name(self) -> Result<FunctionName, NotInExecutable> {
         self.0.name()
     }
 }
 
-impl PartialEq for Judge {
+impl PartialEq for Predicate {
     fn eq(&self, other: &Self) -> bool {
         ptr::eq(self.0, other.0)
     }
 }
 
-impl Eq for Judge {}
+impl Eq for Predicate {}
 
-impl Hash for Judge {
+impl Hash for Predicate {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (&raw const *self.0).addr().hash(state);
     }

@@ -7,8 +7,8 @@
 mod cached;
 mod state;
 
-pub(crate) use cached::Cached;
-pub(crate) use state::{described, state_of};
+pub(crate) use cached::CacheSettings;
+pub(crate) use state::{function_spec, state_of};
 
 use std::any::TypeId;
 use std::collections::HashMap;

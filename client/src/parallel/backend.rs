@@ -16,14 +16,14 @@ use allhands_session::blobs::Data;
 use super::Options;
 use super::run::Run;
 use crate::cluster::Cluster;
-use crate::error::{Finished, RunError};
+use crate::error::{PartialOutcomes, RunError};
 use crate::prepare::caller_of;
 
 /// The number of slots that a task assumes, because it does not know its cluster. It sizes the window.
-const SLOTS_PRESUMED: u32 = 256;
+const ASSUMED_SLOTS: u32 = 256;
 
 /// How long a task yields its slot when it checks whether its calls have ended. Those calls may need the slot.
-const GLANCE: Duration = Duration::from_millis(50);
+const END_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The carrier that takes a `Parallel`'s tasks, and its cluster.
 #[derive(Debug)]
@@ -35,16 +35,16 @@ pub(super) struct Backend {
 
 impl Backend {
     /// The backend for a call with `options`. Its outcomes go to `inbox`.
-    pub(super) fn of(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
+    pub(super) fn open(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
-            options.check_in_task().map_err(|wrong| RunError::new(wrong, Finished::default()))?;
+            options.check_in_task().map_err(|wrong| RunError::new(wrong, PartialOutcomes::default()))?;
             return Ok(Self { carrier: caller_of(None).open(inbox), cluster: None });
         }
         let cluster = match &options.cluster {
             Some(cluster) => cluster.clone(),
             None => Cluster::from_env()?,
         };
-        let cluster = if options.run_name().is_some() { cluster.of_runs()? } else { cluster };
+        let cluster = if options.run_name().is_some() { cluster.for_named_runs()? } else { cluster };
         Ok(Self { carrier: caller_of(Some(&cluster)).open(inbox), cluster: Some(cluster) })
     }
 
@@ -65,7 +65,7 @@ impl Backend {
 
     /// Slots of the cluster.
     pub(super) fn slots(&self) -> u32 {
-        self.cluster.as_ref().map_or(SLOTS_PRESUMED, Cluster::slots)
+        self.cluster.as_ref().map_or(ASSUMED_SLOTS, Cluster::slots)
     }
 
     /// The time that a message takes to the leader and back.
@@ -79,7 +79,7 @@ impl Backend {
     }
 
     /// Tells the carrier about new data in `outbox`, if `notify` asks for that.
-    pub(super) fn tell(&self, notify: Notify, outbox: &Arc<Outbox>) {
+    pub(super) fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
         self.carrier.tell(notify, outbox);
     }
 }
@@ -88,7 +88,7 @@ impl Run {
     /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly here.
     pub(crate) fn has_ended(&self) -> bool {
         if self.backend.is_task() && !self.is_over() {
-            drop(self.wait(Wanted::End, Some(GLANCE)));
+            drop(self.wait(Wanted::End, Some(END_CHECK_TIMEOUT)));
         }
         self.is_over()
     }
@@ -104,7 +104,7 @@ impl Run {
     }
 
     /// Completes when `wanted` is met.
-    pub(super) async fn until(&self, wanted: Wanted) {
+    pub(super) async fn wait_async(&self, wanted: Wanted) {
         poll_fn(|context| match self.wake_at(wanted, context.waker()) {
             true => Poll::Pending,
             false => Poll::Ready(()),

@@ -8,13 +8,13 @@ use std::task::{Context, Poll};
 use allhands_calls::inbox::Wanted;
 use futures_util::Stream;
 
-use crate::error::{Finished, Reason, RunError, TaskError};
-use crate::parallel::gather::conclude;
+use crate::error::{PartialOutcomes, Reason, RunError, TaskError};
+use crate::parallel::gather::deliver_outcomes;
 use crate::parallel::sink::{Collector, Sink};
 use crate::parallel::stream::Outcomes;
 use crate::parallel::{FailFast, OnError};
 use crate::payload::{Decoder, result_of};
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 
 /// Calls that run in the background, from [`Parallel::start`](crate::Parallel::start).
 ///
@@ -38,7 +38,7 @@ use crate::progress::Display;
 pub struct Batch<R, M = FailFast> {
     stage: Stage<R>,
     mode: PhantomData<M>,
-    display: Option<Display>,
+    display: Option<ProgressDisplay>,
     /// How many more errors the stream may yield before it ends.
     errors_left: Option<u32>,
 }
@@ -47,7 +47,7 @@ enum Stage<R> {
     /// On a cluster.
     Sent(Box<Outcomes>, Decoder<R>),
     /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining outcomes.
-    Ran(usize, std::vec::IntoIter<Result<R, TaskError>>),
+    RanInline(usize, std::vec::IntoIter<Result<R, TaskError>>),
 }
 
 impl<R, M: OnError> Batch<R, M> {
@@ -55,16 +55,16 @@ impl<R, M: OnError> Batch<R, M> {
         outcomes: Box<Outcomes>,
         decoder: Decoder<R>,
         mode: M,
-        display: Option<Display>,
+        display: Option<ProgressDisplay>,
     ) -> Self {
         Self::new(Stage::Sent(outcomes, decoder), mode, display)
     }
 
-    pub(crate) fn ran(outcomes: Vec<Result<R, TaskError>>, mode: M) -> Self {
-        Self::new(Stage::Ran(0, outcomes.into_iter()), mode, None)
+    pub(crate) fn ran_inline(outcomes: Vec<Result<R, TaskError>>, mode: M) -> Self {
+        Self::new(Stage::RanInline(0, outcomes.into_iter()), mode, None)
     }
 
-    fn new(stage: Stage<R>, mode: M, display: Option<Display>) -> Self {
+    fn new(stage: Stage<R>, mode: M, display: Option<ProgressDisplay>) -> Self {
         Self { stage, mode: PhantomData, display, errors_left: mode.stop_after() }
     }
 
@@ -76,22 +76,22 @@ impl<R, M: OnError> Batch<R, M> {
     pub fn wait(mut self) -> Result<M::Out<R>, RunError> {
         let (mut outcomes, decoder) = match self.stage {
             Stage::Sent(outcomes, decoder) => (outcomes, decoder),
-            Stage::Ran(at, outcomes) => return ended::<R, M>(at, outcomes),
+            Stage::RanInline(at, outcomes) => return collect_inline::<R, M>(at, outcomes),
         };
         outcomes.hold();
         while !outcomes.collect() {
-            let timeout = self.display.as_ref().map(Display::until_next_update);
+            let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
             drop(outcomes.run.wait(Wanted::Outcome, timeout));
-            outcomes.run.show(&mut self.display);
+            outcomes.run.show_progress(&mut self.display);
         }
-        concluded::<R, M>(*outcomes, decoder, self.display)
+        collect_sent::<R, M>(*outcomes, decoder, self.display)
     }
 
     /// Whether the batch has ended, so that `wait` would return at once.
     pub fn is_finished(&self) -> bool {
         match &self.stage {
             Stage::Sent(outcomes, _) => outcomes.run.has_ended(),
-            Stage::Ran(..) => true,
+            Stage::RanInline(..) => true,
         }
     }
 }
@@ -100,18 +100,18 @@ impl<R, M> std::fmt::Debug for Batch<R, M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match &self.stage {
             Stage::Sent(..) => "Batch(on a cluster)",
-            Stage::Ran(..) => "Batch(ran in the caller's thread)",
+            Stage::RanInline(..) => "Batch(ran in the caller's thread)",
         })
     }
 }
 
 /// The result of a batch that ran in the caller's thread.
-fn ended<R, M: OnError>(
+fn collect_inline<R, M: OnError>(
     at: usize,
     outcomes: std::vec::IntoIter<Result<R, TaskError>>,
 ) -> Result<M::Out<R>, RunError> {
     if at > 0 {
-        return Err(taken_before());
+        return Err(already_streamed_error());
     }
     let mut out = M::with_capacity(outcomes.len());
     for outcome in outcomes {
@@ -120,10 +120,10 @@ fn ended<R, M: OnError>(
     Ok(out)
 }
 
-fn concluded<R, M: OnError>(
+fn collect_sent<R, M: OnError>(
     outcomes: Outcomes,
     decoder: Decoder<R>,
-    display: Option<Display>,
+    display: Option<ProgressDisplay>,
 ) -> Result<M::Out<R>, RunError> {
     let mut all = Collector::<R, M>::new(decoder);
     read_all(outcomes, display, &mut all).map(|()| all.out)
@@ -131,26 +131,26 @@ fn concluded<R, M: OnError>(
 
 fn read_all(
     outcomes: Outcomes,
-    display: Option<Display>,
+    display: Option<ProgressDisplay>,
     sink: &mut dyn Sink,
 ) -> Result<(), RunError> {
-    outcomes.run.show_end(display);
-    if outcomes.has_begun() {
-        return Err(taken_before());
+    outcomes.run.finish_progress(display);
+    if outcomes.has_taken_any() {
+        return Err(already_streamed_error());
     }
-    let (run, arrived) = outcomes.into_rest();
-    conclude(&run, arrived, sink)
+    let (run, arrived) = outcomes.into_remaining();
+    deliver_outcomes(&run, arrived, sink)
 }
 
-fn taken_before() -> RunError {
+fn already_streamed_error() -> RunError {
     let text = "cannot await the whole batch, because some results were already read from it as a \
          stream: read the rest from the stream too";
-    RunError::new(Reason::Option(text), Finished::default())
+    RunError::new(Reason::InvalidOption(text), PartialOutcomes::default())
 }
 
-fn awaited_before() -> RunError {
+fn already_awaited_error() -> RunError {
     let text = "the batch was already awaited, and its results were taken";
-    RunError::new(Reason::Option(text), Finished::default())
+    RunError::new(Reason::InvalidOption(text), PartialOutcomes::default())
 }
 
 impl<R, M: OnError> IntoFuture for Batch<R, M> {
@@ -180,18 +180,18 @@ impl<R, M: OnError> Future for Collected<R, M> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(Batch { stage: Stage::Sent(outcomes, _), display, .. }) = &mut self.0 {
             while !outcomes.collect() {
-                outcomes.run.show(display);
+                outcomes.run.show_progress(display);
                 if outcomes.run.wake_at(Wanted::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             }
         }
         let Some(batch) = self.0.take() else {
-            return Poll::Ready(Err(awaited_before()));
+            return Poll::Ready(Err(already_awaited_error()));
         };
         Poll::Ready(match batch.stage {
-            Stage::Sent(outcomes, decoder) => concluded::<R, M>(*outcomes, decoder, batch.display),
-            Stage::Ran(at, outcomes) => ended::<R, M>(at, outcomes),
+            Stage::Sent(outcomes, decoder) => collect_sent::<R, M>(*outcomes, decoder, batch.display),
+            Stage::RanInline(at, outcomes) => collect_inline::<R, M>(at, outcomes),
         })
     }
 }
@@ -206,19 +206,19 @@ impl<R, M: OnError> Stream for Batch<R, M> {
         let Self { stage, display, .. } = &mut *self;
         let next = match stage {
             Stage::Sent(outcomes, decoder) => loop {
-                outcomes.run.show(display);
-                if let (Some((index, read)), value) = decoder.lend(|decode| outcomes.next(decode)) {
+                outcomes.run.show_progress(display);
+                if let (Some((index, read)), value) = decoder.with_decode(|decode| outcomes.next(decode)) {
                     break Some((index, result_of(read, value)));
                 }
                 if outcomes.is_done() {
-                    outcomes.run.show_end(display.take());
+                    outcomes.run.finish_progress(display.take());
                     break None;
                 }
                 if outcomes.run.wake_at(Wanted::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             },
-            Stage::Ran(at, outcomes) => outcomes.next().map(|outcome| {
+            Stage::RanInline(at, outcomes) => outcomes.next().map(|outcome| {
                 *at += 1;
                 (*at - 1, outcome)
             }),

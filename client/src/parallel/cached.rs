@@ -11,10 +11,10 @@ use allhands_common::segment::{DONE, STORED};
 
 use super::Options;
 use super::run::Run;
-use crate::error::{Finished, Reason, Result, RunError, TaskErrorKind};
-use crate::execution::Untyped;
-use crate::execution::stale::compute_again;
-use crate::function::call::{Call, Given, ParallelOptions};
+use crate::error::{PartialOutcomes, Reason, Result, RunError, TaskErrorKind};
+use crate::execution::UntypedExecution;
+use crate::execution::stale::recompute;
+use crate::function::call::{Call, InputsDigest, ParallelOptions};
 use crate::payload::{Codec, Decode};
 
 /// The state of one run's cached calls.
@@ -25,22 +25,22 @@ pub(super) struct CachedCalls {
     outputs: Vec<PathBuf>,
     initializer: Option<[u8; 32]>,
     /// The digest of the settings above. It is computed on first use, because the files may be large.
-    given: Option<Option<Given>>,
+    settings_digest: Option<Option<InputsDigest>>,
     /// Whether any call was entered into `doubts`. Others pay for no lock.
-    has_doubts: bool,
-    doubts: Mutex<BTreeMap<usize, Doubt>>,
+    has_stale_checks: bool,
+    stale_checks: Mutex<BTreeMap<usize, StaleCheck>>,
 }
 
 /// A call whose cached result may be of a type that has changed.
 #[derive(Debug)]
-enum Doubt {
+enum StaleCheck {
     Unchecked(Box<Call>),
     /// It was stale, and the call was submitted again.
-    Repeated(Result<Untyped>),
+    Resubmitted(Result<UntypedExecution>),
 }
 
 impl CachedCalls {
-    pub(super) fn of(options: &Options) -> Self {
+    pub(super) fn new(options: &Options) -> Self {
         let (env, files) = (options.env.clone(), options.files.clone());
         let initializer = options.initializer_digest().copied();
         Self {
@@ -48,16 +48,16 @@ impl CachedCalls {
             files,
             outputs: options.outputs.clone(),
             initializer,
-            given: None,
-            has_doubts: false,
-            doubts: Mutex::default(),
+            settings_digest: None,
+            has_stale_checks: false,
+            stale_checks: Mutex::default(),
         }
     }
 
-    fn given(&mut self) -> Result<Option<Given>> {
-        match self.given {
+    fn settings_digest(&mut self) -> Result<Option<InputsDigest>> {
+        match self.settings_digest {
             Some(given) => Ok(given),
-            None => Ok(*self.given.insert(Given::of(
+            None => Ok(*self.settings_digest.insert(InputsDigest::compute(
                 &self.env,
                 &self.files,
                 &self.outputs,
@@ -67,14 +67,14 @@ impl CachedCalls {
     }
 
     /// The variable that the tasks need for the keys of their own cached calls, if any.
-    pub(super) fn variable(&mut self) -> Result<Option<(String, String)>> {
-        let given = if Given::is_needed_by_tasks() { self.given()? } else { None };
-        Ok(given.as_ref().map(Given::variable))
+    pub(super) fn env_variable(&mut self) -> Result<Option<(String, String)>> {
+        let given = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
+        Ok(given.as_ref().map(InputsDigest::variable))
     }
 
     /// Prepares the call with this `index`, which has a key.
     #[cold]
-    pub(super) fn give(
+    pub(super) fn prepare(
         &mut self,
         call: &mut Call,
         index: usize,
@@ -83,44 +83,44 @@ impl CachedCalls {
         if call.codec() != Codec::Described {
             return Ok(());
         }
-        if let Some(given) = self.given().map_err(Reason::Cluster)? {
+        if let Some(given) = self.settings_digest().map_err(Reason::Cluster)? {
             call.add_to_key(&given);
         }
         if call.may_be_stale() {
-            self.doubt(call, index, inbox);
+            self.add_stale_check(call, index, inbox);
         }
         Ok(())
     }
 
     /// Has the result with this `index` checked against its type, and `call` repeated if it does not fit.
-    pub(super) fn doubt(&mut self, call: &Call, index: usize, inbox: &Inbox) {
-        self.has_doubts = true;
+    pub(super) fn add_stale_check(&mut self, call: &Call, index: usize, inbox: &Inbox) {
+        self.has_stale_checks = true;
         // Only a result that has come here can be checked.
         inbox.leave_large_on_workers(false);
-        self.doubts().insert(index, Doubt::Unchecked(Box::new(call.clone())));
+        self.stale_checks().insert(index, StaleCheck::Unchecked(Box::new(call.clone())));
     }
 
     #[inline]
-    pub(super) const fn has_doubts(&self) -> bool {
-        self.has_doubts
+    pub(super) const fn has_stale_checks(&self) -> bool {
+        self.has_stale_checks
     }
 
-    fn doubts(&self) -> MutexGuard<'_, BTreeMap<usize, Doubt>> {
-        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stale_checks(&self) -> MutexGuard<'_, BTreeMap<usize, StaleCheck>> {
+        self.stale_checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Run {
     /// Checks the cached results that have arrived for `range` of a part. Stale ones are computed again, all at once.
-    pub(super) fn recheck(&self, part: u32, range: TaskRange, outcomes: &Outcomes) {
-        if !self.cached.has_doubts {
+    pub(super) fn recompute_stale(&self, part: u32, range: TaskRange, outcomes: &Outcomes) {
+        if !self.cached.has_stale_checks {
             return;
         }
         let arrived = Arrived { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
-        let (batch, mut doubts) = (&self.parts[part as usize], self.cached.doubts());
+        let (batch, mut stale_checks) = (&self.parts[part as usize], self.cached.stale_checks());
         let rows = batch.indices.rows(range.start..range.end);
         for (row, index) in rows.iter().flat_map(|run| run.rows()) {
-            let Some(Doubt::Unchecked(call)) = doubts.get(&index) else { continue };
+            let Some(StaleCheck::Unchecked(call)) = stale_checks.get(&index) else { continue };
             let mut fits = true;
             if let Some((DONE | STORED, _)) = outcomes.value(row) {
                 _ = self.read_arrived(&arrived, row, index, &mut |codec, bytes| {
@@ -128,7 +128,7 @@ impl Run {
                     Ok(())
                 });
             }
-            if let Some(Doubt::Unchecked(mut call)) = doubts.remove(&index)
+            if let Some(StaleCheck::Unchecked(mut call)) = stale_checks.remove(&index)
                 && !fits
             {
                 let mut call_options = batch.defaults.call_options.clone();
@@ -138,20 +138,20 @@ impl Run {
                 let number = Some(self.inbox.call_number());
                 call.patch_mut().base =
                     Some(Arc::new(ParallelOptions::new(call_options, options, number)));
-                doubts.insert(index, Doubt::Repeated(compute_again(*call, self.backend.cluster())));
+                stale_checks.insert(index, StaleCheck::Resubmitted(recompute(*call, self.backend.cluster())));
             }
         }
     }
 
     /// Waits for the value of the call with this `index` and gives it to `decode`, if the call was repeated.
     #[cold]
-    pub(super) fn read_repeated(
+    pub(super) fn read_resubmitted(
         &self,
         index: usize,
         decode: Decode<'_>,
     ) -> Option<Result<(), TaskErrorKind>> {
-        let Doubt::Repeated(again) = self.cached.doubts().remove(&index)? else { return None };
-        let not_sent = |error| RunError::new(Reason::Cluster(error), Finished::default());
+        let StaleCheck::Resubmitted(again) = self.cached.stale_checks().remove(&index)? else { return None };
+        let not_sent = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
         Some(match again {
             Ok(again) => again.wait_decode(decode).map_err(|error| error.kind().clone()),
             Err(error) => Err(TaskErrorKind::Call(Arc::new(not_sent(error)))),

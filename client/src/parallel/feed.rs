@@ -41,9 +41,9 @@ impl<M: OnError> Parallel<M> {
         I: IntoIterator<Item = Delayed<R>>,
     {
         let waiting = self.options.pre_dispatch.map_or(WAITING_CALLS_MAX, |_| 1);
-        let (send, receive) = sync_channel(waiting);
+        let (send, receiver) = sync_channel(waiting);
         let gate = Arc::new(Gate::default());
-        let open = OpenAtEnd(Arc::clone(&gate));
+        let open = OpenGateOnDrop(Arc::clone(&gate));
         let thread = thread::spawn(move || {
             // Dropped in reverse order, also by a panic: the channel is closed before the gate opens.
             let (open, send) = (&{ open }, send);
@@ -51,10 +51,10 @@ impl<M: OnError> Parallel<M> {
                 if send.send(call).is_err() {
                     return;
                 }
-                open.0.set_passed(index + 1);
+                open.0.set_ready_calls(index + 1);
             }
         });
-        Feed { parallel: self.clone(), gate, calls: Received { receive, thread: Some(thread) } }
+        Feed { parallel: self.clone(), gate, calls: ReceivedCalls { receiver, thread: Some(thread) } }
     }
 }
 
@@ -64,7 +64,7 @@ impl<M: OnError> Parallel<M> {
 pub struct Feed<R, M = FailFast> {
     parallel: Parallel<M>,
     gate: Arc<Gate>,
-    calls: Received<R>,
+    calls: ReceivedCalls<R>,
 }
 
 impl<R, M: OnError> Feed<R, M> {
@@ -88,33 +88,33 @@ impl<R, M: OnError> Feed<R, M> {
         self.results(false)
     }
 
-    fn results(self, ordered: bool) -> Fed<R, M> {
-        Fed { unopened: Some(Box::new(self)), results: None, ordered }
+    fn results(self, ordered: bool) -> FeedResults<R, M> {
+        FeedResults { unopened: Some(Box::new(self)), results: None, ordered }
     }
 }
 
 /// The outcomes of a [`Feed`]. Its run opens with the first call, which says where the calls run and how results are read.
-struct Fed<R, M> {
+struct FeedResults<R, M> {
     unopened: Option<Box<Feed<R, M>>>,
-    results: Option<Results<R, Received<R>>>,
+    results: Option<Results<R, ReceivedCalls<R>>>,
     ordered: bool,
 }
 
-impl<R, M: OnError> Fed<R, M> {
+impl<R, M: OnError> FeedResults<R, M> {
     fn poll(&mut self, waker: Option<&Waker>) -> Poll<Option<(usize, Result<R, TaskError>)>> {
-        while let Some(feed) = self.unopened.as_ref().filter(|feed| !feed.gate.has(0)) {
+        while let Some(feed) = self.unopened.as_ref().filter(|feed| !feed.gate.is_ready(0)) {
             if feed.gate.wait(0, waker, None, &mut |_| true) {
                 return Poll::Pending;
             }
         }
         if let Some(Feed { parallel, gate, calls }) = self.unopened.take().map(|feed| *feed) {
-            self.results = Some(Results::new(parallel.plan(), calls, self.ordered).behind(gate));
+            self.results = Some(Results::new(parallel.plan(), calls, self.ordered).with_gate(gate));
         }
         self.results.as_mut().map_or(Poll::Ready(None), |results| results.poll(waker))
     }
 }
 
-impl<R, M: OnError> Iterator for Fed<R, M> {
+impl<R, M: OnError> Iterator for FeedResults<R, M> {
     type Item = (usize, Result<R, TaskError>);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -125,7 +125,7 @@ impl<R, M: OnError> Iterator for Fed<R, M> {
     }
 }
 
-impl<R, M: OnError> Stream for Fed<R, M> {
+impl<R, M: OnError> Stream for FeedResults<R, M> {
     type Item = (usize, Result<R, TaskError>);
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -135,16 +135,16 @@ impl<R, M: OnError> Stream for Fed<R, M> {
 
 /// The calls that the thread has read.
 #[derive(Debug)]
-struct Received<R> {
-    receive: Receiver<Delayed<R>>,
+struct ReceivedCalls<R> {
+    receiver: Receiver<Delayed<R>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl<R> Iterator for Received<R> {
+impl<R> Iterator for ReceivedCalls<R> {
     type Item = Delayed<R>;
 
     fn next(&mut self) -> Option<Delayed<R>> {
-        let next = self.receive.recv().ok();
+        let next = self.receiver.recv().ok();
         // A source that has panicked must not look like one that has ended.
         if let Some(Err(panic)) = self.thread.take_if(|_| next.is_none()).map(JoinHandle::join) {
             resume_unwind(panic);
@@ -153,10 +153,10 @@ impl<R> Iterator for Received<R> {
     }
 }
 
-struct OpenAtEnd(Arc<Gate>);
+struct OpenGateOnDrop(Arc<Gate>);
 
-impl Drop for OpenAtEnd {
+impl Drop for OpenGateOnDrop {
     fn drop(&mut self) {
-        self.0.set_passed(usize::MAX);
+        self.0.set_ready_calls(usize::MAX);
     }
 }

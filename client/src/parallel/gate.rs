@@ -11,18 +11,18 @@ use futures_util::task::AtomicWaker;
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     /// Calls that the thread has passed on. `usize::MAX` once it has ended.
-    passed: AtomicUsize,
+    ready_calls: AtomicUsize,
     waker: AtomicWaker,
 }
 
 impl Gate {
     /// Whether asking for the call with this index returns at once.
-    pub(super) fn has(&self, index: usize) -> bool {
-        self.passed.load(Ordering::Acquire) > index
+    pub(super) fn is_ready(&self, index: usize) -> bool {
+        self.ready_calls.load(Ordering::Acquire) > index
     }
 
-    pub(super) fn set_passed(&self, calls: usize) {
-        self.passed.store(calls, Ordering::Release);
+    pub(super) fn set_ready_calls(&self, calls: usize) {
+        self.ready_calls.store(calls, Ordering::Release);
         self.waker.wake();
     }
 
@@ -33,11 +33,11 @@ impl Gate {
         index: usize,
         waker: Option<&Waker>,
         timeout: Option<Duration>,
-        also: &mut dyn FnMut(&Waker) -> bool,
+        register_other: &mut dyn FnMut(&Waker) -> bool,
     ) -> bool {
         let mut register = |waker: &Waker| {
             self.waker.register(waker);
-            !self.has(index) && also(waker)
+            !self.is_ready(index) && register_other(waker)
         };
         if let Some(waker) = waker {
             return register(waker);

@@ -5,28 +5,28 @@
 
 use allhands_calls::inbox::{Arrived, Wanted};
 
-use super::fail;
+use super::run_error;
 use super::inline::{DoneSegments, Inline};
 use super::intake::Intake;
-use super::run::{Added, Plan, Run};
+use super::run::{AppendStatus, Plan, Run};
 use super::sink::Sink;
 use super::stream::Outcomes;
 use crate::error::{Reason, RunError, TaskError};
-use crate::function::call::Source;
+use crate::function::call::CallSource;
 use crate::indices::IndexRun;
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 
 /// The most argument bytes in flight for one call. It equals a session's limit on uncommitted bytes, so that one call
 /// can use the whole link. It is enough for half a second of the smallest tasks.
 pub(super) const WINDOW_BYTES: usize = 16 << 20;
 
 /// After the window was full, the caller resumes when a quarter is free: one wake-up for many segments.
-const ROOM_BYTES: usize = WINDOW_BYTES / 4;
+const RESUME_FREE_BYTES: usize = WINDOW_BYTES / 4;
 
 /// Runs all calls, and gives their outcomes to `sink`.
 pub(super) fn run(
     plan: Plan<'_>,
-    source: &mut dyn Source,
+    source: &mut dyn CallSource,
     sink: &mut dyn Sink,
 ) -> Result<(), RunError> {
     let mut gather = Gather::open(plan, source, true)?;
@@ -37,18 +37,18 @@ pub(super) fn run(
 
 /// A `Parallel` that sends all its calls before any outcome is read.
 pub(super) struct Gather {
-    place: Place,
+    target: Target,
     calls: Intake,
     window: Window,
-    display: Option<Display>,
+    display: Option<ProgressDisplay>,
     /// Why a call could not be sent.
-    refused: Option<Reason>,
+    send_error: Option<Reason>,
 }
 
 /// Where the calls run.
-enum Place {
+enum Target {
     /// There are no calls.
-    Nowhere,
+    Empty,
     /// In this thread, when the outcomes are read. It ends after so many failures.
     Inline(Box<Inline>, Option<u32>),
     Cluster(Box<Run>),
@@ -66,31 +66,31 @@ impl Gather {
     /// With `hold`, the outcomes stay in the inbox until [`finish`](Self::finish).
     pub(super) fn open(
         plan: Plan<'_>,
-        source: &mut dyn Source,
+        source: &mut dyn CallSource,
         hold: bool,
     ) -> Result<Self, RunError> {
         let Plan { options, stop_after, .. } = plan;
-        options.check(stop_after).map_err(fail)?;
-        let calls = Intake::new(source, options.inline());
-        let total = calls.left(source);
-        let place = match total {
-            _ if calls.inline() => {
-                Place::Inline(Box::new(Inline::new(plan)), stop_after.filter(|_| hold))
+        options.check(stop_after).map_err(run_error)?;
+        let calls = Intake::new(source, options.runs_inline());
+        let total = calls.remaining(source);
+        let target = match total {
+            _ if calls.is_inline() => {
+                Target::Inline(Box::new(Inline::new(plan)), stop_after.filter(|_| hold))
             }
-            Some(0) => Place::Nowhere,
+            Some(0) => Target::Empty,
             _ => {
                 let mut run = Run::open(plan, hold)?;
-                run.expect(total);
-                Place::Cluster(Box::new(run))
+                run.set_total(total);
+                Target::Cluster(Box::new(run))
             }
         };
         let window =
             Window { tasks: options.pre_dispatch.filter(|_| hold), until_committed: !hold };
-        Ok(Self { place, calls, window, display: options.display(total), refused: None })
+        Ok(Self { target, calls, window, display: options.display(total), send_error: None })
     }
 
     /// Sends the calls as the window allows. Returns when all are sent, or the call is over.
-    pub(super) fn send_all(&mut self, source: &mut dyn Source) {
+    pub(super) fn send_all(&mut self, source: &mut dyn CallSource) {
         while let Some(pause) = self.send_some(source) {
             if let Pause::Full(wanted) = pause {
                 self.wait(wanted);
@@ -99,23 +99,23 @@ impl Gather {
     }
 
     /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
-    pub(super) fn send_some(&mut self, source: &mut dyn Source) -> Option<Pause> {
-        let Place::Cluster(run) = &mut self.place else { return None };
+    pub(super) fn send_some(&mut self, source: &mut dyn CallSource) -> Option<Pause> {
+        let Target::Cluster(run) = &mut self.target else { return None };
         let sent = send_some(run, &mut self.calls, source, self.window);
-        let pause = sent.map_err(|reason| self.refused = Some(reason)).ok()??;
-        run.show(&mut self.display);
+        let pause = sent.map_err(|reason| self.send_error = Some(reason)).ok()??;
+        run.show_progress(&mut self.display);
         Some(pause)
     }
 
     /// Waits until `wanted` is met, or the call is over.
     fn wait(&mut self, wanted: Wanted) {
-        let (Place::Cluster(run), None) = (&self.place, &self.refused) else { return };
+        let (Target::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         loop {
-            let mail = run.wait(wanted, self.display.as_ref().map(Display::until_next_update));
-            let come = mail.has(wanted, run.inbox.rules());
+            let mail = run.wait(wanted, self.display.as_ref().map(ProgressDisplay::until_next_update));
+            let is_met = mail.has(wanted, run.inbox.rules());
             drop(mail);
-            run.show(&mut self.display);
-            if come {
+            run.show_progress(&mut self.display);
+            if is_met {
                 return;
             }
         }
@@ -123,31 +123,31 @@ impl Gather {
 
     /// Completes when sending can go on.
     pub(super) async fn pause(&mut self, pause: Pause) {
-        match (pause, &self.place) {
-            (Pause::Full(wanted), Place::Cluster(run)) => run.until(wanted).await,
+        match (pause, &self.target) {
+            (Pause::Full(wanted), Target::Cluster(run)) => run.wait_async(wanted).await,
             _ => tokio::task::yield_now().await,
         }
     }
 
     /// Completes when the call is over.
-    pub(super) async fn end(&mut self) {
-        let (Place::Cluster(run), None) = (&self.place, &self.refused) else { return };
+    pub(super) async fn wait_for_end(&mut self) {
+        let (Target::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         while !run.is_over() {
             let wanted = match self.display {
                 // Wake for each outcome, to update the display.
                 Some(_) => Wanted::Finished(run.inbox.mail().finished + 1),
                 None => Wanted::End,
             };
-            run.until(wanted).await;
-            run.show(&mut self.display);
+            run.wait_async(wanted).await;
+            run.show_progress(&mut self.display);
         }
     }
 
     /// The outcomes of calls that were all sent to a cluster, and their display. Otherwise this is returned, to be finished.
     #[expect(clippy::result_large_err, reason = "it is no error")]
-    pub(super) fn into_stream(self) -> Result<(Box<Outcomes>, Option<Display>), Self> {
+    pub(super) fn into_stream(self) -> Result<(Box<Outcomes>, Option<ProgressDisplay>), Self> {
         match self {
-            Self { place: Place::Cluster(run), refused: None, display, .. } => {
+            Self { target: Target::Cluster(run), send_error: None, display, .. } => {
                 Ok((Box::new(Outcomes::new(*run, false)), display))
             }
             other => Err(other),
@@ -157,20 +157,20 @@ impl Gather {
     /// Gives all outcomes to `sink`. If a function's own `Err` ends the call, that is the last value.
     pub(super) fn finish(
         mut self,
-        source: &mut dyn Source,
+        source: &mut dyn CallSource,
         sink: &mut dyn Sink,
     ) -> Result<(), RunError> {
-        let (mut inline, stop_after) = match self.place {
-            Place::Nowhere => return Ok(()),
-            Place::Inline(inline, stop_after) => (inline, stop_after),
-            Place::Cluster(run) => {
+        let (mut inline, stop_after) = match self.target {
+            Target::Empty => return Ok(()),
+            Target::Inline(inline, stop_after) => (inline, stop_after),
+            Target::Cluster(run) => {
                 let arrived = std::mem::take(&mut run.inbox.mail().arrived);
-                if let Some(reason) = self.refused {
-                    run.note_failed();
-                    return Err(RunError::new(reason, run.finished(arrived)));
+                if let Some(reason) = self.send_error {
+                    run.mark_failed();
+                    return Err(RunError::new(reason, run.partial_results(arrived)));
                 }
-                run.show_end(self.display);
-                return conclude(&run, arrived.into(), sink);
+                run.finish_progress(self.display);
+                return deliver_outcomes(&run, arrived.into(), sink);
             }
         };
         let (mut done, mut failures, mut first) = (DoneSegments::new(), 0, None);
@@ -179,7 +179,7 @@ impl Gather {
             match inline.run(call, &mut |codec, bytes| sink.push_value(codec, bytes)) {
                 Err(reason) => return Err(RunError::new(reason, done.finish())),
                 Ok(Ok(())) => {
-                    let (bytes, named) = inline.encoded();
+                    let (bytes, named) = inline.encoded_result();
                     done.push(codec, bytes, named);
                 }
                 Ok(Err(error)) => {
@@ -188,7 +188,7 @@ impl Gather {
                     let first = first.get_or_insert_with(|| error.clone());
                     if stop_after.is_some_and(|most| failures >= u64::from(most)) {
                         return Err(RunError::new(
-                            stopped(failures == 1, failures, first.clone()),
+                            stop_reason(failures == 1, failures, first.clone()),
                             done.finish(),
                         ));
                     }
@@ -196,11 +196,11 @@ impl Gather {
                 }
             }
             if let Some(display) = &mut self.display {
-                display.show(inline.given as u64, failures);
+                display.show(inline.started as u64, failures);
             }
         }
         if let Some(display) = self.display {
-            display.finish(inline.given as u64, failures);
+            display.finish(inline.started as u64, failures);
         }
         Ok(())
     }
@@ -210,7 +210,7 @@ impl Gather {
 fn send_some(
     run: &mut Run,
     calls: &mut Intake,
-    source: &mut dyn Source,
+    source: &mut dyn CallSource,
     window: Window,
 ) -> Result<Option<Pause>, Reason> {
     if run.poll_finished() {
@@ -219,30 +219,30 @@ fn send_some(
     }
     while let Some(mut next) = calls.next(source) {
         let is_stopped = if run.needs_lookup(&next) {
-            let ahead = run.given - run.seen as usize;
+            let ahead = run.appended - run.finished_at_last_check as usize;
             let room = window.tasks.map_or(usize::MAX, |tasks| tasks.saturating_sub(ahead));
             run.append_after_lookup(next, room, Wanted::End, &mut || calls.next(source))? > 0
         } else {
-            let last = run.given == 0 && calls.left(source) == Some(0);
-            run.give(&mut next, last)? == Added::Stopped
+            let last = run.appended == 0 && calls.remaining(source) == Some(0);
+            run.append(&mut next, last)? == AppendStatus::Stopped
         };
         if is_stopped {
             break;
         }
-        let told = run.has_told();
+        let has_notified = run.take_sent_flag();
         let full = match window.tasks {
-            Some(tasks) => run.given as u64 >= run.seen + tasks as u64,
-            None => told,
+            Some(tasks) => run.appended as u64 >= run.finished_at_last_check + tasks as u64,
+            None => has_notified,
         };
         if full
-            && let Some(wanted) = window.overrun(run)
-            && !is_short_of_a_range(run)
+            && let Some(wanted) = window.wait_condition(run)
+            && !has_too_few_in_flight(run)
         {
             run.flush();
             let wanted = run.complete_ranges().map_or(wanted, Wanted::Finished);
             return Ok(Some(Pause::Full(wanted)));
         }
-        if told {
+        if has_notified {
             return Ok(Some(Pause::Yield));
         }
     }
@@ -252,9 +252,9 @@ fn send_some(
 
 /// Whether fewer tasks are in flight than [`Run::least_ahead`] requires.
 #[cold]
-fn is_short_of_a_range(run: &Run) -> bool {
-    let least = run.least_ahead() as u64;
-    least > 0 && run.given as u64 - run.inbox.mail().finished < least
+fn has_too_few_in_flight(run: &Run) -> bool {
+    let least = run.min_in_flight() as u64;
+    least > 0 && run.appended as u64 - run.inbox.mail().finished < least
 }
 
 /// How far the iterator is consumed ahead.
@@ -269,23 +269,23 @@ struct Window {
 impl Window {
     /// The condition to wait for, if the window is full.
     #[cold]
-    fn overrun(self, run: &Run) -> Option<Wanted> {
+    fn wait_condition(self, run: &Run) -> Option<Wanted> {
         let (enough, wanted) = match self.tasks {
             // A quarter of a large window at a time, as with bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
                 // The tasks of an incomplete range would never end.
-                let ahead = ahead.max(run.least_ahead().saturating_sub(1));
-                let wanted = Wanted::Finished(run.given.saturating_sub(ahead) as u64);
+                let ahead = ahead.max(run.min_in_flight().saturating_sub(1));
+                let wanted = Wanted::Finished(run.appended.saturating_sub(ahead) as u64);
                 (wanted, wanted)
             }
             None if self.until_committed => (
                 Wanted::UncommittedBelow(WINDOW_BYTES),
-                Wanted::UncommittedBelow(WINDOW_BYTES - ROOM_BYTES),
+                Wanted::UncommittedBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
             ),
             None => (
                 Wanted::PendingBelow(WINDOW_BYTES),
-                Wanted::PendingBelow(WINDOW_BYTES - ROOM_BYTES),
+                Wanted::PendingBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
             ),
         };
         (!run.inbox.mail().is_met(enough)).then_some(wanted)
@@ -293,12 +293,12 @@ impl Window {
 }
 
 /// Why failures have ended a call.
-fn stopped(at_first: bool, failures: u64, first: TaskError) -> Reason {
-    if at_first { Reason::Task(first) } else { Reason::TooMany { failures, first } }
+fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> Reason {
+    if at_first { Reason::Task(first) } else { Reason::TooManyFailures { failures, first } }
 }
 
 /// Gives the outcomes of a call that is over to `sink`. If a function's own `Err` has ended it, that is the only value.
-pub(super) fn conclude(
+pub(super) fn deliver_outcomes(
     run: &Run,
     mut arrived: Vec<Arrived>,
     sink: &mut dyn Sink,
@@ -311,22 +311,22 @@ pub(super) fn conclude(
         Reason::Cluster(error)
     } else if is_stopped && let Some((error, at, row)) = run.first_failure(&arrived) {
         _ = run.read(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
-        stopped(run.inbox.rules().stop_after == Some(1), failures, error)
+        stop_reason(run.inbox.rules().stop_after == Some(1), failures, error)
     } else {
-        arrived.iter().for_each(|it| run.recheck(it.part, it.range, &it.outcomes));
+        arrived.iter().for_each(|it| run.recompute_stale(it.part, it.range, &it.outcomes));
         arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));
         match read_in_order(run, &arrived, sink) {
             Ok(()) => return Ok(()),
             Err(error) => Reason::Task(error),
         }
     };
-    run.note_failed();
-    Err(RunError::new(reason, run.finished(arrived)))
+    run.mark_failed();
+    Err(RunError::new(reason, run.partial_results(arrived)))
 }
 
 /// Where the outcomes of neighbouring tasks are.
-enum Rows<'a> {
-    In(&'a Arrived),
+enum RowSource<'a> {
+    Segment(&'a Arrived),
     /// Nowhere. The rows count from this task of this part.
     Missing {
         part: u32,
@@ -336,7 +336,7 @@ enum Rows<'a> {
 
 /// Reads all outcomes in the order of the call. `arrived` is sorted by part and range.
 fn read_in_order(run: &Run, arrived: &[Arrived], sink: &mut dyn Sink) -> Result<(), TaskError> {
-    let (mut pieces, mut arrived) = (Vec::<(IndexRun, Rows<'_>)>::new(), arrived.iter().peekable());
+    let (mut pieces, mut arrived) = (Vec::<(IndexRun, RowSource<'_>)>::new(), arrived.iter().peekable());
     for (part, batch) in (0..).zip(&run.parts) {
         let mut task = 0;
         loop {
@@ -348,7 +348,7 @@ fn read_in_order(run: &Run, arrived: &[Arrived], sink: &mut dyn Sink) -> Result<
                         .indices
                         .rows(gap)
                         .into_iter()
-                        .map(|rows| (rows, Rows::Missing { part, task })),
+                        .map(|rows| (rows, RowSource::Missing { part, task })),
                 );
             }
             let Some(next) = next else { break };
@@ -358,19 +358,19 @@ fn read_in_order(run: &Run, arrived: &[Arrived], sink: &mut dyn Sink) -> Result<
                     .indices
                     .rows(next.range.start..task)
                     .into_iter()
-                    .map(|rows| (rows, Rows::In(next))),
+                    .map(|rows| (rows, RowSource::Segment(next))),
             );
         }
     }
     pieces.sort_by_key(|(rows, _)| rows.index);
-    sink.reserve(run.given);
+    sink.reserve(run.appended);
     for (rows, place) in pieces {
         for (row, index) in rows.rows() {
             let read = match place {
-                Rows::In(arrived) => {
+                RowSource::Segment(arrived) => {
                     run.read(arrived, row, index, &mut |codec, bytes| sink.push_value(codec, bytes))
                 }
-                Rows::Missing { part, task } => Err(run.missing(part, task + row)),
+                RowSource::Missing { part, task } => Err(run.missing_outcome_error(part, task + row)),
             };
             read.or_else(|error| sink.push_error(error))?;
         }

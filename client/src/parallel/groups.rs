@@ -9,10 +9,10 @@ use allhands_common::limit::SEGMENT_TASKS_MAX;
 use super::Options;
 
 /// The size of the first group. A smaller one is not worth a batch.
-const FIRST: usize = 16;
+const FIRST_GROUP_SIZE: usize = 16;
 
 /// The largest group when results are taken while calls are sent: a quarter of the calls in flight.
-const STREAMED_MAX: usize = 1024;
+const STREAMED_GROUP_MAX: usize = 1024;
 
 /// Where the calls of a task are cut.
 #[derive(Debug, Clone, Copy)]
@@ -22,29 +22,29 @@ pub(super) struct Groups {
     /// The size of the open group. 0 if calls are not grouped.
     pub(super) size: usize,
     /// The largest group. Each size is rounded up to a multiple of `of`.
-    most: usize,
-    of: usize,
+    max_size: usize,
+    multiple_of: usize,
 }
 
 impl Groups {
     /// No groups, for a program: the session decides when to send.
-    pub(super) const NONE: Self = Self { end: usize::MAX, size: 0, most: 0, of: 1 };
+    pub(super) const NONE: Self = Self { end: usize::MAX, size: 0, max_size: 0, multiple_of: 1 };
 
     /// With `hold`, no results are taken before the end.
-    pub(super) fn of(options: &Options, hold: bool) -> Self {
-        let most = match options.pre_dispatch {
+    pub(super) fn new(options: &Options, hold: bool) -> Self {
+        let max_size = match options.pre_dispatch {
             Some(tasks) => (tasks / 4).max(1),
             None if hold => SEGMENT_TASKS_MAX as usize,
-            None => STREAMED_MAX,
+            None => STREAMED_GROUP_MAX,
         };
-        let of = options.call_options.batch_size.map_or(1, |tasks| tasks as usize);
-        let size = FIRST.min(most).next_multiple_of(of);
-        Self { end: size, size, most, of }
+        let multiple_of = options.call_options.batch_size.map_or(1, |tasks| tasks as usize);
+        let size = FIRST_GROUP_SIZE.min(max_size).next_multiple_of(multiple_of);
+        Self { end: size, size, max_size, multiple_of }
     }
 
     /// Starts the next group.
     pub(super) fn next(&mut self) {
-        self.size = (self.end / 2).clamp(FIRST.min(self.most), self.most).next_multiple_of(self.of);
+        self.size = (self.end / 2).clamp(FIRST_GROUP_SIZE.min(self.max_size), self.max_size).next_multiple_of(self.multiple_of);
         self.end += self.size;
     }
 }
@@ -55,7 +55,7 @@ mod tests {
     use crate::Parallel;
 
     fn ends(parallel: &Parallel, hold: bool) -> Vec<usize> {
-        let mut groups = Groups::of(&parallel.options, hold);
+        let mut groups = Groups::new(&parallel.options, hold);
         let mut next = || {
             let end = groups.end;
             groups.next();
@@ -67,9 +67,9 @@ mod tests {
     #[test]
     fn parallel_sends_calls_in_groups_that_grow_up_to_a_maximum_size() {
         assert_eq!(ends(&Parallel::new(), true), [16, 32, 48, 72, 108, 162, 243, 364]);
-        let mut groups = Groups::of(&Parallel::new().options, false);
+        let mut groups = Groups::new(&Parallel::new().options, false);
         (0..100).for_each(|_| groups.next());
-        assert_eq!(groups.size, STREAMED_MAX);
+        assert_eq!(groups.size, STREAMED_GROUP_MAX);
         assert_eq!(ends(&Parallel::new().pre_dispatch(2), true), [1, 2, 3, 4, 5, 6, 7, 8]);
         let whole = Parallel::new().batch_size(10);
         assert!(ends(&whole, true).iter().all(|end| end % 10 == 0), "whole ranges");

@@ -18,7 +18,7 @@ use crate::function::call::Call;
 use crate::function::delayed::call;
 use crate::function::into_arg::IntoArgs;
 use crate::function::{Args, Function, NoCapture, Ret};
-use crate::payload::{ArgWriter, Arguments, has_more_than_its_compact_form};
+use crate::payload::{ArgWriter, Arguments, compact_form_is_lossy};
 use crate::shared::put::store;
 
 /// Longer arguments are stored, because every batch repeats its variables.
@@ -36,7 +36,7 @@ pub(crate) struct Initializer {
     label: String,
     segment: Bytes,
     /// Arrays that the arguments refer to.
-    named: Vec<NamedArray>,
+    arrays: Vec<NamedArray>,
 }
 
 impl<M: OnError> Parallel<M> {
@@ -70,20 +70,20 @@ impl<M: OnError> Parallel<M> {
         let keyed = allhands_calls::promise::referenced::gather(|| {
             arguments.put_all(&mut ArgWriter::new(&mut canonical)).map_err(|why| why.to_string())
         });
-        let made = Initializer::of(call(f, arguments).call, keyed.0.map(|()| canonical));
+        let made = Initializer::new(call(f, arguments).call, keyed.0.map(|()| canonical));
         self.options.initializer = Some(made.map(Arc::new));
         self
     }
 }
 
 impl Initializer {
-    fn of(mut call: Call, canonical: Result<Arguments, String>) -> Result<Self, String> {
+    fn new(mut call: Call, canonical: Result<Arguments, String>) -> Result<Self, String> {
         let mut label = call.entry.label();
         label.truncate(label.floor_char_boundary(LABEL_BYTES_MAX));
         let refused = |why: &dyn std::fmt::Display| format!("the initializer {label}: {why}");
         call.take_error()
             .map_or(Ok(()), |error| Err(refused(&allhands_common::chain::chain(&error))))?;
-        if !call.needs().is_empty() {
+        if !call.dependencies().is_empty() {
             return Err(refused(
                 &"its arguments cannot hold an execution: pass the result instead",
             ));
@@ -97,45 +97,45 @@ impl Initializer {
         digest.update(path.as_bytes()).update(&[0]).update(&offset.to_le_bytes());
         digest.update(canonical.canonical());
         for (place, (bytes, echo)) in (0..).zip(call.arguments.iter().zip(call.entry.echoes)) {
-            if has_more_than_its_compact_form(bytes, *echo) {
+            if compact_form_is_lossy(bytes, *echo) {
                 digest.update(&[place]).update(blake3::hash(bytes).as_bytes());
             }
         }
         let digest = digest.finalize().into();
         let mut segment = SegmentBuilder::new(call.codec().byte());
         segment.push(0, call.arguments.iter().take(call.arguments.arity()));
-        Ok(Self { digest, name, label, segment: segment.finish(), named: call.named().to_vec() })
+        Ok(Self { digest, name, label, segment: segment.finish(), arrays: call.arrays().to_vec() })
     }
 
     /// The variable for tasks on `cluster` or, with `None`, for the calls of a task. Adds the arrays that they need to `named`.
-    pub(super) fn variable(
+    pub(super) fn env_variable(
         &self,
         cluster: Option<&Cluster>,
-        named: &mut Vec<NamedArray>,
+        arrays: &mut Vec<NamedArray>,
     ) -> Result<(String, String)> {
-        for array in &self.named {
+        for array in &self.arrays {
             cluster.map_or(Ok(()), |cluster| cluster.data().provide(&array.mapping))?;
-            named.push(array.clone());
+            arrays.push(array.clone());
         }
         let place = match self.segment.len() {
             ..=VARIABLE_BYTES_MAX => Place::Short(&self.segment),
             _ => {
                 let mapping = store(&self.segment, cluster)?;
                 let blob = mapping.blob().map_err(Error::data)?;
-                named.push(NamedArray { mapping, bytes: 0..blob.bytes });
+                arrays.push(NamedArray { mapping, bytes: 0..blob.bytes });
                 Place::Stored(blob)
             }
         };
-        let scope = format!("{}-{}", hex::encode(&self.digest), this_run());
+        let scope = format!("{}-{}", hex::encode(&self.digest), program_run_id());
         Ok(initializer::variable(&scope, self.name, place, &self.label))
     }
 }
 
 /// Names this run of the program. A later run must not get its processes: the initializer may have read files that have changed.
-fn this_run() -> String {
-    static RUN: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
+fn program_run_id() -> String {
+    static RUN_ID: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
     match is_executor() {
         true => tasks::job().map(|job| job.to_string()).unwrap_or_default(),
-        false => hex::encode(&*RUN),
+        false => hex::encode(&*RUN_ID),
     }
 }

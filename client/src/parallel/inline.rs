@@ -22,13 +22,13 @@ use bytes::Bytes;
 
 use super::Options;
 use super::run::{MapContext, Plan, Run, check_in_parallel};
-use crate::error::{Finished, Reason, TaskError, TaskErrorKind};
+use crate::error::{PartialOutcomes, Reason, TaskError, TaskErrorKind};
 use crate::execution::fill;
 use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
 use crate::indices::IndexRun;
 use crate::payload::{Codec, Decode};
-use crate::shared::put::inline_on;
+use crate::shared::put::with_inline_cluster;
 
 /// Runs tasks one after the other.
 pub(super) struct Inline {
@@ -39,15 +39,15 @@ pub(super) struct Inline {
     /// A made-up batch id for the context, so that it is decoded only once.
     batch: BatchId,
     /// Tasks so far.
-    pub(super) given: usize,
+    pub(super) started: usize,
     /// Encoded result of the last task.
-    out: Vec<u8>,
+    last_result: Vec<u8>,
     /// Arrays that the last result refers to.
-    named: Vec<Arc<Mapping>>,
+    arrays: Vec<Arc<Mapping>>,
 }
 
 /// A task's error, unless its value was decoded.
-type Ran = Result<(), TaskError>;
+type TaskResult = Result<(), TaskError>;
 
 impl Inline {
     pub(super) fn new(Plan { options, errors_count, shared, .. }: Plan<'_>) -> Self {
@@ -58,23 +58,23 @@ impl Inline {
             shared,
             errors_count,
             batch,
-            given: 0,
-            out: Vec::new(),
-            named: Vec::new(),
+            started: 0,
+            last_result: Vec::new(),
+            arrays: Vec::new(),
         }
     }
 
     /// Runs a task, with the retries that its policy allows. `decode` gets its result, also an `Err` that counts as a failure.
-    pub(super) fn run(&mut self, mut call: Call, decode: Decode<'_>) -> Result<Ran, Reason> {
-        let index = self.given;
-        self.given += 1;
+    pub(super) fn run(&mut self, mut call: Call, decode: Decode<'_>) -> Result<TaskResult, Reason> {
+        let index = self.started;
+        self.started += 1;
         if let Some(source) = call.take_error() {
             return Err(Reason::Argument { index, source });
         }
         check_in_parallel(&call)?;
         let policy = call.policy(&self.options.call_options);
         if policy.needs_cluster() {
-            return self.on_cluster(call, index, decode);
+            return self.run_on_cluster(call, index, decode);
         }
         let (mut tries, mut failures) = (0, 0);
         if let Some(delay_ms) = policy.delay_ms {
@@ -86,7 +86,7 @@ impl Inline {
             let again = policy.idempotent && failures < policy.retries;
             match status {
                 Ok(CallStatus::Failed) | Err(Cause::Panicked { .. })
-                    if again && self.may_be_tried_again(&call, &policy, &status) =>
+                    if again && self.may_retry(&call, &policy, &status) =>
                 {
                     failures += 1;
                     back_off(Duration::from_millis(policy.backoff.after(failures)));
@@ -100,11 +100,11 @@ impl Inline {
                     let failed = self.errors_count && status == CallStatus::Failed;
                     return Ok(self
                         .read(call.codec(), failed, decode)
-                        .map_err(|kind| self.error(&call, index, kind).at(None, None, tries)));
+                        .map_err(|kind| self.error(&call, index, kind).with_attempt(None, None, tries)));
                 }
                 Ok(CallStatus::Stored) => unreachable!("an interpreter runs no call inline"),
                 Ok(CallStatus::BadArgument { position, message }) => {
-                    return Ok(self.ended(
+                    return Ok(self.fail_with_cause(
                         &call,
                         index,
                         Cause::BadArgument { position, message },
@@ -112,40 +112,40 @@ impl Inline {
                     ));
                 }
                 Ok(CallStatus::BadResult { message }) => {
-                    return Ok(self.ended(&call, index, Cause::BadResult { message }, tries));
+                    return Ok(self.fail_with_cause(&call, index, Cause::BadResult { message }, tries));
                 }
-                Err(cause) => return Ok(self.ended(&call, index, cause, tries)),
+                Err(cause) => return Ok(self.fail_with_cause(&call, index, cause, tries)),
             }
         }
     }
 
     /// Like [`run`](Self::run), on the cluster.
     #[cold]
-    fn on_cluster(
+    fn run_on_cluster(
         &mut self,
         mut call: Call,
         index: usize,
         decode: Decode<'_>,
-    ) -> Result<Ran, Reason> {
-        let Self { options, shared, errors_count, out, named, .. } = self;
+    ) -> Result<TaskResult, Reason> {
+        let Self { options, shared, errors_count, last_result, arrays, .. } = self;
         call.validate(options.cluster.as_ref());
         let plan =
             Plan { options, stop_after: None, errors_count: *errors_count, shared: shared.clone() };
         let mut run = Run::open(plan, true).map_err(|error| Reason::Cluster(error.into()))?;
         // Errors show the call's index, but the job expects only one task.
-        run.given = index;
-        let given = run.give(&mut call, true);
-        run.given = 1;
+        run.appended = index;
+        let given = run.append(&mut call, true);
+        run.appended = 1;
         given?;
         run.seal();
         while !run.wait(Wanted::End, None).has(Wanted::End, run.inbox.rules()) {}
         run.cluster_error().map_or(Ok(()), |error| Err(Reason::Cluster(error)))?;
         let arrived = std::mem::take(&mut run.inbox.mail().arrived);
-        let Some(arrived) = arrived.front() else { return Ok(Err(run.missing(0, 0))) };
-        named.clear();
-        run.recheck(0, arrived.range, &arrived.outcomes);
+        let Some(arrived) = arrived.front() else { return Ok(Err(run.missing_outcome_error(0, 0))) };
+        arrays.clear();
+        run.recompute_stale(0, arrived.range, &arrived.outcomes);
         let read = run.read(arrived, 0, index, &mut |codec, bytes| {
-            bytes.clone_into(out);
+            bytes.clone_into(last_result);
             decode(codec, bytes)
         });
         let is_failure = *errors_count && matches!(arrived.outcomes.value(0), Some((FAILED, _)));
@@ -153,21 +153,21 @@ impl Inline {
     }
 
     /// Whether the call's `retry_when` predicate, if any, allows another try.
-    fn may_be_tried_again(
+    fn may_retry(
         &self,
         call: &Call,
         policy: &Policy,
         status: &Result<CallStatus, Cause>,
     ) -> bool {
         let when = policy.retry_when.and_then(|name| Entry::resolve(name).ok());
-        when.is_none_or(|when| !predicates::is_for_good(when.call(), call.codec(), status, &self.out))
+        when.is_none_or(|when| !predicates::is_for_good(when.call(), call.codec(), status, &self.last_result))
     }
 
     fn call(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
-        self.out.clear();
-        let filled = match call.needs() {
+        self.last_result.clear();
+        let filled = match call.dependencies() {
             [] => None,
-            _ => Some(fill::here(call)?),
+            _ => Some(fill::resolve_arguments(call)?),
         };
         // This may itself run inside a task, whose context is restored below.
         let outer = context::swap(Some((self.shared.context.clone(), self.batch)));
@@ -178,9 +178,9 @@ impl Inline {
             task::run(
                 Vec::new(),
                 || {
-                    let out = &mut self.out;
+                    let out = &mut self.last_result;
                     let mut run = |args: &[&[u8]]| panics::catch(|| run(call.codec(), args, out));
-                    inline_on(self.options.cluster.as_ref(), || match &filled {
+                    with_inline_cluster(self.options.cluster.as_ref(), || match &filled {
                         None => call.arguments.with_slices(run),
                         Some(filled) => {
                             let args: Vec<&[u8]> = filled.iter().map(|string| &**string).collect();
@@ -192,32 +192,32 @@ impl Inline {
             )
         });
         // Keep the arrays until the result is decoded. These may be the only references.
-        self.named = handles::take().into_iter().map(|named| named.mapping).collect();
+        self.arrays = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
-            Some(recurs) => predicates::value_of(recurs.call(), call.codec(), status??, &mut self.out),
+            Some(recurs) => predicates::value_of(recurs.call(), call.codec(), status??, &mut self.last_result),
             None => status?,
         }
     }
 
     /// The encoded result of the last task, and the arrays that it refers to.
-    pub(super) fn encoded(&self) -> (&[u8], &[Arc<Mapping>]) {
-        (&self.out, &self.named)
+    pub(super) fn encoded_result(&self) -> (&[u8], &[Arc<Mapping>]) {
+        (&self.last_result, &self.arrays)
     }
 
     /// Reads the result of the last task.
     fn read(&self, codec: Codec, failed: bool, decode: Decode<'_>) -> Result<(), TaskErrorKind> {
-        match mapping::near(&self.named, || decode(codec, &self.out)) {
+        match mapping::near(&self.arrays, || decode(codec, &self.last_result)) {
             Ok(()) if failed => {
-                Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.out), codec))
+                Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.last_result), codec))
             }
             Ok(()) => Ok(()),
             Err(error) => Err(TaskErrorKind::Undecodable { message: error.to_string() }),
         }
     }
 
-    fn ended(&self, call: &Call, index: usize, cause: Cause, tries: u32) -> Ran {
-        Err(self.error(call, index, TaskErrorKind::Ended(cause)).at(None, None, tries))
+    fn fail_with_cause(&self, call: &Call, index: usize, cause: Cause, tries: u32) -> TaskResult {
+        Err(self.error(call, index, TaskErrorKind::Ended(cause)).with_attempt(None, None, tries))
     }
 
     fn error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
@@ -232,51 +232,51 @@ fn back_off(pause: Duration) {
 
 /// The encoded outcomes so far, for the error if the call fails later.
 pub(super) struct DoneSegments {
-    open: SegmentBuilder,
+    open_segment: SegmentBuilder,
     /// The index in the call of the open segment's first task.
-    first: usize,
+    first_index: usize,
     tasks: usize,
     /// Arrays that the open segment refers to.
-    named: Vec<Arc<Mapping>>,
+    arrays: Vec<Arc<Mapping>>,
     segments: Vec<(Vec<IndexRun>, Outcomes)>,
 }
 
 impl DoneSegments {
     pub(super) fn new() -> Self {
-        let open = SegmentBuilder::new(Codec::Described.byte());
-        Self { open, first: 0, tasks: 0, named: Vec::new(), segments: Vec::new() }
+        let open_segment = SegmentBuilder::new(Codec::Described.byte());
+        Self { open_segment, first_index: 0, tasks: 0, arrays: Vec::new(), segments: Vec::new() }
     }
 
     /// Appends a task's value.
     pub(super) fn push(&mut self, codec: Codec, value: &[u8], named: &[Arc<Mapping>]) {
-        if self.open.codec() != codec.byte() || self.open.bytes() >= SEGMENT_BYTES_TARGET {
-            self.cut();
-            self.open = SegmentBuilder::new(codec.byte());
+        if self.open_segment.codec() != codec.byte() || self.open_segment.bytes() >= SEGMENT_BYTES_TARGET {
+            self.close_segment();
+            self.open_segment = SegmentBuilder::new(codec.byte());
         }
-        self.open.push(DONE, std::iter::once(value));
-        self.named.extend_from_slice(named);
+        self.open_segment.push(DONE, std::iter::once(value));
+        self.arrays.extend_from_slice(named);
         self.tasks += 1;
     }
 
     /// Appends a task without a value.
     pub(super) fn skip(&mut self) {
-        self.open.push(ERROR, std::iter::once(&[][..]));
+        self.open_segment.push(ERROR, std::iter::once(&[][..]));
         self.tasks += 1;
     }
 
-    fn cut(&mut self) {
-        let tasks = self.open.tasks();
-        if let Ok(segment) = Segment::parse(self.open.finish()) {
-            let rows = vec![IndexRun { first: 0, tasks, index: self.first }];
-            let named = std::mem::take(&mut self.named);
+    fn close_segment(&mut self) {
+        let tasks = self.open_segment.tasks();
+        if let Ok(segment) = Segment::parse(self.open_segment.finish()) {
+            let rows = vec![IndexRun { first: 0, tasks, index: self.first_index }];
+            let named = std::mem::take(&mut self.arrays);
             self.segments.push((rows, Outcomes::plain(segment).naming(named)));
         }
-        self.first = self.tasks;
+        self.first_index = self.tasks;
     }
 
     /// Returns the outcomes for a `RunError`.
-    pub(super) fn finish(mut self) -> Finished {
-        self.cut();
-        Finished { tasks: self.tasks, segments: self.segments }
+    pub(super) fn finish(mut self) -> PartialOutcomes {
+        self.close_segment();
+        PartialOutcomes { tasks: self.tasks, segments: self.segments }
     }
 }

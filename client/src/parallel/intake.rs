@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::gate::Gate;
-use crate::function::call::{Call, CallOptions, Source};
+use crate::function::call::{Call, CallOptions, CallSource};
 
 /// Each method borrows the source. Held here, it would decide whether the user's futures and iterators are `Send`.
 #[derive(Debug)]
@@ -14,35 +14,35 @@ pub(super) struct Intake {
     /// Set if another thread reads the source.
     pub(super) gate: Option<Arc<Gate>>,
     /// How often the source was asked.
-    pub(super) taken: usize,
+    pub(super) reads: usize,
     is_closed: bool,
 }
 
 impl Intake {
     /// `inline` is ignored if the first call needs a cluster.
-    pub(super) fn new(source: &mut dyn Source, inline: bool) -> Self {
+    pub(super) fn new(source: &mut dyn CallSource, inline: bool) -> Self {
         let first = if inline { source.next() } else { None };
         let inline = inline
             && first
                 .as_ref()
                 .is_none_or(|first| !first.policy(&CallOptions::UNSET).needs_cluster());
-        Self { first, inline, gate: None, taken: 0, is_closed: false }
+        Self { first, inline, gate: None, reads: 0, is_closed: false }
     }
 
     /// Whether the calls run in this thread.
-    pub(super) const fn inline(&self) -> bool {
+    pub(super) const fn is_inline(&self) -> bool {
         self.inline
     }
 
     /// `false` if [`next`](Self::next) is known to block.
     #[inline]
     pub(super) fn is_ready(&self) -> bool {
-        self.gate.as_ref().is_none_or(|gate| gate.has(self.taken))
+        self.gate.as_ref().is_none_or(|gate| gate.is_ready(self.reads))
     }
 
     #[inline]
-    pub(super) fn next(&mut self, source: &mut dyn Source) -> Option<Call> {
-        self.taken += 1;
+    pub(super) fn next(&mut self, source: &mut dyn CallSource) -> Option<Call> {
+        self.reads += 1;
         match self.first {
             Some(_) => self.first.take(),
             None if self.is_closed => None,
@@ -60,7 +60,7 @@ impl Intake {
     }
 
     /// How many calls are left, if the source knows that.
-    pub(super) fn left(&self, source: &dyn Source) -> Option<u64> {
+    pub(super) fn remaining(&self, source: &dyn CallSource) -> Option<u64> {
         let (least, most) = source.size_hint();
         (most == Some(least)).then(|| least.saturating_add(self.first.iter().len()) as u64)
     }

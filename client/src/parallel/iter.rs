@@ -9,19 +9,19 @@ use std::time::Duration;
 use allhands_calls::inbox::Arrived;
 use futures_util::Stream;
 
-use super::fail;
+use super::run_error;
 use super::gate::Gate;
 use super::inline::Inline;
 use super::intake::Intake;
-use super::run::{Added, Plan, Run};
-use super::stream::{Read, Taken, call_failed};
+use super::run::{AppendStatus, Plan, Run};
+use super::stream::{ReadOutcome, IndexedOutcome, call_failed};
 use super::untyped::UntypedRun;
 use super::window::ReadAhead;
 use crate::error::{Reason, RunError, TaskError};
-use crate::function::call::Source;
+use crate::function::call::CallSource;
 use crate::function::delayed::{Calls, Delayed};
 use crate::payload::{Decode, result_of};
-use crate::progress::Display;
+use crate::progress::ProgressDisplay;
 
 /// How often a task checks its [`Gate`] while it waits for an outcome. It must poll, because only outcomes can wake a task.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -40,7 +40,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
     }
 
     /// Asks for a call only when `gate` says that it is there.
-    pub(super) fn behind(mut self, gate: Arc<Gate>) -> Self {
+    pub(super) fn with_gate(mut self, gate: Arc<Gate>) -> Self {
         self.reader.calls.gate = Some(gate);
         self
     }
@@ -48,7 +48,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
     /// Ends the call with `error`. If it is a named run, this process may take it up again.
     pub(super) fn fail(self, error: TaskError) -> RunError {
         if let Engine::Cluster(cluster) = &self.reader.engine {
-            cluster.run.outcomes.run.note_failed();
+            cluster.run.outcomes.run.mark_failed();
         }
         error.into()
     }
@@ -61,7 +61,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
     ) -> Poll<Option<(usize, Result<R, TaskError>)>> {
         let decoder = self.source.decoder();
         let (next, value) =
-            decoder.lend(|decode| self.reader.poll(&mut self.source, decode, waker));
+            decoder.with_decode(|decode| self.reader.poll(&mut self.source, decode, waker));
         next.map(|next| next.map(|(index, read)| (index, result_of(read, value))))
     }
 }
@@ -90,56 +90,56 @@ impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
 struct Reader {
     engine: Engine,
     calls: Intake,
-    display: Option<Display>,
+    display: Option<ProgressDisplay>,
     /// The number of errors yielded so far.
     failed: u64,
     /// How many more errors may be yielded before the iterator ends.
     failures_left: Option<u32>,
-    over: bool,
+    is_finished: bool,
 }
 
 enum Engine {
     Inline(Box<Inline>),
-    Cluster(Box<OnCluster>),
+    Cluster(Box<ClusterEngine>),
     Failed(Option<Box<RunError>>),
 }
 
 /// Sends calls through a window, and reads their outcomes.
-pub(super) struct OnCluster {
+pub(super) struct ClusterEngine {
     pub(super) run: UntypedRun,
     /// Why a call could not be sent. This error is yielded last.
-    refused: Option<Reason>,
+    send_error: Option<Reason>,
     /// Calls that were read from the iterator, but not sent because the `Parallel` call had ended.
     unsent: usize,
     /// The number of unsent calls whose errors were yielded.
-    ungiven: usize,
+    unsent_reported: usize,
 }
 
 impl Reader {
-    fn open(plan: Plan<'_>, source: &mut dyn Source, ordered: bool) -> Box<Self> {
+    fn open(plan: Plan<'_>, source: &mut dyn CallSource, ordered: bool) -> Box<Self> {
         let Plan { options, stop_after, .. } = plan;
-        let calls = Intake::new(source, options.inline());
-        let engine = Engine::new(plan, calls.inline(), ordered);
+        let calls = Intake::new(source, options.runs_inline());
+        let engine = Engine::new(plan, calls.is_inline(), ordered);
         Box::new(Self {
             engine: engine.unwrap_or_else(|error| Engine::Failed(Some(Box::new(error)))),
-            display: options.display(calls.left(source)),
+            display: options.display(calls.remaining(source)),
             calls,
             failed: 0,
             failures_left: stop_after,
-            over: false,
+            is_finished: false,
         })
     }
 
     /// Gives the next value to `decode`. Without a `waker` it blocks until there is one.
     fn poll(
         &mut self,
-        source: &mut dyn Source,
+        source: &mut dyn CallSource,
         decode: Decode<'_>,
         waker: Option<&Waker>,
-    ) -> Poll<Option<Taken>> {
-        while !self.over {
+    ) -> Poll<Option<IndexedOutcome>> {
+        while !self.is_finished {
             if let Poll::Ready(next) = self.step(source, decode) {
-                return Poll::Ready(self.hand_out(next));
+                return Poll::Ready(self.record_yielded(next));
             }
             if self.wait(waker) {
                 return Poll::Pending;
@@ -154,8 +154,8 @@ impl Reader {
             Engine::Cluster(cluster) => Some(&mut cluster.run),
             Engine::Inline(_) | Engine::Failed(_) => None,
         };
-        run.iter().for_each(|run| run.outcomes.run.show(&mut self.display));
-        let timeout = self.display.as_ref().map(Display::until_next_update);
+        run.iter().for_each(|run| run.outcomes.run.show_progress(&mut self.display));
+        let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
         let gate = self.calls.gate.as_ref().filter(|_| run.as_ref().is_none_or(|it| it.has_room()));
         let Some(gate) = gate else {
             return run.is_some_and(|run| match waker {
@@ -173,18 +173,18 @@ impl Reader {
             run.wait(Some(GATE_POLL_INTERVAL));
             return false;
         }
-        gate.wait(self.calls.taken, waker, timeout, &mut |waker| {
+        gate.wait(self.calls.reads, waker, timeout, &mut |waker| {
             run.as_mut().is_none_or(|run| run.wake_at_outcome(waker))
         })
     }
 
     /// Updates the progress display, and finishes it at the end.
-    fn show(&mut self) {
+    fn show_progress(&mut self) {
         match &self.engine {
             Engine::Failed(_) => {}
             Engine::Inline(inline) => {
-                let done = inline.given as u64;
-                if self.over
+                let done = inline.started as u64;
+                if self.is_finished
                     && let Some(display) = self.display.take()
                 {
                     display.finish(done, self.failed);
@@ -192,25 +192,25 @@ impl Reader {
                     display.show(done, self.failed);
                 }
             }
-            Engine::Cluster(cluster) if self.over => {
-                cluster.run.outcomes.run.show_end(self.display.take());
+            Engine::Cluster(cluster) if self.is_finished => {
+                cluster.run.outcomes.run.finish_progress(self.display.take());
             }
-            Engine::Cluster(cluster) => cluster.run.outcomes.run.show(&mut self.display),
+            Engine::Cluster(cluster) => cluster.run.outcomes.run.show_progress(&mut self.display),
         }
     }
 
     /// Advances as far as possible without waiting.
-    fn step(&mut self, source: &mut dyn Source, decode: Decode<'_>) -> Poll<Option<Taken>> {
+    fn step(&mut self, source: &mut dyn CallSource, decode: Decode<'_>) -> Poll<Option<IndexedOutcome>> {
         Poll::Ready(match &mut self.engine {
             Engine::Failed(error) => error.take().map(|error| (0, Err(call_failed(0, *error)))),
             Engine::Inline(_) if !self.calls.is_ready() => return Poll::Pending,
             Engine::Inline(inline) => self.calls.next(source).map(|call| {
-                let index = inline.given;
+                let index = inline.started;
                 let ran = match inline.run(call, decode) {
                     Ok(ran) => ran,
                     Err(reason) => {
-                        self.over = true;
-                        Err(call_failed(index, fail(reason)))
+                        self.is_finished = true;
+                        Err(call_failed(index, run_error(reason)))
                     }
                 };
                 (index, ran)
@@ -225,20 +225,20 @@ impl Reader {
     }
 
     /// Counts an outcome that is yielded.
-    fn hand_out(&mut self, next: Option<Taken>) -> Option<Taken> {
+    fn record_yielded(&mut self, next: Option<IndexedOutcome>) -> Option<IndexedOutcome> {
         match &next {
             Some((_, Ok(_))) => {}
             Some((_, Err(_))) => {
                 self.failed += 1;
                 if let Some(left) = &mut self.failures_left {
                     *left = left.saturating_sub(1);
-                    self.over |= *left == 0;
+                    self.is_finished |= *left == 0;
                 }
             }
-            None => self.over = true,
+            None => self.is_finished = true,
         }
         if self.display.is_some() {
-            self.show();
+            self.show_progress();
         }
         next
     }
@@ -247,19 +247,19 @@ impl Reader {
 impl Engine {
     fn new(plan: Plan<'_>, inline: bool, ordered: bool) -> Result<Self, RunError> {
         let options = plan.options;
-        options.check(plan.stop_after).map_err(fail)?;
+        options.check(plan.stop_after).map_err(run_error)?;
         if inline {
             return Ok(Self::Inline(Box::new(Inline::new(plan))));
         }
-        Ok(Self::Cluster(Box::new(OnCluster::open(plan, ordered)?)))
+        Ok(Self::Cluster(Box::new(ClusterEngine::open(plan, ordered)?)))
     }
 }
 
-impl OnCluster {
+impl ClusterEngine {
     pub(super) fn open(plan: Plan<'_>, ordered: bool) -> Result<Self, RunError> {
-        let ahead = ReadAhead::of(plan.options);
-        let run = UntypedRun::of_plan(plan, ahead, ordered)?;
-        Ok(Self { run, refused: None, unsent: 0, ungiven: 0 })
+        let ahead = ReadAhead::from_options(plan.options);
+        let run = UntypedRun::from_plan(plan, ahead, ordered)?;
+        Ok(Self { run, send_error: None, unsent: 0, unsent_reported: 0 })
     }
 
     /// Reads the next outcome, and sends calls while there is none. Does not wait.
@@ -267,27 +267,27 @@ impl OnCluster {
     pub(super) fn step(
         &mut self,
         calls: &mut Intake,
-        source: &mut dyn Source,
-        read: &mut impl Read,
-    ) -> Poll<Option<Taken>> {
+        source: &mut dyn CallSource,
+        read: &mut impl ReadOutcome,
+    ) -> Poll<Option<IndexedOutcome>> {
         let mut may_send = true;
         loop {
             if let Some(outcome) = self.run.outcomes.next_with(read) {
                 return Poll::Ready(Some(outcome));
             }
             if !may_send {
-                return self.after_outcomes(calls, source);
+                return self.report_unsent(calls, source);
             }
-            may_send = self.fill(calls, source);
+            may_send = self.fill_window(calls, source);
         }
     }
 
     /// If the call has ended early, gives the calls that were never sent an outcome too.
-    fn after_outcomes(
+    fn report_unsent(
         &mut self,
         calls: &mut Intake,
-        source: &mut dyn Source,
-    ) -> Poll<Option<Taken>> {
+        source: &mut dyn CallSource,
+    ) -> Poll<Option<IndexedOutcome>> {
         if !self.run.is_done() {
             return Poll::Pending;
         }
@@ -298,23 +298,23 @@ impl OnCluster {
                 calls.close();
             }
             self.unsent = self.unsent.saturating_sub(1);
-            let index = run.given + self.ungiven;
-            self.ungiven += 1;
-            return Poll::Ready(Some((index, Err(run.never_given(index)))));
+            let index = run.appended + self.unsent_reported;
+            self.unsent_reported += 1;
+            return Poll::Ready(Some((index, Err(run.unsent_error(index)))));
         }
-        let refused = self.refused.take();
-        Poll::Ready(refused.map(|reason| (run.given, Err(call_failed(run.given, fail(reason))))))
+        let refused = self.send_error.take();
+        Poll::Ready(refused.map(|reason| (run.appended, Err(call_failed(run.appended, run_error(reason))))))
     }
 
     /// Sends calls until the window is full. Returns `true` if it has stopped before that, because outcomes have arrived.
-    pub(super) fn fill(&mut self, calls: &mut Intake, source: &mut dyn Source) -> bool {
+    pub(super) fn fill_window(&mut self, calls: &mut Intake, source: &mut dyn CallSource) -> bool {
         if calls.is_closed() {
             return false;
         }
         if self.run.appended() == 0 {
-            self.run.expect(calls.left(source));
+            self.run.set_total(calls.remaining(source));
         }
-        self.run.measure_window();
+        self.run.update_window();
         while self.run.has_room() && calls.is_ready() {
             if self.run.outcomes.run.inbox.take_news() {
                 return true;
@@ -328,14 +328,14 @@ impl OnCluster {
                 self.run
                     .append_after_lookup(next, &mut || calls.is_ready().then(|| calls.next(source))?)
             } else {
-                let last = self.run.appended() == 0 && calls.left(source) == Some(0);
-                self.run.give(&mut next, last).map(|added| usize::from(added == Added::Stopped))
+                let last = self.run.appended() == 0 && calls.remaining(source) == Some(0);
+                self.run.append_call(&mut next, last).map(|added| usize::from(added == AppendStatus::Stopped))
             };
             match unsent {
                 Ok(unsent) => self.unsent += unsent,
                 // The earlier calls are in flight, and their outcomes come first.
                 Err(reason) => {
-                    self.refused = Some(reason);
+                    self.send_error = Some(reason);
                     calls.close();
                     self.run.seal();
                     return false;

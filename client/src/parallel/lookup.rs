@@ -10,8 +10,8 @@ use std::{iter, thread};
 
 use allhands_calls::inbox::Wanted;
 
-use super::previous_results::Keyed;
-use super::run::{Added, Run, check_in_parallel};
+use super::previous_results::KeyedCall;
+use super::run::{AppendStatus, Run, check_in_parallel};
 use crate::error::Reason;
 use crate::function::call::{Call, validate};
 
@@ -26,17 +26,17 @@ impl Run {
     #[inline]
     pub(super) fn needs_lookup(&mut self, call: &Call) -> bool {
         let keys = self.keys.as_mut().zip(self.backend.cluster());
-        call.judged().is_some() || keys.is_some_and(|(keys, cluster)| keys.earlier.exist(cluster))
+        call.active_validation().is_some() || keys.is_some_and(|(keys, cluster)| keys.previous.may_exist(cluster))
     }
 
     /// Sends `call` without waiting for the cache. If the run is named, an earlier result is counted later.
     #[inline]
-    pub(super) fn give_counted(&mut self, call: &mut Call) -> Result<Added, Reason> {
-        self.complete_key(call, self.given)?;
+    pub(super) fn append_without_lookup(&mut self, call: &mut Call) -> Result<AppendStatus, Reason> {
+        self.complete_key(call, self.appended)?;
         if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
-            keys.earlier.count_later(call, cluster);
+            keys.previous.count_later(call, cluster);
         }
-        self.give_keyed(call, false)
+        self.append_keyed(call, false)
     }
 
     /// Sends `first`, and calls from `more` until they are `room` or the inbox has what is `wanted`. Returns how many were
@@ -80,19 +80,19 @@ impl Run {
     fn look_up(&mut self, mut calls: Vec<Call>) -> Result<usize, Reason> {
         let (mut keyed, mut ready) = (Vec::new(), 0);
         let refused = calls.iter_mut().try_for_each(|call| {
-            let index = self.given + ready;
+            let index = self.appended + ready;
             let earlier = self.keys.as_ref().filter(|_| call.caching().is_none());
-            let earlier = earlier.map(|keys| keys.earlier.has_other_builds());
+            let earlier = earlier.map(|keys| keys.previous.has_other_builds());
             let arguments = (earlier == Some(true)).then(|| call.arguments.clone());
             self.complete_key(call, index)?;
             if let (Some(keys), Some(_)) = (&self.keys, earlier) {
                 check_in_parallel(call)?;
                 let idempotent = call.policy(&self.defaults().call_options).idempotent;
-                keyed.push(Keyed {
+                keyed.push(KeyedCall {
                     call,
                     index,
                     arguments,
-                    number: keys.last_number(),
+                    occurrence: keys.last_occurrence(),
                     idempotent,
                 });
             }
@@ -102,9 +102,9 @@ impl Run {
         // A call that is repeated alone would lack its context.
         let may_repeat = self.defaults().shared.context.is_empty();
         if let (Some(keys), Some(cluster)) = (&mut self.keys, self.backend.cluster()) {
-            keys.earlier.find(keyed, cluster, &mut |reused| {
+            keys.previous.find(keyed, cluster, &mut |reused| {
                 if may_repeat && reused.idempotent {
-                    self.cached.doubt(reused.call, reused.index, &self.inbox);
+                    self.cached.add_stale_check(reused.call, reused.index, &self.inbox);
                 }
             })?;
         }
@@ -113,7 +113,7 @@ impl Run {
         validate(&mut calls, self.backend.cluster());
         let mut unsent = 0;
         for call in &mut calls {
-            unsent += usize::from(self.give_keyed(call, false)? == Added::Stopped);
+            unsent += usize::from(self.append_keyed(call, false)? == AppendStatus::Stopped);
         }
         refused.map(|()| unsent)
     }

@@ -9,7 +9,7 @@ use super::{OnError, Parallel};
 use crate::error::{RunError, TryError};
 use crate::function::delayed::Delayed;
 use crate::function::entry::Marker;
-use crate::function::items::{Decoded, Form, Items, Lent, Like, calls, entry_of};
+use crate::function::items::{Decoded, Form, Items, Lent, SameAs, calls, entry_of};
 use crate::function::{Arg, CapturesNothing, Ret};
 
 impl<M: OnError> Parallel<M> {
@@ -34,7 +34,7 @@ impl<M: OnError> Parallel<M> {
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        self.run(calls::<I, Like<F>, F, R, K>(items, f))
+        self.run(calls::<I, SameAs<F>, F, R, K>(items, f))
     }
 
     /// [`with(&context)`](Self::with)`.map(items, f)`, for a context that is owned.
@@ -86,7 +86,7 @@ impl<M: OnError> Parallel<M> {
         R: Ret<K, Value = Result<T, E>>,
     {
         let () = F::CHECKED;
-        self.try_run(calls::<I, Like<F>, F, R, K>(items, f))
+        self.try_run(calls::<I, SameAs<F>, F, R, K>(items, f))
     }
 }
 
@@ -105,7 +105,7 @@ impl Parallel {
         R: Ret<K, Value = ()>,
     {
         let () = F::CHECKED;
-        self.drain(calls::<I, Like<F>, F, R, K>(items, f), MapContext::default())
+        self.drain(calls::<I, SameAs<F>, F, R, K>(items, f), MapContext::default())
     }
 
     /// Runs `f` on each item, and returns the `Some` values in order.
@@ -141,7 +141,7 @@ impl Parallel {
         F: for<'a> Fn(&Lent<'a, I>) -> bool + CapturesNothing,
     {
         let () = F::CHECKED;
-        self.find::<I, Like<F>, F>(items, f, MapContext::default())
+        self.find::<I, SameAs<F>, F>(items, f, MapContext::default())
     }
 
     pub(super) fn drain(

@@ -17,7 +17,7 @@ use allhands_common::id::BatchId;
 use bytes::Bytes;
 
 use super::run::MapContext;
-use super::{Options, fail};
+use super::{Options, run_error};
 use crate::cluster::Cluster;
 use crate::error::{Error, Reason, RunError};
 use crate::function::Arg;
@@ -25,28 +25,28 @@ use crate::function::items::Referent;
 use crate::payload::{
     Codec, DecodeError, Encode, EncodeError, decode_argument, encode, encoder, locks,
 };
-use crate::shared::put::inline_on;
+use crate::shared::put::with_inline_cluster;
 use crate::shared::{Shared, put};
 
 /// Replaces the codec byte when a handle on a stored context follows.
-const STORED: u8 = u8::MAX;
+const STORED_CONTEXT_TAG: u8 = u8::MAX;
 
 /// What the calls of a `Parallel` with `options` need in order to borrow `context`.
 pub(super) fn share<C: Referent + ?Sized>(
     options: &Options,
     context: &C,
 ) -> Result<MapContext, RunError> {
-    let canonical = canonical(options, &encoder(context))?;
-    let bytes = encode_context(context).map_err(|source| fail(Reason::Context { source }))?;
-    sent(options, bytes, canonical)
+    let canonical = canonical_form(options, &encoder(context))?;
+    let bytes = encode_context(context).map_err(|source| run_error(Reason::Context { source }))?;
+    store_if_large(options, bytes, canonical)
 }
 
 /// Builds the `MapContext` to send. An encoded `context` above `max_nbytes` is stored, and replaced by its handle.
-fn sent(options: &Options, mut context: Bytes, canonical: Vec<u8>) -> Result<MapContext, RunError> {
-    if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.inline() {
+fn store_if_large(options: &Options, mut context: Bytes, canonical: Vec<u8>) -> Result<MapContext, RunError> {
+    if context.len() > options.max_nbytes.unwrap_or(CALL_BYTES_MAX) && !options.runs_inline() {
         context = store_context(&context, options.cluster.as_ref())?;
     }
-    Ok(MapContext { context, named: handles::take(), label: None, canonical })
+    Ok(MapContext { context, arrays: handles::take(), label: None, canonical })
 }
 
 /// Calls `f` with the running task's context.
@@ -58,23 +58,23 @@ pub(super) fn in_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R) -> R 
 /// Encodes a context: a codec byte, then the value.
 fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
     let mut bytes = vec![Codec::Described.byte()];
-    handles::during(|| locks::sending(|| encode(Codec::Described, context, &mut bytes)))?;
+    handles::during(|| locks::while_sending(|| encode(Codec::Described, context, &mut bytes)))?;
     Ok(bytes.into())
 }
 
 /// The canonical form of a context, if the keys of a named run need it.
-fn canonical(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
+fn canonical_form(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, RunError> {
     let mut bytes = Vec::new();
     if options.run_name().is_some() {
-        context(Codec::Canonical, &mut bytes).map_err(|source| fail(Reason::Context { source }))?;
+        context(Codec::Canonical, &mut bytes).map_err(|source| run_error(Reason::Context { source }))?;
     }
     Ok(bytes)
 }
 
 /// Stores a large context in `cluster` or, in a task, with the worker. Returns the handle to send instead.
 fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
-    let stored = inline_on(cluster, || put(context))?;
-    let mut bytes = vec![STORED];
+    let stored = with_inline_cluster(cluster, || put(context))?;
+    let mut bytes = vec![STORED_CONTEXT_TAG];
     let written = handles::during(|| encode(Codec::Described, &stored, &mut bytes));
     written.map_err(Error::data)?;
     Ok(bytes.into())
@@ -82,15 +82,15 @@ fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Err
 
 thread_local! {
     /// The context that this thread decoded last.
-    static DECODED: RefCell<Option<Decoded>> = const { RefCell::new(None) };
+    static LAST_CONTEXT: RefCell<Option<DecodedContext>> = const { RefCell::new(None) };
 }
 
 /// A decoded context.
-struct Decoded {
+struct DecodedContext {
     batch: BatchId,
     context: Rc<dyn Any>,
     /// Files in place that the context refers to. Every task that borrows the context uses them.
-    in_place: Vec<Arc<Mapping>>,
+    file_arrays: Vec<Arc<Mapping>>,
 }
 
 /// The running task's context. It is cached for the next task.
@@ -99,9 +99,9 @@ struct Decoded {
 /// No task runs on this thread, or the context cannot be read. That fails the task.
 pub fn lend<C: Arg + 'static>() -> Rc<C> {
     let lent = with_context(|bytes, batch| {
-        let kept = DECODED.with_borrow(|kept| {
+        let kept = LAST_CONTEXT.with_borrow(|kept| {
             let kept = kept.as_ref().filter(|kept| kept.batch == batch)?;
-            Some((Rc::clone(&kept.context).downcast::<C>().ok()?, kept.in_place.clone()))
+            Some((Rc::clone(&kept.context).downcast::<C>().ok()?, kept.file_arrays.clone()))
         });
         if let Some((context, in_place)) = kept {
             if let Err(cause) = task::uses_again(&in_place) {
@@ -111,10 +111,10 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
             }
             return context;
         }
-        let (context, in_place) = task::reading(|| read::<C>(bytes));
+        let (context, file_arrays) = task::reading(|| decode_or_panic::<C>(bytes));
         let context = Rc::new(context);
         let kept = Rc::clone(&context) as Rc<dyn Any>;
-        DECODED.set(Some(Decoded { batch, context: kept, in_place }));
+        LAST_CONTEXT.set(Some(DecodedContext { batch, context: kept, file_arrays }));
         context
     });
     match lent {
@@ -125,11 +125,11 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
 
 /// Drops the context of `batch` with its arrays, if this thread has cached it.
 pub(crate) fn forget_context(batch: BatchId) {
-    drop(DECODED.with_borrow_mut(|kept| kept.take_if(|kept| kept.batch == batch)));
+    drop(LAST_CONTEXT.with_borrow_mut(|kept| kept.take_if(|kept| kept.batch == batch)));
 }
 
 /// Decodes the context. Panics if that fails, which fails the task.
-fn read<C: Arg>(bytes: &[u8]) -> C {
+fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
     match decode_context(bytes) {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
@@ -146,7 +146,7 @@ fn read<C: Arg>(bytes: &[u8]) -> C {
 
 fn decode_context<C: Arg>(bytes: &[u8]) -> Option<Result<C, DecodeError>> {
     let (codec, bytes) = bytes.split_first()?;
-    if *codec == STORED {
+    if *codec == STORED_CONTEXT_TAG {
         return match decode_argument::<Shared<[u8]>>(Codec::Described, bytes) {
             Ok(stored) => decode_context(&stored),
             Err(error) => Some(Err(error)),

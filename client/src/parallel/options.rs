@@ -17,9 +17,9 @@ use super::initializer::Initializer;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
-use crate::function::call::{CallOptions, CallResources, Given, check_group, millis};
+use crate::function::call::{CallOptions, CallResources, InputsDigest, check_group, millis};
 use crate::env_settings;
-use crate::progress::{Callback, Display, Progress};
+use crate::progress::{Callback, ProgressDisplay, Progress};
 
 /// How many tasks an executor gets at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -41,7 +41,7 @@ impl From<u32> for BatchSize {
 const MAX_NBYTES: usize = 1 << 20;
 
 /// How long the results of a named run are used, unless it says otherwise: a week, so that they survive a weekend.
-const KEEP_MS: u64 = 7 * 24 * 3_600_000;
+const DEFAULT_KEEP_MS: u64 = 7 * 24 * 3_600_000;
 
 /// All options except the `OnError` mode.
 #[derive(Clone)]
@@ -95,30 +95,30 @@ impl Options {
 
     /// Options with what the shell has named.
     fn named(call_options: CallOptions) -> Self {
-        let named = env_settings::by_variables();
+        let named = env_settings::at_startup();
         let (env, outputs) = (named.env.clone(), named.outputs.clone());
-        Self { env, files: named.existing_files(), outputs, ..Self::of(call_options) }
+        Self { env, files: named.existing_files(), outputs, ..Self::from_policy(call_options) }
     }
 
     /// What goes into the keys of cached calls. Reads the files.
-    pub(super) fn given(&self) -> crate::Result<Option<Given>> {
-        Given::of(&self.env, &self.files, &self.outputs, self.initializer_digest())
+    pub(super) fn settings_digest(&self) -> crate::Result<Option<InputsDigest>> {
+        InputsDigest::compute(&self.env, &self.files, &self.outputs, self.initializer_digest())
     }
 
     /// The options of batches on `cluster`, with the files and the initializer. Adds the arrays that the tasks need for that to
     /// `named`, which must be kept until they have ended.
-    pub(super) fn of_batches(
+    pub(super) fn batch_options(
         &self,
         cluster: Option<&Cluster>,
-        named: &mut Vec<NamedArray>,
+        arrays: &mut Vec<NamedArray>,
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane()) {
-            env_settings::name_files(&self.files, &self.outputs, &mut options)?;
+            env_settings::add_files_and_outputs(&self.files, &self.outputs, &mut options)?;
             plane.complete_trees(&mut options.trees)?;
         }
         if let Some(Ok(initializer)) = &self.initializer {
-            options.env.push(initializer.variable(cluster, named)?);
+            options.env.push(initializer.env_variable(cluster, arrays)?);
         }
         options.has_many_threads |= self.has_many_threads;
         Ok(options)
@@ -129,7 +129,7 @@ impl Options {
         Some(&self.initializer.as_ref()?.as_ref().ok()?.digest)
     }
 
-    pub(crate) const fn of(call_options: CallOptions) -> Self {
+    pub(crate) const fn from_policy(call_options: CallOptions) -> Self {
         Self {
             is_n_jobs_invalid: false,
             call_options,
@@ -141,7 +141,7 @@ impl Options {
             name: None,
             resume: None,
             any_build: None,
-            keep_ms: KEEP_MS,
+            keep_ms: DEFAULT_KEEP_MS,
             pre_dispatch: None,
             max_nbytes: Some(MAX_NBYTES),
             replicas: None,
@@ -153,13 +153,13 @@ impl Options {
     }
 
     /// The progress display for a call of `total` tasks, if one is wanted.
-    pub(super) fn display(&self, total: Option<u64>) -> Option<Display> {
-        Display::of(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
+    pub(super) fn display(&self, total: Option<u64>) -> Option<ProgressDisplay> {
+        ProgressDisplay::new(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
     }
 
     /// Whether tasks run in the caller's thread, as far as these options allow. A call's own options may not.
-    pub(super) fn inline(&self) -> bool {
-        let is_elsewhere = |cluster: &Cluster| cluster.data().data_plane().is_some();
+    pub(super) fn runs_inline(&self) -> bool {
+        let is_remote = |cluster: &Cluster| cluster.data().data_plane().is_some();
         self.call_options.n_jobs == Some(1)
             && !self.call_options.policy().needs_cluster()
             && self.env.is_empty()
@@ -167,11 +167,11 @@ impl Options {
             && self.initializer.is_none()
             && self.replicas.is_none()
             && self.run_name().is_none()
-            && !self.cluster.as_ref().is_some_and(is_elsewhere)
+            && !self.cluster.as_ref().is_some_and(is_remote)
     }
 
     /// How many threads the call asks for by number, unless `pre_dispatch` holds calls back.
-    pub(super) fn threads(&self) -> usize {
+    pub(super) fn requested_threads(&self) -> usize {
         let wanted = self.call_options.n_jobs.and_then(|n| usize::try_from(n).ok()).unwrap_or(0);
         if self.has_many_threads && self.pre_dispatch.is_none() { wanted } else { 0 }
     }
@@ -185,7 +185,7 @@ impl Options {
     pub(crate) fn check(&self, stop_after: Option<u32>) -> Result<(), Reason> {
         let Self { call_options, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
-            return Err(Reason::Option(
+            return Err(Reason::InvalidOption(
                 "the variable ALLHANDS_N_JOBS must be a non-zero integer: the number of tasks \
                  that may run at once, or -1 for all slots",
             ));
@@ -196,37 +196,37 @@ impl Options {
         if executor::is_executor() {
             self.warn_in_task();
         }
-        call_options.check().map_err(Reason::Option)?;
+        call_options.check().map_err(Reason::InvalidOption)?;
         if call_options.n_jobs == Some(0) {
-            return Err(Reason::Option(
+            return Err(Reason::InvalidOption(
                 "n_jobs(0) is invalid: use n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
                  run in this thread, or the maximum number of tasks that may run at once",
             ));
         }
         if call_options.batch_size == Some(0) {
-            return Err(Reason::Option(
+            return Err(Reason::InvalidOption(
                 "batch_size(0) is invalid: give the number of tasks that a worker process gets at \
                  a time, or BatchSize::Auto",
             ));
         }
         if *pre_dispatch == Some(0) {
-            return Err(Reason::Option(
+            return Err(Reason::InvalidOption(
                 "pre_dispatch(0) is invalid: at least one task must be dispatched",
             ));
         }
         if let (Some(ahead), Some(size)) = (*pre_dispatch, call_options.batch_size)
             && ahead < size as usize
         {
-            return Err(Reason::Option(
+            return Err(Reason::InvalidOption(
                 "pre_dispatch is less than batch_size, so a batch could never be filled: raise \
                  pre_dispatch or lower batch_size",
             ));
         }
         if self.resume.as_ref().is_some_and(|name| check_group(name).is_err()) {
-            return Err(Reason::Option("the name passed to `resume` must be 1 to 128 bytes long"));
+            return Err(Reason::InvalidOption("the name passed to `resume` must be 1 to 128 bytes long"));
         }
         if stop_after == Some(0) {
-            return Err(Reason::Option(
+            return Err(Reason::InvalidOption(
                 "fail_after(0) is invalid: give the number of failures that ends the call, or \
                  use on_error(Collect) to never end it early",
             ));
@@ -236,9 +236,9 @@ impl Options {
 
     /// Says once which options a task cannot have. Earlier releases accepted them, so they are no error.
     fn warn_in_task(&self) {
-        static TOLD: [Once; 2] = [const { Once::new() }; 2];
+        static WARNED: [Once; 2] = [const { Once::new() }; 2];
         if self.resume.is_some() {
-            TOLD[0].call_once(|| {
+            WARNED[0].call_once(|| {
                 executor::tasks::notice(
                     "`resume` has no effect inside a task, whose calls end with the program: set \
                      it on the program's own `Parallel`, or cache the function",
@@ -247,7 +247,7 @@ impl Options {
         }
         let names_files = !self.files.is_empty() || !self.outputs.is_empty();
         if names_files && executor::environment::is_elsewhere() {
-            TOLD[1].call_once(|| {
+            WARNED[1].call_once(|| {
                 executor::tasks::notice(
                     "`files` and `outputs` have no effect inside a task, whose calls get those of \
                      the task: name them in the program's own `Parallel`",
@@ -259,7 +259,7 @@ impl Options {
     /// Rejects options that are not allowed inside a task.
     pub(super) fn check_in_task(&self) -> Result<(), Reason> {
         match self.replicas {
-            Some(_) => Err(Reason::Option(
+            Some(_) => Err(Reason::InvalidOption(
                 "`replicas` cannot be set inside a task: only the main program can choose how \
                  many copies of results are kept",
             )),

@@ -28,8 +28,8 @@ impl Run {
         index: usize,
         decode: Decode<'_>,
     ) -> Result<(), TaskError> {
-        if self.cached.has_doubts()
-            && let Some(read) = self.read_repeated(index, decode)
+        if self.cached.has_stale_checks()
+            && let Some(read) = self.read_resubmitted(index, decode)
         {
             return read.map_err(|kind| self.error(arrived, row, index, kind));
         }
@@ -55,7 +55,7 @@ impl Run {
                     .map_err(|error| undecodable(&error))
             }
             (Some((STORED, reference)), Some(codec)) => {
-                self.stored(arrived, codec, decode, reference)
+                self.read_stored(arrived, codec, decode, reference)
             }
             _ => return Err(self.failure(arrived, row, index)),
         };
@@ -64,7 +64,7 @@ impl Run {
 
     /// Gives the large result that `reference` names to `decode`.
     #[cold]
-    fn stored(
+    fn read_stored(
         &self,
         arrived: &Arrived,
         codec: Codec,
@@ -98,8 +98,8 @@ impl Run {
             (Some((ERROR, bytes)), _) => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => self
                     .error(arrived, row, index, TaskErrorKind::Ended(cause))
-                    .at(worker, attempt, tries)
-                    .on(self.worker_name(worker))
+                    .with_attempt(worker, attempt, tries)
+                    .with_worker_name(self.worker_name(worker))
                     .with_stack(error_text_of(&arrived.outcomes, row)),
                 Err(error) => self.error(arrived, row, index, undecodable(&error)),
             },
@@ -139,12 +139,12 @@ impl Run {
     fn error(&self, arrived: &Arrived, row: u32, index: usize, kind: TaskErrorKind) -> TaskError {
         let task = arrived.range.start + row;
         let pending = arrived.arguments.iter().find(|pending| pending.range.contains(task));
-        self.error_of(arrived.part, task, index, pending, kind)
+        self.task_error(arrived.part, task, index, pending, kind)
     }
 
     /// The error of a task that has no outcome, in a part that is over.
     #[cold]
-    pub(super) fn missing(&self, part: u32, task: u32) -> TaskError {
+    pub(super) fn missing_outcome_error(&self, part: u32, task: u32) -> TaskError {
         let mail = self.inbox.mail();
         let end = mail.ends.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
         let pending = mail.pending.get(part as usize).and_then(|pending| pending.of(task));
@@ -164,12 +164,12 @@ impl Run {
             (Cause::DeadlinePassed { .. }, Some(limit_ms)) => Cause::DeadlinePassed { limit_ms },
             (cause, _) => cause,
         };
-        self.error_of(part, task, index, pending.as_ref(), TaskErrorKind::Ended(cause))
-            .at(worker, attempt, tries)
-            .on(self.worker_name(worker))
+        self.task_error(part, task, index, pending.as_ref(), TaskErrorKind::Ended(cause))
+            .with_attempt(worker, attempt, tries)
+            .with_worker_name(self.worker_name(worker))
     }
 
-    fn error_of(
+    fn task_error(
         &self,
         part: u32,
         task: u32,

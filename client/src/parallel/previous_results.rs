@@ -21,11 +21,11 @@ use super::{Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
 use crate::function::call::{Call, find};
-use crate::function::registry::Cached;
+use crate::function::registry::CacheSettings;
 use crate::payload::Arguments;
 
 /// The variable that decides if the program does not.
-const VARIABLE: &str = "ALLHANDS_RESUME";
+const RESUME_VARIABLE: &str = "ALLHANDS_RESUME";
 
 impl<M> Parallel<M> {
     /// Sets whether a [named run](Self::resume) also uses results that other builds of the program
@@ -44,14 +44,14 @@ impl<M> Parallel<M> {
 
 /// What the cache has for one named run.
 #[derive(Debug)]
-pub(super) struct Earlier {
-    run: String,
+pub(super) struct PreviousResults {
+    run_name: String,
     keep_ms: u64,
-    shared: String,
+    shared_digest: String,
     any_build: Option<bool>,
     /// Whether the run may have results. `None` until the cache was asked.
-    exist: Option<bool>,
-    others: Vec<Other>,
+    may_exist: Option<bool>,
+    other_builds: Vec<OtherBuild>,
     /// Calls that have a result of this build.
     reused: u64,
     /// Calls that have no result.
@@ -62,9 +62,9 @@ pub(super) struct Earlier {
 
 /// A function of another build.
 #[derive(Debug)]
-struct Other {
-    listed: CachedFunction,
-    cached: Arc<Cached>,
+struct OtherBuild {
+    listing: CachedFunction,
+    cached: Arc<CacheSettings>,
     /// Whether its build has no other function of this name and rank. Release 0.1.1 has recorded no ranks.
     is_unique: bool,
     /// Whether all its results are too old, so that they are not worth a notice.
@@ -74,23 +74,23 @@ struct Other {
 }
 
 /// A call that has just got its key.
-pub(super) struct Keyed<'a> {
+pub(super) struct KeyedCall<'a> {
     pub(super) call: &'a mut Call,
     /// Its place in the run.
     pub(super) index: usize,
     /// The arguments without the key, if there are other builds.
     pub(super) arguments: Option<Arguments>,
     /// How many equal calls came before it.
-    pub(super) number: u32,
+    pub(super) occurrence: u32,
     pub(super) idempotent: bool,
 }
 
 /// A function's label without the file and line of a closure.
 pub(super) fn plain_name(label: &str) -> &str {
     let has_line = |(_, line): (_, &str)| line.parse::<u32>().is_ok();
-    let is_placed =
+    let has_location =
         label.strip_suffix(')').and_then(|it| it.rsplit_once(':')).is_some_and(has_line);
-    label.rsplit_once(" (").filter(|_| is_placed).map_or(label, |(name, _)| name)
+    label.rsplit_once(" (").filter(|_| has_location).map_or(label, |(name, _)| name)
 }
 
 /// What makes functions of two builds the same: the name, and the rank among the functions of that name.
@@ -103,16 +103,16 @@ fn build_of(listed: &CachedFunction) -> Option<&str> {
     listed.version.split_once('+').map(|(build, _)| build)
 }
 
-impl Earlier {
+impl PreviousResults {
     /// `shared` is the digest of what all calls get beside their arguments.
     pub(super) fn new(run: &str, options: &Options, shared: &str) -> Self {
         Self {
-            run: run.to_owned(),
+            run_name: run.to_owned(),
             keep_ms: options.keep_ms,
-            shared: shared.to_owned(),
+            shared_digest: shared.to_owned(),
             any_build: options.any_build,
-            exist: None,
-            others: Vec::new(),
+            may_exist: None,
+            other_builds: Vec::new(),
             reused: 0,
             missing: 0,
             uncounted: None,
@@ -120,26 +120,26 @@ impl Earlier {
     }
 
     /// Whether the cache may have results of this run. The first call asks it.
-    pub(super) fn exist(&mut self, cluster: &Cluster) -> bool {
-        if self.exist.is_none() {
-            self.exist = Some(self.list(cluster));
+    pub(super) fn may_exist(&mut self, cluster: &Cluster) -> bool {
+        if self.may_exist.is_none() {
+            self.may_exist = Some(self.load_functions(cluster));
         }
-        self.exist == Some(true)
+        self.may_exist == Some(true)
     }
 
     pub(super) const fn has_other_builds(&self) -> bool {
-        !self.others.is_empty()
+        !self.other_builds.is_empty()
     }
 
     #[cold]
-    fn list(&mut self, cluster: &Cluster) -> bool {
+    fn load_functions(&mut self, cluster: &Cluster) -> bool {
         // If the cache is unavailable, the calls get no cached results either, and the session warns about that.
         let Ok(CacheResponse::Functions { mut functions, more, now_ms, .. }) =
             cluster.session().ask_cache(CacheRequest::Functions, LEADER_TIMEOUT)
         else {
             return false;
         };
-        let namespace = format!("{RUN_PREFIX}{}", self.run);
+        let namespace = format!("{RUN_PREFIX}{}", self.run_name);
         functions.retain(|it| it.namespace == namespace && it.results > 0);
         let own = program::own_id().map(|id| id.to_string());
         let is_other =
@@ -153,24 +153,24 @@ impl Earlier {
             let is_unique = functions.iter().filter(is_alike).count() == 1;
             let version = version.split('#').next().unwrap_or_default().to_owned();
             let cached =
-                Cached::of_run(&self.run, self.keep_ms, function.clone(), version, &self.shared);
+                CacheSettings::for_named_run(&self.run_name, self.keep_ms, function.clone(), version, &self.shared_digest);
             // A killed program may have recorded no time.
             let is_expired =
                 listed.used_ms > 0 && now_ms.saturating_sub(listed.used_ms) > self.keep_ms;
-            let (listed, cached) = (listed.clone(), Arc::new(cached));
-            self.others.push(Other { listed, cached, is_unique, is_expired, reused: 0 });
+            let (listing, cached) = (listed.clone(), Arc::new(cached));
+            self.other_builds.push(OtherBuild { listing, cached, is_unique, is_expired, reused: 0 });
         }
         more > 0 || !functions.is_empty()
     }
 
     /// Whether to use other builds' results. `None` if nobody has said.
-    fn choice(&self) -> Result<Option<bool>, Reason> {
-        let variable = std::env::var_os(VARIABLE).filter(|it| !it.is_empty());
+    fn any_build_setting(&self) -> Result<Option<bool>, Reason> {
+        let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
         match variable.filter(|_| self.any_build.is_none()) {
             None => Ok(self.any_build),
             Some(it) if it == "any-build" => Ok(Some(true)),
             Some(it) if it == "this-build" => Ok(Some(false)),
-            Some(_) => Err(Reason::Option(
+            Some(_) => Err(Reason::InvalidOption(
                 "the variable ALLHANDS_RESUME must be `any-build`, to use the results of other \
                  builds of this program, or `this-build`",
             )),
@@ -191,23 +191,23 @@ impl Earlier {
     /// The cache does not answer.
     pub(super) fn find(
         &mut self,
-        mut calls: Vec<Keyed<'_>>,
-        on: &Cluster,
-        reused: &mut dyn FnMut(&Keyed<'_>),
+        mut calls: Vec<KeyedCall<'_>>,
+        cluster: &Cluster,
+        on_reuse: &mut dyn FnMut(&KeyedCall<'_>),
     ) -> Result<(), Reason> {
-        let choice = self.choice()?;
+        let any_build = self.any_build_setting()?;
         calls.retain(|it| it.call.arguments.key().is_some() && it.call.cache_read_settings().is_some());
         let keys = calls.iter().filter_map(|it| it.call.arguments.key()).collect();
-        let (mut ages, all) = (self.ages(keys, on)?.into_iter(), calls.len());
+        let (mut ages, all) = (self.ages(keys, cluster)?.into_iter(), calls.len());
         calls.retain(|_| ages.next().flatten().is_none());
         self.reused += (all - calls.len()) as u64;
 
         // For each call with results of other builds: the best of them, which is the newest of a unique function.
         let mut best = BTreeMap::new();
-        for (number, other) in self.others.iter().enumerate().filter(|_| choice == Some(true)) {
-            let asked = calls.iter().enumerate();
-            let keys: Vec<_> = asked.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
-            let ages = self.ages(keys.iter().map(|(_, key)| *key).collect(), on)?;
+        for (number, other) in self.other_builds.iter().enumerate().filter(|_| any_build == Some(true)) {
+            let candidates = calls.iter().enumerate();
+            let keys: Vec<_> = candidates.filter_map(|(at, it)| Some((at, other.key(it)?))).collect();
+            let ages = self.ages(keys.iter().map(|(_, key)| *key).collect(), cluster)?;
             for ((at, key), age) in keys.into_iter().zip(ages) {
                 let Some(age) = age else { continue };
                 let found = (!other.is_unique, age, number, key);
@@ -217,12 +217,12 @@ impl Earlier {
         for (at, keyed) in calls.into_iter().enumerate() {
             match best.get(&at) {
                 Some((false, _, number, key)) => {
-                    reused(&keyed);
+                    on_reuse(&keyed);
                     // The key replaces one of the same length, so this cannot fail.
                     _ = keyed.call.arguments.set_key(Some(*key));
-                    self.others[*number].reused += 1;
+                    self.other_builds[*number].reused += 1;
                 }
-                _ => self.note_missing(choice),
+                _ => self.record_missing(any_build),
             }
         }
         Ok(())
@@ -230,20 +230,20 @@ impl Earlier {
 
     /// Notes a call that is sent without [`find`](Self::find), so that one lookup can count many.
     #[cold]
-    pub(super) fn count_later(&mut self, call: &Call, on: &Cluster) {
-        if self.exist(on) && call.cache_read_settings().is_some() {
+    pub(super) fn count_later(&mut self, call: &Call, cluster: &Cluster) {
+        if self.may_exist(cluster) && call.cache_read_settings().is_some() {
             let (keys, _) = self.uncounted.get_or_insert_with(|| (Vec::new(), Instant::now()));
             keys.extend(call.arguments.key());
             if keys.len() >= LOOKUP_CALLS_MAX {
-                self.count(on);
+                self.count_reused(cluster);
             }
         }
     }
 
     /// Counts the noted calls that have reused a result. Others may have one by now, but it is younger than the run.
-    pub(super) fn count(&mut self, on: &Cluster) {
+    pub(super) fn count_reused(&mut self, cluster: &Cluster) {
         let Some((keys, begun)) = &mut self.uncounted else { return };
-        let found = find(std::mem::take(keys), Some(on)).unwrap_or_default();
+        let found = find(std::mem::take(keys), Some(cluster)).unwrap_or_default();
         let run_ms = begun.elapsed().as_millis() as u64;
         // Both times are rounded to milliseconds.
         let earlier = run_ms + 2..=run_ms.saturating_add(self.keep_ms);
@@ -252,29 +252,29 @@ impl Earlier {
     }
 
     /// The first call that has to run is the moment to mention the other builds.
-    fn note_missing(&mut self, choice: Option<bool>) {
+    fn record_missing(&mut self, any_build: Option<bool>) {
         // A program may use one name for many `Parallel` calls.
-        static TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
         self.missing += 1;
         if self.missing == 1
-            && choice.is_none()
-            && self.others.iter().any(|it| !it.is_expired)
-            && TOLD.lock().unwrap_or_else(PoisonError::into_inner).insert(self.run.clone())
+            && any_build.is_none()
+            && self.other_builds.iter().any(|it| !it.is_expired)
+            && NOTIFIED_RUNS.lock().unwrap_or_else(PoisonError::into_inner).insert(self.run_name.clone())
         {
             notice(format_args!(
                 "run `{}`: not using {}. If your changes do not affect them, start the program \
-                 again with {VARIABLE}=any-build",
-                self.run,
-                self.others_text(|other| !other.is_expired)
+                 again with {RESUME_VARIABLE}=any-build",
+                self.run_name,
+                self.describe_other_builds(|other| !other.is_expired)
             ));
         }
     }
 
     /// "12 results of another build of this program".
-    fn others_text(&self, which: impl Fn(&Other) -> bool) -> String {
+    fn describe_other_builds(&self, which: impl Fn(&OtherBuild) -> bool) -> String {
         let mut builds = BTreeMap::<_, u64>::new();
-        for Other { listed, .. } in self.others.iter().filter(|other| which(other)) {
-            *builds.entry(build_of(listed)).or_default() += listed.results;
+        for OtherBuild { listing, .. } in self.other_builds.iter().filter(|other| which(other)) {
+            *builds.entry(build_of(listing)).or_default() += listing.results;
         }
         let results: u64 = builds.values().sum();
         let plural = if results == 1 { "" } else { "s" };
@@ -287,52 +287,52 @@ impl Earlier {
     /// Tells the user, once, how many of the run's `calls` have reused a result.
     pub(super) fn report(&mut self, calls: usize) {
         let (mut reused, mut origins) = (std::mem::take(&mut self.reused), String::new());
-        for Other { listed, reused: theirs, .. } in self.others.iter().filter(|it| it.reused > 0) {
+        for OtherBuild { listing, reused: theirs, .. } in self.other_builds.iter().filter(|it| it.reused > 0) {
             reused += theirs;
-            _ = write!(origins, ", {theirs} from {} of another build", listed.function);
+            _ = write!(origins, ", {theirs} from {} of another build", listing.function);
         }
         if reused > 0 {
             notice(format_args!(
                 "run `{}`: reusing {reused} of {calls} results{origins}",
-                self.run
+                self.run_name
             ));
             notice(format_args!(
                 "to start afresh, use another name, or run `allhands cache clear --namespace \
                  '{RUN_PREFIX}{}'`",
-                self.run
+                self.run_name
             ));
         }
-        if self.missing > 0 && matches!(self.choice(), Ok(Some(true))) {
-            if self.others.iter().any(|other| !other.is_unique) {
+        if self.missing > 0 && matches!(self.any_build_setting(), Ok(Some(true))) {
+            if self.other_builds.iter().any(|other| !other.is_unique) {
                 notice(format_args!(
                     "run `{}`: cannot use {}: they are from several closures of one function, \
                      which cannot be told apart",
-                    self.run,
-                    self.others_text(|other| !other.is_unique)
+                    self.run_name,
+                    self.describe_other_builds(|other| !other.is_unique)
                 ));
-            } else if origins.is_empty() && self.others.iter().any(|other| !other.is_expired) {
+            } else if origins.is_empty() && self.other_builds.iter().any(|other| !other.is_expired) {
                 notice(format_args!(
                     "run `{}`: no call matches the {}. The function's path, the arguments, the \
                      context, the directory, `env` and `files` must be the same",
-                    self.run,
-                    self.others_text(|other| !other.is_expired)
+                    self.run_name,
+                    self.describe_other_builds(|other| !other.is_expired)
                 ));
             }
         }
-        self.others.clear();
+        self.other_builds.clear();
     }
 }
 
-impl Other {
+impl OtherBuild {
     /// The key of `keyed` in this build, if it is a call of the same function.
-    fn key(&self, keyed: &Keyed<'_>) -> Option<CacheKey> {
+    fn key(&self, keyed: &KeyedCall<'_>) -> Option<CacheKey> {
         let Caching { function, version, .. } = keyed.call.caching()?;
-        if identity(function, version) != identity(&self.listed.function, &self.listed.version) {
+        if identity(function, version) != identity(&self.listing.function, &self.listing.version) {
             return None;
         }
-        let mut call = Call::of(keyed.call.entry, keyed.arguments.clone()?);
-        let numbered = &mut |call| super::resume::numbered(call, keyed.number);
-        call.key_again(Arc::clone(&self.cached), numbered).ok()?;
+        let mut call = Call::with_arguments(keyed.call.entry, keyed.arguments.clone()?);
+        let numbered = &mut |call| super::resume::occurrence_key(call, keyed.occurrence);
+        call.rekey(Arc::clone(&self.cached), numbered).ok()?;
         call.arguments.key()
     }
 }

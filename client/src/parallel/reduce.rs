@@ -18,7 +18,7 @@ use super::{OnError, Parallel};
 use crate::error::Result;
 use crate::function::delayed::Delayed;
 use crate::function::entry::{Entry, Marker};
-use crate::function::items::{Around, entry_of};
+use crate::function::items::{WrapperOf, entry_of};
 use crate::function::{Arg, CapturesNothing, Value};
 
 impl<M: OnError> Parallel<M> {
@@ -61,7 +61,7 @@ impl<M: OnError> Parallel<M> {
         f: F,
     ) -> Result<Option<R>> {
         let () = F::CHECKED;
-        let join = combining::<Around<F>, R, F>(f);
+        let join = combiner_entry::<WrapperOf<F>, R, F>(f);
         Tree::new(self, MapContext::default())?.reduce(calls.into_iter(), join)
     }
 
@@ -102,14 +102,14 @@ impl<M: OnError> Parallel<M> {
         C: Fn(A, A) -> A + CapturesNothing,
     {
         let ((), ()) = (F::CHECKED, C::CHECKED);
-        let fold = entry_of::<Around<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
-            run.1.into_iter().map(Piece::in_task).fold(run.0, f)
+        let fold = entry_of::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Piece<R>>)| {
+            run.1.into_iter().map(Piece::unwrap_in_task).fold(run.0, f)
         });
         let call = |pieces: Vec<Piece<R>>| {
             let run = (&identity, pieces);
             Delayed::new(fold, |writer| writer.put(&run))
         };
-        let join = combining::<Around<C>, A, C>(combine);
+        let join = combiner_entry::<WrapperOf<C>, A, C>(combine);
         let tree = Tree::new(self, MapContext::default())?;
         Ok(tree.fold(calls.into_iter(), &call, join)?.unwrap_or(identity))
     }
@@ -117,11 +117,11 @@ impl<M: OnError> Parallel<M> {
 
 /// The entry of the function that combines neighbours with `f`. `W` marks the user's function.
 #[track_caller]
-pub(super) fn combining<W: Marker, R: Arg, F>(f: F) -> &'static Entry
+pub(super) fn combiner_entry<W: Marker, R: Arg, F>(f: F) -> &'static Entry
 where
     F: Fn(R, R) -> R + CapturesNothing,
 {
     entry_of::<W, _, _, R, Value>(move |pieces: Vec<Piece<R>>| {
-        pieces.into_iter().map(Piece::in_task).reduce(f).expect("a group is never empty")
+        pieces.into_iter().map(Piece::unwrap_in_task).reduce(f).expect("a group is never empty")
     })
 }

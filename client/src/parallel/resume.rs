@@ -16,28 +16,28 @@ use allhands_session::data_plane::trees::digest_files;
 use allhands_session::program;
 
 use super::Options;
-use super::previous_results::{Earlier, plain_name};
+use super::previous_results::{PreviousResults, plain_name};
 use crate::cluster::Cluster;
 use crate::error::Reason;
 use crate::function::call::Call;
 use crate::function::entry::Entry;
-use crate::function::registry::Cached;
+use crate::function::registry::CacheSettings;
 
 /// The first half of a call's key, and its number among the equal calls of this process.
-type Turn = ([u8; 16], u32);
+type Occurrence = ([u8; 16], u32);
 
 /// The calls that this process has made. The next equal one is another call, even in another `Parallel`: it may be random.
-static TAKEN: Mutex<BTreeSet<Turn>> = Mutex::new(BTreeSet::new());
+static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
 
-fn taken() -> MutexGuard<'static, BTreeSet<Turn>> {
-    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
+fn occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
+    OCCURRENCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What follows the listed version of the second function of one name in a run, and so on. The closures in a function have one
 /// name, and their lines move, so another build tells them apart by the order of their first calls.
-fn rank_of(run: &str, function: &str, offset: u64) -> String {
-    static USED: Mutex<BTreeMap<(String, String), Vec<u64>>> = Mutex::new(BTreeMap::new());
-    let mut used = USED.lock().unwrap_or_else(PoisonError::into_inner);
+fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
+    static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> = Mutex::new(BTreeMap::new());
+    let mut used = OFFSETS_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
     let used = used.entry((run.to_owned(), plain_name(function).to_owned())).or_default();
     if !used.contains(&offset) {
         used.push(offset);
@@ -49,27 +49,27 @@ fn rank_of(run: &str, function: &str, offset: u64) -> String {
 }
 
 /// The key of a call that has `number` equal ones before it.
-pub(super) fn numbered(call: CacheKey, number: u32) -> CacheKey {
+pub(super) fn occurrence_key(call: CacheKey, number: u32) -> CacheKey {
     let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a run");
     CacheKey(hasher.update(&call.0).update(&number.to_le_bytes()).finalize().into())
 }
 
 /// Gives the calls of one named run their keys.
 #[derive(Debug)]
-pub(super) struct Keys {
+pub(super) struct RunKeys {
     name: String,
     keep_ms: u64,
     /// A digest of what all calls get beside their arguments.
-    shared: String,
+    shared_digest: String,
     /// The settings of the last call, with its function and label.
-    last: Option<(&'static Entry, Option<String>, Arc<Cached>)>,
-    turns: Vec<Turn>,
-    pub(super) earlier: Earlier,
+    last_settings: Option<(&'static Entry, Option<String>, Arc<CacheSettings>)>,
+    occurrences: Vec<Occurrence>,
+    pub(super) previous: PreviousResults,
 }
 
-impl Keys {
+impl RunKeys {
     /// `None` unless `options` name a run. `context` is that of `map_with`, in canonical form.
-    pub(super) fn of(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
+    pub(super) fn new(options: &Options, context: &[u8]) -> crate::Result<Option<Self>> {
         let Some(name) = options.run_name().map(str::to_owned) else { return Ok(None) };
         let mut shared = blake3::Hasher::new();
         // The same relative path is another file in another directory.
@@ -87,32 +87,32 @@ impl Keys {
             let assigned = BTreeSet::from_iter(variables::assigned());
             assigned.iter().for_each(|one| _ = shared.update(format!("{one:?}").as_bytes()));
         }
-        let shared = shared.finalize().to_string();
-        let earlier = Earlier::new(&name, options, &shared);
+        let shared_digest = shared.finalize().to_string();
+        let previous = PreviousResults::new(&name, options, &shared_digest);
         Ok(Some(Self {
             name,
             keep_ms: options.keep_ms,
-            shared,
-            last: None,
-            turns: Vec::new(),
-            earlier,
+            shared_digest,
+            last_settings: None,
+            occurrences: Vec::new(),
+            previous,
         }))
     }
 
     /// How many equal calls came before the last one that got a key.
-    pub(super) fn last_number(&self) -> u32 {
-        self.turns.last().map_or(0, |(_, number)| *number)
+    pub(super) fn last_occurrence(&self) -> u32 {
+        self.occurrences.last().map_or(0, |(_, number)| *number)
     }
 
     /// Tells the user how many results were reused.
     pub(super) fn report(&mut self, cluster: Option<&Cluster>) {
-        cluster.into_iter().for_each(|cluster| self.earlier.count(cluster));
-        self.earlier.report(self.turns.len());
+        cluster.into_iter().for_each(|cluster| self.previous.count_reused(cluster));
+        self.previous.report(self.occurrences.len());
     }
 
     /// Makes `call` a cached one, unless it is already.
     #[cold]
-    pub(super) fn give(
+    pub(super) fn assign_key(
         &mut self,
         call: &mut Call,
         label: &Option<String>,
@@ -122,7 +122,7 @@ impl Keys {
             return Ok(());
         }
         let entry = call.entry;
-        let cached = match &self.last {
+        let cached = match &self.last_settings {
             Some((of, shown, cached)) if ptr::eq(*of, entry) && shown == label => {
                 Arc::clone(cached)
             }
@@ -133,39 +133,39 @@ impl Keys {
                     // An interpreter has put its function into the key already.
                     Some(_) => Default::default(),
                     None => {
-                        let build = program::own_id().ok_or(Reason::Option(
+                        let build = program::own_id().ok_or(Reason::InvalidOption(
                             "cannot resume the run: /proc/self/exe is unreadable, so a changed \
                              program would not be noticed; mount /proc, or leave out `resume`",
                         ))?;
-                        let rank = rank_of(&self.name, &function, name.offset);
+                        let rank = rank_suffix(&self.name, &function, name.offset);
                         (format!("{build}+{:x}", name.offset), rank)
                     }
                 };
                 let mut cached =
-                    Cached::of_run(&self.name, self.keep_ms, function, version, &self.shared);
+                    CacheSettings::for_named_run(&self.name, self.keep_ms, function, version, &self.shared_digest);
                 cached.caching.version.push_str(&rank);
                 let cached = Arc::new(cached);
-                Arc::clone(&self.last.insert((entry, label.clone(), cached)).2)
+                Arc::clone(&self.last_settings.insert((entry, label.clone(), cached)).2)
             }
         };
-        let keyed = call.key_again(cached, &mut |call| self.take_turn(call));
+        let keyed = call.rekey(cached, &mut |call| self.next_occurrence_key(call));
         keyed.map_err(|source| Reason::Argument { index, source })
     }
 
-    fn take_turn(&mut self, call: CacheKey) -> CacheKey {
+    fn next_occurrence_key(&mut self, call: CacheKey) -> CacheKey {
         let half = std::array::from_fn(|at| call.0[at]);
-        let mut taken = taken();
+        let mut taken = occurrences();
         let before = taken.range((half, 0)..=(half, u32::MAX)).next_back();
         let number = before.map_or(0, |(_, last)| last + 1);
         taken.insert((half, number));
         drop(taken);
-        self.turns.push((half, number));
-        numbered(call, number)
+        self.occurrences.push((half, number));
+        occurrence_key(call, number)
     }
 
     /// Lets this process take the run up again, because it has failed.
-    pub(super) fn give_back(&self) {
-        let mut taken = taken();
-        self.turns.iter().for_each(|turn| _ = taken.remove(turn));
+    pub(super) fn release(&self) {
+        let mut taken = occurrences();
+        self.occurrences.iter().for_each(|turn| _ = taken.remove(turn));
     }
 }

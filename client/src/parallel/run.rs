@@ -28,15 +28,15 @@ use super::Options;
 use super::backend::Backend;
 use super::cached::CachedCalls;
 use super::groups::Groups;
-use super::resume::Keys;
-use crate::error::{Finished, Reason, RunError};
+use super::resume::RunKeys;
+use crate::error::{PartialOutcomes, Reason, RunError};
 use crate::function::call::{Call, CallOptions, Patch};
 use crate::function::entry::Entry;
-use crate::function::registry::described;
+use crate::function::registry::function_spec;
 use crate::indices::Indices;
 use crate::payload::Codec;
-use crate::prepare::{Offloader, Prepared};
-use crate::progress::Display;
+use crate::prepare::{Offloader, PreparedCall};
+use crate::progress::ProgressDisplay;
 
 /// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
@@ -52,25 +52,25 @@ pub(crate) struct Run {
     last_patched: Option<(Patch, Target)>,
     /// Those of the next task.
     defaults: Arc<PartDefaults>,
-    begun: Instant,
+    started_at: Instant,
     /// Tasks that were taken from the iterator.
-    pub(super) given: usize,
+    pub(super) appended: usize,
     /// Tasks that had ended at the last check of the window.
-    pub(super) seen: u64,
+    pub(super) finished_at_last_check: u64,
     /// Keeps the arrays and executions that unfinished tasks refer to.
     pub(super) keep_alives: KeepAlives,
     offloader: Offloader,
     /// How many of the inbox's segments were already released from `keep_alives`.
-    released: usize,
+    released_segments: usize,
     /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
-    told: bool,
+    has_sent: bool,
     groups: Groups,
     /// How many threaded calls may wait for each other, and so must be in flight whatever their size.
     threads: usize,
     /// Its share of the job's total. `None` in a task, and once all its tasks are given.
-    planned: Option<plan::Plan>,
+    expected_total: Option<plan::Plan>,
     /// Set in a named run.
-    pub(super) keys: Option<Box<Keys>>,
+    pub(super) keys: Option<Box<RunKeys>>,
     pub(super) cached: CachedCalls,
 }
 
@@ -100,7 +100,7 @@ pub(super) struct MapContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
-    pub(super) named: Vec<handles::NamedArray>,
+    pub(super) arrays: Vec<handles::NamedArray>,
     /// The display name of an interpreter's function, which has no entry of its own.
     pub(super) label: Option<String>,
     /// The context in canonical form. Empty unless the run is named.
@@ -138,9 +138,9 @@ struct Target {
 
 /// The result of adding a task to the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Added {
+pub(super) enum AppendStatus {
     /// The task will be sent.
-    Yes,
+    Accepted,
     /// The call is over, so the task was not added.
     Stopped,
 }
@@ -150,32 +150,32 @@ impl Run {
     pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
         let Plan { options, stop_after, errors_count, mut shared } = plan;
         let mut call_options = options.call_options.clone();
-        let unreadable = |error| RunError::new(Reason::Cluster(error), Finished::default());
-        let keys = Keys::of(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
+        let unreadable = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
+        let keys = RunKeys::new(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
         // Failures stop a named run only while its program is there to hear of them.
         call_options.fail_after = stop_after.filter(|_| keys.is_none());
         call_options.errors_count = Some(errors_count);
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
         let rules = Rules { hold, stop_after, errors_count, replicas };
         let inbox = Arc::new(Inbox::new(rules, options.call.clone().unwrap_or_default()));
-        let backend = Backend::of(options, &inbox)?;
+        let backend = Backend::open(options, &inbox)?;
         let (groups, max_nbytes) = match backend.is_task() {
             false => (Groups::NONE, options.max_nbytes),
-            true => (Groups::of(options, hold), None),
+            true => (Groups::new(options, hold), None),
         };
-        let elsewhere = backend.data().is_some_and(|data| data.data_plane().is_some());
-        if elsewhere {
+        let is_remote = backend.data().is_some_and(|data| data.data_plane().is_some());
+        if is_remote {
             inbox.mail().slots = backend.slots();
         }
-        let mut cached = CachedCalls::of(options);
-        let mut own =
-            options.of_batches(backend.cluster(), &mut shared.named).map_err(unreadable)?;
-        own.env.extend(cached.variable().map_err(unreadable)?);
-        own.env.splice(..0, environment::environment(elsewhere));
+        let mut cached = CachedCalls::new(options);
+        let mut batch_options =
+            options.batch_options(backend.cluster(), &mut shared.arrays).map_err(unreadable)?;
+        batch_options.env.extend(cached.env_variable().map_err(unreadable)?);
+        batch_options.env.splice(..0, environment::environment(is_remote));
         let name = options.name.clone();
-        let defaults = Arc::new(PartDefaults { call_options, options: own, name, shared });
-        let mut planned = backend.cluster().map(|cluster| cluster.session().plan());
-        planned.iter_mut().for_each(|planned| planned.set(None));
+        let defaults = Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
+        let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());
+        expected_total.iter_mut().for_each(|planned| planned.set(None));
         Ok(Self {
             backend,
             inbox,
@@ -183,35 +183,35 @@ impl Run {
             last_plain: None,
             last_patched: None,
             defaults,
-            begun: Instant::now(),
-            given: 0,
-            seen: 0,
+            started_at: Instant::now(),
+            appended: 0,
+            finished_at_last_check: 0,
             keep_alives: KeepAlives::default(),
             offloader: Offloader::new(max_nbytes),
-            released: 0,
-            told: false,
+            released_segments: 0,
+            has_sent: false,
             groups,
-            threads: options.threads(),
-            planned,
+            threads: options.requested_threads(),
+            expected_total,
             keys,
             cached,
         })
     }
 
     /// Notes that the call has failed. If it is a named run, this process may take it up again.
-    pub(super) fn note_failed(&self) {
-        self.keys.iter().for_each(|keys| keys.give_back());
+    pub(super) fn mark_failed(&self) {
+        self.keys.iter().for_each(|keys| keys.release());
     }
 
     /// Says how many tasks the call has in all, for those who watch its job. Until then that is unknown.
-    pub(super) fn expect(&mut self, total: Option<u64>) {
-        self.planned.iter_mut().for_each(|planned| planned.set(total));
+    pub(super) fn set_total(&mut self, total: Option<u64>) {
+        self.expected_total.iter_mut().for_each(|planned| planned.set(total));
     }
 
     /// The call gets no more tasks than it has.
-    fn expect_no_more(&mut self) {
-        self.expect(Some(self.given as u64));
-        self.planned = None;
+    fn finalize_total(&mut self) {
+        self.set_total(Some(self.appended as u64));
+        self.expected_total = None;
         self.keys.iter_mut().for_each(|keys| keys.report(self.backend.cluster()));
     }
 
@@ -246,19 +246,19 @@ impl Run {
 
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
-    pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
-        self.complete_key(call, self.given)?;
-        self.give_keyed(call, last)
+    pub(super) fn append(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
+        self.complete_key(call, self.appended)?;
+        self.append_keyed(call, last)
     }
 
     /// Gives the call with this `index` its final key in the cache, if it needs one. This must happen only once.
     #[inline]
     pub(super) fn complete_key(&mut self, call: &mut Call, index: usize) -> Result<(), Reason> {
         if call.arguments.has_key() {
-            self.cached.give(call, index, &self.inbox)?;
+            self.cached.prepare(call, index, &self.inbox)?;
         }
         if let Some(keys) = &mut self.keys {
-            keys.give(call, &self.defaults.shared.label, index)?;
+            keys.assign_key(call, &self.defaults.shared.label, index)?;
             if index == 0
                 && let Some(cluster) = self.backend.cluster()
             {
@@ -270,20 +270,20 @@ impl Run {
 
     /// As [`give`](Self::give), after [`complete_key`](Self::complete_key).
     #[inline]
-    pub(super) fn give_keyed(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
+    pub(super) fn append_keyed(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
         let target = match self.last_plain {
             Some(target) if ptr::eq(target.entry, call.entry) && call.patch().is_none() => target,
-            _ => self.place(call)?,
+            _ => self.find_target(call)?,
         };
         if let Some(source) = call.take_error() {
-            return Err(Reason::Argument { index: self.given, source });
+            return Err(Reason::Argument { index: self.appended, source });
         }
         let bytes = call.arguments.bytes();
-        if bytes > self.offloader.above().min(CALL_BYTES_MAX)
-            || !call.named().is_empty()
-            || !call.needs().is_empty()
+        if bytes > self.offloader.threshold().min(CALL_BYTES_MAX)
+            || !call.arrays().is_empty()
+            || !call.dependencies().is_empty()
         {
-            return self.give_with_data(call, target, last);
+            return self.append_with_data(call, target, last);
         }
         let tag = argument_tag(target.function, 0);
         Ok(self.push(call.codec(), target, tag, (bytes, 0), (call.arguments.iter(), &[]), last))
@@ -291,32 +291,32 @@ impl Run {
 
     /// Adds a task whose only argument is `string`, without building a [`Call`]. Returns `None` if a `Call` is needed: the argument is large, the run is named, or the function differs from the last task's.
     #[inline]
-    pub(super) fn give_string(&mut self, entry: &Entry, string: &[u8]) -> Option<Added> {
+    pub(super) fn append_string(&mut self, entry: &Entry, string: &[u8]) -> Option<AppendStatus> {
         let target = self.last_plain.filter(|target| ptr::eq(target.entry, entry))?;
-        let is_short = string.len() <= self.offloader.above().min(CALL_BYTES_MAX);
+        let is_small = string.len() <= self.offloader.threshold().min(CALL_BYTES_MAX);
         let (tag, strings) = (argument_tag(target.function, 0), ([string].into_iter(), &[][..]));
-        (is_short && self.keys.is_none())
+        (is_small && self.keys.is_none())
             .then(|| self.push(Codec::Bincode, target, tag, (string.len(), 0), strings, false))
     }
 
     /// Adds a task that has large arguments, or refers to arrays or executions.
     #[cold]
-    fn give_with_data(&mut self, call: &Call, target: Target, last: bool) -> Result<Added, Reason> {
-        let (cluster, index) = (self.backend.cluster(), Some(self.given));
+    fn append_with_data(&mut self, call: &Call, target: Target, last: bool) -> Result<AppendStatus, Reason> {
+        let (cluster, index) = (self.backend.cluster(), Some(self.appended));
         // Consecutive calls often use slices of the same array, which is provided only once.
         let mut prepared =
-            Prepared::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
+            PreparedCall::new(call, cluster, &mut self.offloader, &self.keep_alives, index)?;
         let mut held = std::mem::take(&mut prepared.keep_alives);
-        held.extend(call.needs().iter().map(|named| Arc::clone(&named.promise) as KeepAlive));
-        if let Some(maps) = prepared.maps.take() {
+        held.extend(call.dependencies().iter().map(|named| Arc::clone(&named.promise) as KeepAlive));
+        if let Some(maps) = prepared.chunk_needs.take() {
             self.parts[target.part].outbox.maps(maps, held.clone());
         }
         if !held.is_empty() {
-            self.keep_alives.keep(self.given, held);
+            self.keep_alives.keep(self.appended, held);
         }
         let tag = argument_tag(target.function, prepared.stand_ins());
         let bytes = (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_SHARE);
-        Ok(self.push(call.codec(), target, tag, bytes, (prepared.strings(), call.needs()), last))
+        Ok(self.push(call.codec(), target, tag, bytes, (prepared.strings(), call.dependencies()), last))
     }
 
     #[inline]
@@ -328,25 +328,25 @@ impl Run {
         bytes: (usize, usize),
         strings: (impl ExactSizeIterator<Item = &'a [u8]>, &[NamedExecution]),
         last: bool,
-    ) -> Added {
+    ) -> AppendStatus {
         let part = &mut self.parts[target.part];
         match part.outbox.push(codec.byte(), tag, bytes, strings, last) {
-            Notify::Stopped => return Added::Stopped,
+            Notify::Stopped => return AppendStatus::Stopped,
             Notify::Quiet => {}
             Notify::Tell => {
-                self.backend.tell(Notify::Tell, &part.outbox);
-                self.told = true;
+                self.backend.notify(Notify::Tell, &part.outbox);
+                self.has_sent = true;
             }
         }
-        part.indices.push(self.given);
+        part.indices.push(self.appended);
         if part.indices.tasks() == PART_TASKS_MAX {
             (self.last_plain, self.last_patched) = (None, None);
         }
-        self.given += 1;
-        if self.given == self.groups.end {
+        self.appended += 1;
+        if self.appended == self.groups.end {
             self.end_group();
         }
-        Added::Yes
+        AppendStatus::Accepted
     }
 
     /// Ends the current group, and sends the open segments of all parts.
@@ -354,37 +354,37 @@ impl Run {
     fn end_group(&mut self) {
         self.groups.next();
         self.send();
-        self.told = true;
+        self.has_sent = true;
     }
 
     /// Sends the open segments, even in a task.
     pub(super) fn send(&self) {
         for part in &self.parts {
-            self.backend.tell(part.outbox.flush(), &part.outbox);
+            self.backend.notify(part.outbox.flush(), &part.outbox);
         }
     }
 
     /// Finds or creates the part and the function number for a task whose function or options differ from the last one's.
     #[cold]
-    fn place(&mut self, call: &Call) -> Result<Target, Reason> {
+    fn find_target(&mut self, call: &Call) -> Result<Target, Reason> {
         if let (Some((last_patch, target)), Some(patch)) = (&self.last_patched, call.patch())
             && ptr::eq(target.entry, call.entry)
             && last_patch == patch
         {
             return Ok(*target);
         }
-        let index = self.given;
+        let index = self.appended;
         let entry = call.entry;
         let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
         check_in_parallel(call)?;
         let mut call_options = call.options(&self.defaults.call_options);
-        call_options.check().map_err(Reason::Option)?;
+        call_options.check().map_err(Reason::InvalidOption)?;
         // `memo` and `defer` in `#[task]` apply only to submitted calls.
         call_options.equal_calls = None;
         // Once encoded, an option that is set to its default equals one that is not set.
         let encoded_options = call.encode_options(call_options.clone(), BatchOptions::default());
         let shared = &self.defaults.shared;
-        let function = || described(entry, name, shared.label(entry));
+        let function = || function_spec(entry, name, shared.label(entry));
         for (place, part) in self.parts.iter_mut().enumerate() {
             let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults)
                 && part.encoded_options == encoded_options;
@@ -396,11 +396,11 @@ impl Run {
                 None => part.outbox.add_function(function()).inspect(|_| part.entries.push(entry)),
             };
             if let Some(number) = number {
-                return Ok(self.remember(call, place, number));
+                return Ok(self.cache_target(call, place, number));
             }
         }
         // The deadline applies to the whole call, so a later part has less time.
-        let passed = self.parts.first().map_or(Duration::ZERO, |_| self.begun.elapsed());
+        let passed = self.parts.first().map_or(Duration::ZERO, |_| self.started_at.elapsed());
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
         call_options.deadline_ms =
             call_options.deadline_ms.map(|limit| limit.saturating_sub(passed));
@@ -420,13 +420,13 @@ impl Run {
         let inbox = Arc::clone(&self.inbox);
         self.inbox.mail().parts = number + 1;
         let outbox = Outbox::new(spec, self.defaults.shared.context.clone(), inbox, number);
-        let (data, named) = (self.backend.data(), &self.defaults.shared.named);
+        let (data, named) = (self.backend.data(), &self.defaults.shared.arrays);
         if let Some(data) = data {
-            named.iter().try_for_each(|named| data.provide(&named.mapping)).map_err(of_cluster)?;
+            named.iter().try_for_each(|named| data.provide(&named.mapping)).map_err(cluster_reason)?;
         }
         let data_plane = data.and_then(Data::data_plane);
         if let Some(data_plane) = data_plane {
-            data_plane.session().persist(named, (&[], &[])).map_err(of_cluster)?;
+            data_plane.session().persist(named, (&[], &[])).map_err(cluster_reason)?;
         }
         if data_plane.is_some() || data.is_none() {
             let keep_alives =
@@ -444,10 +444,10 @@ impl Run {
             indices,
             sealed: false,
         });
-        Ok(self.remember(call, place, 0))
+        Ok(self.cache_target(call, place, 0))
     }
 
-    fn remember(&mut self, call: &Call, part: usize, function: u8) -> Target {
+    fn cache_target(&mut self, call: &Call, part: usize, function: u8) -> Target {
         let target = Target { entry: call.entry, part, function };
         // One task's own options do not apply to the next task.
         match call.patch() {
@@ -466,7 +466,7 @@ impl Run {
 
     /// Marks the end of the tasks.
     pub(super) fn seal(&mut self) {
-        self.expect_no_more();
+        self.finalize_total();
         self.inbox.mail().sealed = true;
         self.seal_parts(|_| true);
     }
@@ -474,14 +474,14 @@ impl Run {
     fn seal_parts(&mut self, which: impl Fn(&OpenBatch) -> bool) {
         for part in self.parts.iter_mut().filter(|part| !part.sealed && which(part)) {
             part.sealed = true;
-            self.backend.tell(part.outbox.seal(), &part.outbox);
+            self.backend.notify(part.outbox.seal(), &part.outbox);
         }
     }
 
     /// Acknowledges outcome segments of a part.
-    pub(super) fn consumed(&self, part: usize, segments: u32, bytes: usize) {
+    pub(super) fn acknowledge(&self, part: usize, segments: u32, bytes: usize) {
         let outbox = &self.parts[part].outbox;
-        self.backend.tell(outbox.consume(segments, bytes), outbox);
+        self.backend.notify(outbox.consume(segments, bytes), outbox);
     }
 
     /// Whether the call has ended, or was stopped by failures.
@@ -493,7 +493,7 @@ impl Run {
     /// The fewest tasks that must be in flight before the caller may wait. With a fixed `batch_size` that is one range
     /// per part: an incomplete range would wait for the caller, and the caller for it. In a task it is at least one
     /// group.
-    pub(super) fn least_ahead(&self) -> usize {
+    pub(super) fn min_in_flight(&self) -> usize {
         let size = self.defaults.call_options.batch_size.map_or(0, |size| size as usize);
         size.saturating_mul(self.parts.len().max(1)).max(self.groups.size + self.threads)
     }
@@ -509,7 +509,7 @@ impl Run {
         }
         let tail = |part: &OpenBatch| if part.sealed { 0 } else { part.indices.tasks() % size };
         let tails: u64 = self.parts.iter().map(|part| u64::from(tail(part))).sum();
-        let others_end = (self.given as u64).saturating_sub(tails);
+        let others_end = (self.appended as u64).saturating_sub(tails);
         if tails == 0 || self.inbox.mail().finished < others_end {
             return (tails > 0).then_some(others_end);
         }
@@ -520,23 +520,23 @@ impl Run {
 
     /// Updates the count of ended tasks, and releases their data. Returns whether the call is over.
     pub(super) fn poll_finished(&mut self) -> bool {
-        self.seen = self.inbox.mail().finished;
+        self.finished_at_last_check = self.inbox.mail().finished;
         self.release_ended();
         self.is_over()
     }
 
     /// Releases the data of tasks whose outcomes are held in the inbox until the end.
     fn release_ended(&mut self) {
-        if self.keep_alives.is_empty() && !self.cached.has_doubts() {
+        if self.keep_alives.is_empty() && !self.cached.has_stale_checks() {
             return;
         }
         let mail = self.inbox.mail();
-        let come = mail.arrived.iter().skip(self.released);
-        let come: Vec<_> = come.map(|it| (it.part, it.range, it.outcomes.clone())).collect();
+        let arrived = mail.arrived.iter().skip(self.released_segments);
+        let arrived: Vec<_> = arrived.map(|it| (it.part, it.range, it.outcomes.clone())).collect();
         drop(mail);
-        self.released += come.len();
-        for (part, range, outcomes) in come {
-            self.recheck(part, range, &outcomes);
+        self.released_segments += arrived.len();
+        for (part, range, outcomes) in arrived {
+            self.recompute_stale(part, range, &outcomes);
             let indices = &self.parts[part as usize].indices;
             for (_, index) in indices.rows(range.start..range.end).iter().flat_map(|run| run.rows())
             {
@@ -546,7 +546,7 @@ impl Run {
     }
 
     /// Updates the progress display, if there is one.
-    pub(crate) fn show(&self, display: &mut Option<Display>) {
+    pub(crate) fn show_progress(&self, display: &mut Option<ProgressDisplay>) {
         if let Some(display) = display {
             let (finished, failures) = self.counts();
             display.show(finished, failures);
@@ -554,7 +554,7 @@ impl Run {
     }
 
     /// Shows the final progress.
-    pub(crate) fn show_end(&self, display: Option<Display>) {
+    pub(crate) fn finish_progress(&self, display: Option<ProgressDisplay>) {
         if let Some(display) = display {
             let (finished, failures) = self.counts();
             display.finish(finished, failures);
@@ -568,24 +568,24 @@ impl Run {
 
     /// Whether segments were sent since the last call. If so, the caller should check the window.
     #[inline]
-    pub(super) const fn has_told(&mut self) -> bool {
-        std::mem::replace(&mut self.told, false)
+    pub(super) const fn take_sent_flag(&mut self) -> bool {
+        std::mem::replace(&mut self.has_sent, false)
     }
 
     /// Collects the finished outcomes for the call's error.
-    pub(super) fn finished(&self, arrived: impl IntoIterator<Item = Arrived>) -> Finished {
+    pub(super) fn partial_results(&self, arrived: impl IntoIterator<Item = Arrived>) -> PartialOutcomes {
         let segment = |arrived: Arrived| {
             let indices = &self.parts[arrived.part as usize].indices;
             (indices.rows(arrived.range.start..arrived.range.end), arrived.outcomes)
         };
-        Finished { tasks: self.given, segments: arrived.into_iter().map(segment).collect() }
+        PartialOutcomes { tasks: self.appended, segments: arrived.into_iter().map(segment).collect() }
     }
 }
 
 impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
-        self.expect_no_more();
+        self.finalize_total();
         let mail = self.inbox.mail();
         let hold = self.inbox.rules().hold;
         let over = |outbox: &Outbox| {
@@ -596,16 +596,16 @@ impl Drop for Run {
         drop(mail);
         for part in left {
             let notify = part.outbox.cancel("the caller no longer needs the result");
-            self.backend.tell(notify, &part.outbox);
+            self.backend.notify(notify, &part.outbox);
         }
     }
 }
 
 /// Rejects options of a call that are invalid, or not allowed in a `Parallel`.
 pub(super) fn check_in_parallel(call: &Call) -> Result<(), Reason> {
-    call.check_options().map_err(Reason::Option)?;
+    call.check_options().map_err(Reason::InvalidOption)?;
     if call.patch().is_some_and(|patch| patch.options.equal_calls.is_some()) {
-        return Err(Reason::Option(
+        return Err(Reason::InvalidOption(
             "`memo` and `defer` cannot be used in a `Parallel`, which never skips duplicate \
              calls: remove the option, or submit the calls one by one, as in \
              `f::delayed(x).memo().submit()`",
@@ -614,6 +614,6 @@ pub(super) fn check_in_parallel(call: &Call) -> Result<(), Reason> {
     Ok(())
 }
 
-fn of_cluster(error: ClusterError) -> Reason {
+fn cluster_reason(error: ClusterError) -> Reason {
     Reason::Cluster(error.into())
 }

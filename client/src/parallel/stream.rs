@@ -16,12 +16,12 @@ use crate::indices::IndexRun;
 use crate::payload::Decode;
 
 /// A task's index in the call, and its error unless its value was decoded.
-pub(super) type Taken = (usize, Result<(), TaskError>);
+pub(super) type IndexedOutcome = (usize, Result<(), TaskError>);
 
 /// Reads one outcome.
-pub(super) trait Read: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError> {}
+pub(super) trait ReadOutcome: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError> {}
 
-impl<F: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError>> Read for F {}
+impl<F: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError>> ReadOutcome for F {}
 
 /// The outcomes of a call that have arrived, but were not taken yet.
 pub(crate) struct Outcomes {
@@ -31,7 +31,7 @@ pub(crate) struct Outcomes {
     pieces: BTreeMap<usize, Piece>,
     current: Option<Piece>,
     /// Tasks whose outcome has arrived, for each part.
-    come: Vec<RangeSet>,
+    received: Vec<RangeSet>,
     /// Counts of outcome segments, for each part.
     counts: Vec<SegmentCounts>,
     arrivals: usize,
@@ -40,11 +40,11 @@ pub(crate) struct Outcomes {
     /// Bytes of buffered outcomes.
     pub(super) bytes: usize,
     /// The length of the longest result so far.
-    pub(super) longest: u64,
+    pub(super) largest_bytes: u64,
     /// Once the call is over: the tasks without an outcome, as (part, task), in reverse order.
     missing: Option<Vec<(u32, u32)>>,
     /// Whether the call is over and all its outcomes were moved here.
-    over: bool,
+    is_over: bool,
     /// Whether outcomes are kept until the end. They are then acknowledged on arrival.
     hold: bool,
 }
@@ -52,7 +52,7 @@ pub(crate) struct Outcomes {
 /// How many outcome segments of a part have arrived, were taken, and were acknowledged.
 #[derive(Debug, Clone, Copy, Default)]
 struct SegmentCounts {
-    come: u32,
+    received: u32,
     taken: u32,
     /// Segments that were acknowledged.
     acknowledged: u32,
@@ -73,20 +73,20 @@ impl Outcomes {
             ordered,
             pieces: BTreeMap::new(),
             current: None,
-            come: Vec::new(),
+            received: Vec::new(),
             counts: Vec::new(),
             arrivals: 0,
             taken: 0,
             bytes: 0,
-            longest: 0,
+            largest_bytes: 0,
             missing: None,
-            over: false,
+            is_over: false,
             hold: false,
         }
     }
 
     /// Whether an outcome was taken.
-    pub(crate) const fn has_begun(&self) -> bool {
+    pub(crate) const fn has_taken_any(&self) -> bool {
         self.taken > 0
     }
 
@@ -97,19 +97,19 @@ impl Outcomes {
 
     /// Moves arrived outcomes here. Returns whether the call is over.
     pub(crate) fn collect(&mut self) -> bool {
-        self.absorb();
+        self.drain_inbox();
         self.run.is_over()
     }
 
     /// The next outcome and its index in the call, if it has arrived. Does not wait.
     #[inline]
-    pub(super) fn next(&mut self, decode: Decode<'_>) -> Option<Taken> {
+    pub(super) fn next(&mut self, decode: Decode<'_>) -> Option<IndexedOutcome> {
         self.next_with(&mut |run, arrived, row, index| run.read(arrived, row, index, decode))
     }
 
     /// Like [`next`](Self::next). `read` gets the segment, the row in it, and the task's index in the call.
     #[inline]
-    pub(super) fn next_with(&mut self, read: &mut impl Read) -> Option<Taken> {
+    pub(super) fn next_with(&mut self, read: &mut impl ReadOutcome) -> Option<IndexedOutcome> {
         if let Some(piece) = &mut self.current
             && piece.taken < piece.run.tasks
         {
@@ -125,9 +125,9 @@ impl Outcomes {
     }
 
     #[cold]
-    fn next_piece(&mut self, read: &mut impl Read) -> Option<Taken> {
+    fn next_piece(&mut self, read: &mut impl ReadOutcome) -> Option<IndexedOutcome> {
         self.finish_piece();
-        self.absorb();
+        self.drain_inbox();
         let due =
             !self.ordered || self.pieces.first_key_value().is_some_and(|(at, _)| *at == self.taken);
         if due && let Some((_, piece)) = self.pieces.pop_first() {
@@ -153,41 +153,41 @@ impl Outcomes {
     fn acknowledge(&mut self, part: usize, segments: u32, bytes: usize) {
         let counts = &mut self.counts[part];
         if segments > counts.acknowledged {
-            self.run.consumed(part, segments - counts.acknowledged, bytes);
+            self.run.acknowledge(part, segments - counts.acknowledged, bytes);
             counts.acknowledged = segments;
         }
     }
 
     /// Acknowledges all buffered segments, although they were not taken. Otherwise flow control could hold back the
     /// next outcome in order. The read-ahead window bounds how much is buffered.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn acknowledge_buffered(&mut self) {
         for part in 0..self.counts.len() {
-            self.acknowledge(part, self.counts[part].come, DELIVER_BYTES_MAX);
+            self.acknowledge(part, self.counts[part].received, DELIVER_BYTES_MAX);
         }
     }
 
     /// Moves arrived outcomes from the inbox into `pieces`.
-    fn absorb(&mut self) {
-        let come = {
+    fn drain_inbox(&mut self) {
+        let received = {
             let mut mail = self.run.inbox.mail();
             // Read under the same lock, so that outcomes which arrived with the end are not missed.
-            self.over = mail.is_over() && mail.sealed;
+            self.is_over = mail.is_over() && mail.sealed;
             mail.arrived_bytes = 0;
             std::mem::take(&mut mail.arrived)
         };
-        for arrived in come {
-            self.run.recheck(arrived.part, arrived.range, &arrived.outcomes);
+        for arrived in received {
+            self.run.recompute_stale(arrived.part, arrived.range, &arrived.outcomes);
             let part = arrived.part as usize;
-            if self.come.len() <= part {
-                self.come.resize_with(part + 1, RangeSet::new);
+            if self.received.len() <= part {
+                self.received.resize_with(part + 1, RangeSet::new);
                 self.counts.resize(part + 1, SegmentCounts::default());
             }
-            self.come[part].insert(arrived.range);
+            self.received[part].insert(arrived.range);
             self.bytes += arrived.outcomes.weight();
-            self.longest = self.longest.max(arrived.outcomes.longest());
-            self.counts[part].come += 1;
+            self.largest_bytes = self.largest_bytes.max(arrived.outcomes.longest());
+            self.counts[part].received += 1;
             if self.hold {
-                self.acknowledge(part, self.counts[part].come, arrived.outcomes.bytes().len());
+                self.acknowledge(part, self.counts[part].received, arrived.outcomes.bytes().len());
             }
             let arrived = Arc::new(arrived);
             let range = arrived.range.start..arrived.range.end;
@@ -201,8 +201,8 @@ impl Outcomes {
     }
 
     /// Once the call is over, yields an error for the next task without an outcome.
-    fn next_missing(&mut self) -> Option<Taken> {
-        if !self.over {
+    fn next_missing(&mut self) -> Option<IndexedOutcome> {
+        if !self.is_over {
             return None;
         }
         let missing = match &mut self.missing {
@@ -220,7 +220,7 @@ impl Outcomes {
         missing.pop();
         self.taken += 1;
         self.run.keep_alives.release(index);
-        let error = self.run.lost(index).unwrap_or_else(|| self.run.missing(part, task));
+        let error = self.run.cluster_failure(index).unwrap_or_else(|| self.run.missing_outcome_error(part, task));
         Some((index, Err(error)))
     }
 
@@ -229,8 +229,8 @@ impl Outcomes {
         for (number, part) in (0u32..).zip(&self.run.parts) {
             let all = TaskRange::new(0, part.indices.tasks());
             let none = RangeSet::new();
-            let come = self.come.get(number as usize).unwrap_or(&none);
-            let tasks = come.gaps(all).flat_map(|gap| gap.start..gap.end);
+            let received = self.received.get(number as usize).unwrap_or(&none);
+            let tasks = received.gaps(all).flat_map(|gap| gap.start..gap.end);
             missing.extend(tasks.map(|task| (number, task)));
         }
         missing.sort_by_key(|(part, task)| {
@@ -241,13 +241,13 @@ impl Outcomes {
 
     /// Whether the call is over and all outcomes were taken.
     pub(crate) fn is_done(&self) -> bool {
-        self.taken >= self.run.given && self.over
+        self.taken >= self.run.appended && self.is_over
     }
 
     /// Returns the call and its buffered segments, to decode them all at once.
-    pub(crate) fn into_rest(mut self) -> (Run, Vec<Arrived>) {
+    pub(crate) fn into_remaining(mut self) -> (Run, Vec<Arrived>) {
         self.current = None;
-        self.absorb();
+        self.drain_inbox();
         let pieces = std::mem::take(&mut self.pieces);
         // Several pieces may share a segment. The last of them yields it.
         let arrived = pieces.into_values().filter_map(|piece| Arc::into_inner(piece.arrived));
@@ -257,14 +257,14 @@ impl Outcomes {
 
 impl Run {
     /// The error for a task, if a cluster error ended the whole call.
-    fn lost(&self, index: usize) -> Option<TaskError> {
-        let run = RunError::new(Reason::Cluster(self.cluster_error()?), self.finished([]));
+    fn cluster_failure(&self, index: usize) -> Option<TaskError> {
+        let run = RunError::new(Reason::Cluster(self.cluster_error()?), self.partial_results([]));
         Some(call_failed(index, run))
     }
 
     /// The error for a task that was never sent, because the call had ended.
-    pub(super) fn never_given(&self, index: usize) -> TaskError {
-        self.lost(index).unwrap_or_else(|| {
+    pub(super) fn unsent_error(&self, index: usize) -> TaskError {
+        self.cluster_failure(index).unwrap_or_else(|| {
             let is_late = |end: &End| {
                 matches!(
                     end,

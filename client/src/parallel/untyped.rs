@@ -14,10 +14,10 @@ use allhands_session::blobs::Data;
 use serde::Serialize;
 
 use super::gather::WINDOW_BYTES;
-use super::run::{Added, MapContext, PartDefaults, Plan, Run};
+use super::run::{AppendStatus, MapContext, PartDefaults, Plan, Run};
 use super::stream::Outcomes;
 use super::window::Window;
-use super::{Options, fail};
+use super::{Options, run_error};
 use crate::error::{Reason, RunError, TaskError};
 use crate::function::call::Call;
 use crate::function::entry::Entry;
@@ -57,12 +57,12 @@ pub type MapValue<'a> = &'a dyn Fn() -> Option<SharedMut<[u8]>>;
 impl UntypedRun {
     /// Outcomes are read as they arrive. No failure ends the other calls: the reader decides.
     pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
-        options.check(None).map_err(fail)?;
+        options.check(None).map_err(run_error)?;
         let shared = MapContext::default();
-        Self::of_plan(Plan { options, stop_after: None, errors_count: false, shared }, ahead, false)
+        Self::from_plan(Plan { options, stop_after: None, errors_count: false, shared }, ahead, false)
     }
 
-    pub(super) fn of_plan(
+    pub(super) fn from_plan(
         plan: Plan<'_>,
         ahead: ReadAhead,
         ordered: bool,
@@ -89,34 +89,34 @@ impl UntypedRun {
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
         let written = handles::during(|| encode(Codec::Bincode, context, &mut bytes));
-        let (context, named) = (bytes.into(), handles::take());
-        let shared = MapContext { context, named, label: Some(label), canonical: Vec::new() };
-        written.map_err(|source| fail(Reason::Context { source }))?;
+        let (context, arrays) = (bytes.into(), handles::take());
+        let shared = MapContext { context, arrays, label: Some(label), canonical: Vec::new() };
+        written.map_err(|source| run_error(Reason::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base);
         let plane = self.outcomes.run.backend.data().and_then(Data::data_plane);
         defaults.options.extend(env);
         let persisted = plane.map(|plane| plane.complete_trees(&mut defaults.options.trees));
-        persisted.transpose().map_err(|error| fail(Reason::Cluster(error.into())))?;
+        persisted.transpose().map_err(|error| run_error(Reason::Cluster(error.into())))?;
         defaults.shared = shared;
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
     /// Cancels the rest because the run has failed. If it is named, this process may take it up again.
     pub fn fail(self) {
-        self.outcomes.run.note_failed();
+        self.outcomes.run.mark_failed();
     }
 
     /// Says how many calls there are in all, for those who watch the job.
-    pub fn expect(&mut self, total: Option<u64>) {
-        self.outcomes.run.expect(total);
+    pub fn set_total(&mut self, total: Option<u64>) {
+        self.outcomes.run.set_total(total);
     }
 
     /// Brings the window up to date. Call it before a series of appends.
-    pub fn measure_window(&mut self) {
+    pub fn update_window(&mut self) {
         if self.outcomes.run.inbox.mail().is_over() {
             self.seal();
         }
-        self.window.measure(&self.outcomes);
+        self.window.update(&self.outcomes);
     }
 
     /// Whether the window has room for another call.
@@ -137,7 +137,7 @@ impl UntypedRun {
 
     /// How many calls were appended.
     pub const fn appended(&self) -> usize {
-        self.outcomes.run.given + self.refused.end
+        self.outcomes.run.appended + self.refused.end
     }
 
     /// How many of those have not been read.
@@ -152,7 +152,7 @@ impl UntypedRun {
     #[inline]
     pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
         self.outcomes.run.set_defaults(&call.part.defaults);
-        if self.is_sealed || self.give_counted(&mut call.call).map_err(fail)? == Added::Stopped {
+        if self.is_sealed || self.append_without_lookup(&mut call.call).map_err(run_error)? == AppendStatus::Stopped {
             self.refused.end += 1;
         }
         Ok(())
@@ -165,8 +165,8 @@ impl UntypedRun {
     pub fn append_string(&mut self, part: &Part, string: &[u8]) -> Result<(), RunError> {
         let run = &mut self.outcomes.run;
         run.set_defaults(&part.defaults);
-        if !self.is_sealed && run.give_string(part.entry, string) == Some(Added::Yes) {
-            self.note(Added::Yes);
+        if !self.is_sealed && run.append_string(part.entry, string) == Some(AppendStatus::Accepted) {
+            self.after_append(AppendStatus::Accepted);
             return Ok(());
         }
         self.append(part.call(&[string]))
@@ -174,17 +174,17 @@ impl UntypedRun {
 
     /// The error of a call that comes after the run has ended.
     pub fn refusal(&self) -> TaskError {
-        self.outcomes.run.never_given(self.appended())
+        self.outcomes.run.unsent_error(self.appended())
     }
 
     #[inline]
-    pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
-        self.outcomes.run.give(call, last).inspect(|added| self.note(*added))
+    pub(super) fn append_call(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
+        self.outcomes.run.append(call, last).inspect(|added| self.after_append(*added))
     }
 
     #[inline]
-    fn give_counted(&mut self, call: &mut Call) -> Result<Added, Reason> {
-        self.outcomes.run.give_counted(call).inspect(|added| self.note(*added))
+    fn append_without_lookup(&mut self, call: &mut Call) -> Result<AppendStatus, Reason> {
+        self.outcomes.run.append_without_lookup(call).inspect(|added| self.after_append(*added))
     }
 
     /// As [`Run::append_after_lookup`], until the window is full or an outcome has arrived.
@@ -195,23 +195,23 @@ impl UntypedRun {
     ) -> Result<usize, Reason> {
         let room = self.room();
         let unsent = self.outcomes.run.append_after_lookup(first, room, Wanted::Outcome, more)?;
-        self.note(if unsent > 0 { Added::Stopped } else { Added::Yes });
+        self.after_append(if unsent > 0 { AppendStatus::Stopped } else { AppendStatus::Accepted });
         Ok(unsent)
     }
 
     /// Lets the window take all further calls, whatever their number.
-    pub(super) const fn open_window(&mut self) {
-        self.window.open();
+    pub(super) const fn remove_task_limit(&mut self) {
+        self.window.remove_task_limit();
     }
 
     /// Updates the window after a call was given.
     #[inline]
-    fn note(&mut self, added: Added) {
+    fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
-        if run.has_told() {
-            self.window.is_heavy |= run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
+        if run.take_sent_flag() {
+            self.window.is_at_byte_limit |= run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
         }
-        if added == Added::Stopped {
+        if added == AppendStatus::Stopped {
             self.seal();
         }
     }
@@ -236,7 +236,7 @@ impl UntypedRun {
         let sent = self.outcomes.next_with(&mut |run: &Run, arrived: &Arrived, row, index| {
             run.read(arrived, row, index, &mut |_, bytes| {
                 let shape = || vec![bytes.len()];
-                take(bytes, &|| Some(SharedMut::of(run.map_stored(arrived, row)?, shape())));
+                take(bytes, &|| Some(SharedMut::from_map(run.map_stored(arrived, row)?, shape())));
                 Ok(())
             })
         });
@@ -246,8 +246,8 @@ impl UntypedRun {
     #[cold]
     fn read_refused(&mut self) -> Option<(usize, Result<(), TaskError>)> {
         let run = &self.outcomes.run;
-        let index = run.given + self.outcomes.is_done().then(|| self.refused.next())??;
-        Some((index, Err(run.never_given(index))))
+        let index = run.appended + self.outcomes.is_done().then(|| self.refused.next())??;
+        Some((index, Err(run.unsent_error(index))))
     }
 
     /// Whether the run has ended, and all outcomes were read.
@@ -270,7 +270,7 @@ impl UntypedRun {
 
     fn prepare_wait(&mut self) {
         self.window.starved = true;
-        self.outcomes.make_room();
+        self.outcomes.acknowledge_buffered();
         self.outcomes.run.complete_ranges();
     }
 }
@@ -285,7 +285,7 @@ impl Part {
     /// A call whose function gets these strings.
     #[inline]
     pub fn call(&self, strings: &[&[u8]]) -> UntypedCall {
-        UntypedCall { call: Call::of_strings(self.entry, strings), part: self.clone() }
+        UntypedCall { call: Call::from_encoded(self.entry, strings), part: self.clone() }
     }
 }
 

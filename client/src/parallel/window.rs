@@ -14,11 +14,11 @@ use super::stream::Outcomes;
 const TASKS_MAX: usize = 1 << 20;
 
 /// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
-const ROOM_SMALL: u64 = 1 << 30;
+const LOW_DISK_BYTES: u64 = 1 << 30;
 
 /// The window grows if it is worked off faster than so many ranges, plus `LAP_TRIPS` round trips. One such pass is a *lap*.
 const LAP_RANGES: u64 = 5;
-const LAP_TRIPS: u32 = 3;
+const LAP_ROUND_TRIPS: u32 = 3;
 
 /// The size at which a window starts.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +33,7 @@ pub struct ReadAhead {
 
 impl ReadAhead {
     /// `pre_dispatch`, or else enough that no executor waits for its next task.
-    pub(super) const fn of(options: &Options) -> Self {
+    pub(super) const fn from_options(options: &Options) -> Self {
         match options.pre_dispatch {
             Some(calls) => Self { per_slot: 0, calls, grows: false },
             None => Self { per_slot: 4, calls: 64, grows: true },
@@ -42,74 +42,74 @@ impl ReadAhead {
 }
 
 pub(super) struct Window {
-    first: ReadAhead,
+    initial: ReadAhead,
     policy: Policy,
     /// The most tasks in flight.
     pub(super) tasks: usize,
     /// Whether it has grown because calls are quick, and not only because the cluster is large.
     pub(super) has_grown: bool,
     /// So many tasks are sent whatever their bytes: every slot needs one.
-    least: usize,
+    min_tasks: usize,
     /// Whether the bytes in flight have reached their limit.
-    pub(super) is_heavy: bool,
+    pub(super) is_at_byte_limit: bool,
     /// Bytes that results may take among the temporary files.
-    room: u64,
+    disk_budget: u64,
     /// Whether the caller had to wait for an outcome in this lap.
     pub(super) starved: bool,
-    lap_begun: Option<Instant>,
+    lap_started_at: Option<Instant>,
     /// The count of taken outcomes at which this lap ends.
     lap_end: usize,
 }
 
 impl Window {
-    pub(super) fn new(first: ReadAhead, policy: &Policy) -> Self {
+    pub(super) fn new(initial: ReadAhead, policy: &Policy) -> Self {
         Self {
-            first,
+            initial,
             policy: policy.clone(),
             tasks: 0,
             has_grown: false,
-            least: 0,
-            is_heavy: false,
-            room: room_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2,
+            min_tasks: 0,
+            is_at_byte_limit: false,
+            disk_budget: room_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2,
             starved: false,
-            lap_begun: None,
+            lap_started_at: None,
             lap_end: 0,
         }
     }
 
     /// Limits only the bytes in flight from now on.
-    pub(super) const fn open(&mut self) {
-        self.first = ReadAhead { per_slot: 0, calls: usize::MAX, grows: false };
+    pub(super) const fn remove_task_limit(&mut self) {
+        self.initial = ReadAhead { per_slot: 0, calls: usize::MAX, grows: false };
     }
 
     /// Whether another call may be sent.
     #[inline]
     pub(super) fn has_room(&self, outcomes: &Outcomes) -> bool {
-        let ahead = outcomes.run.given - outcomes.taken;
-        ahead < self.tasks && (!self.is_heavy || ahead < self.least)
-            || ahead < outcomes.run.least_ahead()
+        let ahead = outcomes.run.appended - outcomes.taken;
+        ahead < self.tasks && (!self.is_at_byte_limit || ahead < self.min_tasks)
+            || ahead < outcomes.run.min_in_flight()
     }
 
     /// Adapts the window to the slots, the pace of the tasks, and the bytes in flight.
-    pub(super) fn measure(&mut self, outcomes: &Outcomes) {
-        let (run, ReadAhead { per_slot, calls, grows }) = (&outcomes.run, self.first);
+    pub(super) fn update(&mut self, outcomes: &Outcomes) {
+        let (run, ReadAhead { per_slot, calls, grows }) = (&outcomes.run, self.initial);
         // Workers may have joined.
         let slots = run.slots().max(1);
         let usable = match self.policy.prefer {
             Prefer::Processes => self.policy.cap(slots).min(slots),
             Prefer::Threads => self.policy.cap(slots),
         } as usize;
-        let is_tight = grows && self.room < ROOM_SMALL;
-        let first = if is_tight { usable + 1 } else { (usable * per_slot).max(calls) };
-        self.tasks = self.tasks.max(first);
+        let is_disk_low = grows && self.disk_budget < LOW_DISK_BYTES;
+        let initial = if is_disk_low { usable + 1 } else { (usable * per_slot).max(calls) };
+        self.tasks = self.tasks.max(initial);
         if grows {
             self.grow(outcomes.taken, usable as u32, run.backend.round_trip());
-            let roomy = usize::try_from(self.room / outcomes.longest.max(1)).unwrap_or(usize::MAX);
-            self.tasks = self.tasks.min(roomy.max(1));
+            let fitting_results = usize::try_from(self.disk_budget / outcomes.largest_bytes.max(1)).unwrap_or(usize::MAX);
+            self.tasks = self.tasks.min(fitting_results.max(1));
         }
-        self.least = if run.backend.is_task() { 1 } else { usable + 1 };
+        self.min_tasks = if run.backend.is_task() { 1 } else { usable + 1 };
         let mail = run.inbox.mail();
-        self.is_heavy = outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
+        self.is_at_byte_limit = outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
@@ -117,9 +117,9 @@ impl Window {
         if taken < self.lap_end {
             return;
         }
-        let lap_of = |range| Duration::from_millis(LAP_RANGES * range) + LAP_TRIPS * round_trip;
+        let lap_of = |range| Duration::from_millis(LAP_RANGES * range) + LAP_ROUND_TRIPS * round_trip;
         let (now, fast) = (Instant::now(), lap_of(range_ms(slots)));
-        if let Some(lap) = self.lap_begun.map(|begun| now - begun).filter(|_| self.starved) {
+        if let Some(lap) = self.lap_started_at.map(|begun| now - begun).filter(|_| self.starved) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
                 // The calls have hardly waited for a slot.
@@ -131,6 +131,6 @@ impl Window {
             self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.tasks as u32;
             self.tasks = (factor * self.tasks).min(TASKS_MAX);
         }
-        (self.lap_begun, self.starved, self.lap_end) = (Some(now), false, taken + self.tasks);
+        (self.lap_started_at, self.starved, self.lap_end) = (Some(now), false, taken + self.tasks);
     }
 }

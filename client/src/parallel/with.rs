@@ -3,16 +3,16 @@
 use std::iter;
 
 use super::map::{in_context, share};
-use super::reduce::{Tree, combining};
+use super::reduce::{Tree, combiner_entry};
 use super::run::MapContext;
 use super::{FailFast, OnError, Parallel};
 use crate::error::{Result, RunError, TryError};
 use crate::function::delayed::Delayed;
-use crate::function::items::{Around, Decoded, Form, Items, Lent, Referent, calls, entry_of};
+use crate::function::items::{WrapperOf, Decoded, Form, Items, Lent, Referent, calls, entry_of};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
 /// A task of `fold` takes one item for so many earlier ones. So few items still make many tasks, and many items make few.
-const FOLDED_SHARE: usize = 64;
+const FOLD_SIZE_DIVISOR: usize = 64;
 
 /// The most items in a task of `fold`. More would save little, and make the last tasks long.
 const FOLDED_ITEMS_MAX: usize = 1024;
@@ -46,14 +46,14 @@ pub struct With<'c, C: ?Sized, M = FailFast> {
 
 /// The calls of `f` with the context and each item.
 #[track_caller]
-fn lending<C, I, F, R, K>(items: I, f: F) -> impl Iterator<Item = Delayed<R::Value>>
+fn calls_with_context<C, I, F, R, K>(items: I, f: F) -> impl Iterator<Item = Delayed<R::Value>>
 where
     C: Referent + ?Sized,
     I: Items,
     F: for<'a> Fn(&C, Lent<'a, I>) -> R + CapturesNothing,
     R: Ret<K>,
 {
-    calls::<I, Around<F>, _, R, K>(items, move |item| in_context(|context| f(context, item)))
+    calls::<I, WrapperOf<F>, _, R, K>(items, move |item| in_context(|context| f(context, item)))
 }
 
 impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
@@ -66,7 +66,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         R: Ret<K>,
     {
         let () = F::CHECKED;
-        self.parallel.gather(lending::<C, I, F, R, K>(items, f), self.share()?)
+        self.parallel.gather(calls_with_context::<C, I, F, R, K>(items, f), self.share()?)
     }
 
     /// As [`Parallel::try_map`].
@@ -78,7 +78,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         R: Ret<K, Value = Result<T, E>>,
     {
         let () = F::CHECKED;
-        self.parallel.try_gather(lending::<C, I, F, R, K>(items, f), self.share()?)
+        self.parallel.try_gather(calls_with_context::<C, I, F, R, K>(items, f), self.share()?)
     }
 
     /// Runs `f` on each item, and combines the results as [`Parallel::reduce`] does.
@@ -99,7 +99,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
         let ((), ()) = (F::CHECKED, G::CHECKED);
-        self.combine(lending::<C, I, F, R, Value>(items, f), combine)
+        self.combine(calls_with_context::<C, I, F, R, Value>(items, f), combine)
     }
 
     /// Folds runs of neighbouring items with `f`, each from a clone of `identity`, and combines the
@@ -128,7 +128,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         G: Fn(&C, A, A) -> A + CapturesNothing,
     {
         let ((), ()) = (F::CHECKED, G::CHECKED);
-        let entry = entry_of::<Around<F>, _, _, A, Value>(move |run: (A, Vec<Decoded<I>>)| {
+        let entry = entry_of::<WrapperOf<F>, _, _, A, Value>(move |run: (A, Vec<Decoded<I>>)| {
             let step = |context: &C, all, item| I::Form::lend(item, |item| f(context, all, item));
             in_context(|context| {
                 run.1.into_iter().fold(run.0, |all, item| step(context, all, item))
@@ -136,7 +136,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
         });
         let (mut items, mut taken) = (items.into_items().fuse(), 0);
         let calls = iter::from_fn(|| {
-            let size = (taken / FOLDED_SHARE).clamp(1, FOLDED_ITEMS_MAX);
+            let size = (taken / FOLD_SIZE_DIVISOR).clamp(1, FOLDED_ITEMS_MAX);
             let run = (&identity, items.by_ref().take(size).collect::<Vec<_>>());
             taken += size;
             (!run.1.is_empty()).then(|| Delayed::new(entry, |writer| writer.put(&run)))
@@ -149,7 +149,7 @@ impl<C: Referent + ?Sized, M: OnError> With<'_, C, M> {
     where
         G: Fn(&C, R, R) -> R + CapturesNothing,
     {
-        let join = combining::<Around<G>, R, _>(move |a, b| in_context(|context| g(context, a, b)));
+        let join = combiner_entry::<WrapperOf<G>, R, _>(move |a, b| in_context(|context| g(context, a, b)));
         Tree::new(&self.parallel, self.share()?)?.reduce(calls, join)
     }
 
@@ -168,7 +168,7 @@ impl<C: Referent + ?Sized> With<'_, C> {
         R: Ret<K, Value = ()>,
     {
         let () = F::CHECKED;
-        self.parallel.drain(lending::<C, I, F, R, K>(items, f), self.share()?)
+        self.parallel.drain(calls_with_context::<C, I, F, R, K>(items, f), self.share()?)
     }
 
     /// As [`Parallel::filter_map`].
@@ -192,6 +192,6 @@ impl<C: Referent + ?Sized> With<'_, C> {
     {
         let () = F::CHECKED;
         let shared = self.share()?;
-        self.parallel.find::<I, Around<F>, _>(items, move |it| in_context(|c| f(c, it)), shared)
+        self.parallel.find::<I, WrapperOf<F>, _>(items, move |it| in_context(|c| f(c, it)), shared)
     }
 }

@@ -15,13 +15,13 @@ use super::described::rows::{self, Row};
 use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};
 
 /// Shorter values are encoded each time: that is as fast as the lookup.
-const BYTES_MIN: usize = 64 << 10;
+const CACHED_BYTES_MIN: usize = 64 << 10;
 
 /// Values that an executor keeps decoded: the most recently read ones.
-const READ_MAX: usize = 4;
+const DECODED_MAX: usize = 4;
 
 /// A large argument, with its encoded, canonical and stored forms.
-pub(crate) struct Once {
+pub(crate) struct LargeArgument {
     bytes: OnceLock<Vec<u8>>,
     /// The encoded length, known even before encoding.
     length: usize,
@@ -31,29 +31,29 @@ pub(crate) struct Once {
     digest: OnceLock<[u8; 32]>,
     /// The blob that holds the encoded value, while that blob is in use.
     stored: Mutex<Option<Weak<Stored>>>,
-    value: OnceLock<Value>,
+    value: OnceLock<Original>,
 }
 
 /// The original value.
-enum Value {
+enum Original {
     /// A clone of the `Arc`. It keeps the address from being reused for another value.
     Arc(#[expect(dead_code, reason = "it is held")] Box<dyn Any + Send + Sync>),
     /// A vector of numbers that was moved here. It is encoded when its call is sent.
     Row(Box<dyn Any + Send + Sync>),
 }
 
-impl Once {
+impl LargeArgument {
     /// A placeholder for a vector whose encoding will have `length` bytes.
-    pub(super) fn awaited(length: usize) -> Self {
+    pub(super) fn placeholder(length: usize) -> Self {
         let (bytes, canonical) = (OnceLock::new(), OnceLock::new());
         let digest = OnceLock::new();
         Self { bytes, length, canonical, digest, stored: Mutex::default(), value: OnceLock::new() }
     }
 
     /// Fills the placeholder with the numbers of `vector`.
-    pub(super) fn give(&self, vector: &mut dyn Any) {
+    pub(super) fn fill(&self, vector: &mut dyn Any) {
         if let Some(row) = rows::take(vector) {
-            _ = self.value.set(Value::Row(row));
+            _ = self.value.set(Original::Row(row));
         }
     }
 
@@ -61,8 +61,8 @@ impl Once {
     pub(crate) fn bytes(&self) -> &[u8] {
         self.bytes.get_or_init(|| {
             let row = match self.value.get() {
-                Some(Value::Row(vector)) => Row::of_any(&**vector),
-                Some(Value::Arc(_)) | None => None,
+                Some(Original::Row(vector)) => Row::of_any(&**vector),
+                Some(Original::Arc(_)) | None => None,
             };
             debug_assert!(row.is_some(), "what is not written is here");
             row.map(Row::encoded).unwrap_or_default()
@@ -76,7 +76,7 @@ impl Once {
 
     /// Whether the value is behind an `Arc`, and so may be in many calls.
     pub(crate) fn is_shared(&self) -> bool {
-        matches!(self.value.get(), Some(Value::Arc(_)))
+        matches!(self.value.get(), Some(Original::Arc(_)))
     }
 
     /// The encoded length.
@@ -101,7 +101,7 @@ impl Once {
     }
 
     /// The value as a blob of `cluster`. Calls `store` unless the blob exists. Also returns whether it was stored now.
-    pub(crate) fn stored<E>(
+    pub(crate) fn get_or_store<E>(
         &self,
         cluster: ClusterId,
         store: impl FnOnce(&[u8]) -> Result<Arc<Stored>, E>,
@@ -118,7 +118,7 @@ impl Once {
     }
 }
 
-impl std::fmt::Debug for Once {
+impl std::fmt::Debug for LargeArgument {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Once({} bytes)", self.length)
     }
@@ -131,7 +131,7 @@ struct Recognised {
     clone: Box<dyn Any + Send + Sync>,
 }
 
-fn lookup(value: &dyn Any) -> Option<Recognised> {
+fn recognise(value: &dyn Any) -> Option<Recognised> {
     let kind = value.type_id();
     macro_rules! arcs {
         ($value:ident: $($arc:ty),*) => {$(
@@ -156,26 +156,26 @@ fn lookup(value: &dyn Any) -> Option<Recognised> {
 type Key = (usize, TypeId, Codec);
 
 /// Encoded values that a call may still hold.
-static WRITTEN: Mutex<Vec<(Key, Weak<Once>)>> = Mutex::new(Vec::new());
+static ENCODED: Mutex<Vec<(Key, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 
 /// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is short or of another
 /// type. For the canonical codec, this only finds an existing encoding, in any codec.
-pub(super) fn write(
+pub(super) fn get_or_encode(
     codec: Codec,
     value: &dyn Any,
     encode: Encode<'_>,
-) -> Result<Option<Arc<Once>>, EncodeError> {
-    let Some(recognised) = lookup(value).filter(|recognised| recognised.bytes >= BYTES_MIN) else {
+) -> Result<Option<Arc<LargeArgument>>, EncodeError> {
+    let Some(recognised) = recognise(value).filter(|recognised| recognised.bytes >= CACHED_BYTES_MIN) else {
         return Ok(None);
     };
     let key = (recognised.address, value.type_id(), codec);
-    let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
-    written.retain(|(_, once)| once.strong_count() > 0);
+    let mut written = ENCODED.lock().unwrap_or_else(PoisonError::into_inner);
+    written.retain(|(_, argument)| argument.strong_count() > 0);
     let is_for_key = codec == Codec::Canonical;
-    let is_it = |other: &Key| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
-    let found = written.iter().find(|(other, _)| is_it(other));
-    if let Some(once) = found.and_then(|(_, once)| once.upgrade()) {
-        return Ok(Some(once));
+    let matches_key = |other: &Key| *other == key || is_for_key && (other.0, other.1) == (key.0, key.1);
+    let found = written.iter().find(|(other, _)| matches_key(other));
+    if let Some(argument) = found.and_then(|(_, argument)| argument.upgrade()) {
+        return Ok(Some(argument));
     }
     drop(written);
     if is_for_key {
@@ -184,8 +184,8 @@ pub(super) fn write(
     let mut bytes = room_for(recognised.bytes + 16);
     encode(codec, &mut bytes)?;
     let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
-    let value = Value::Arc(recognised.clone).into();
-    let once = Arc::new(Once {
+    let value = Original::Arc(recognised.clone).into();
+    let argument = Arc::new(LargeArgument {
         bytes: bytes.into(),
         length,
         canonical,
@@ -193,73 +193,73 @@ pub(super) fn write(
         stored,
         value,
     });
-    let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
-    written.push((key, Arc::downgrade(&once)));
-    Ok(Some(once))
+    let mut written = ENCODED.lock().unwrap_or_else(PoisonError::into_inner);
+    written.push((key, Arc::downgrade(&argument)));
+    Ok(Some(argument))
 }
 
 /// A decoded value, and the content that it came from.
-struct Read {
+struct DecodedValue {
     content: Content,
     codec: Codec,
     value: Box<dyn Any + Send + Sync>,
 }
 
-impl Read {
-    fn is(&self, content: Content, codec: Codec, kind: TypeId) -> bool {
+impl DecodedValue {
+    fn matches(&self, content: Content, codec: Codec, kind: TypeId) -> bool {
         self.content == content && self.codec == codec && (*self.value).type_id() == kind
     }
 }
 
 /// Recently decoded values, the newest last.
-static READ: Mutex<Vec<Read>> = Mutex::new(Vec::new());
+static DECODED: Mutex<Vec<DecodedValue>> = Mutex::new(Vec::new());
 
 /// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry the blob share one value.
 #[inline]
 pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     match lent_at(bytes) {
-        Some(content) => read_lent(content, codec, bytes),
+        Some(content) => read_blob(content, codec, bytes),
         None => decode_argument(codec, bytes),
     }
 }
 
 #[cold]
-fn read_lent<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
+fn read_blob<T: Arg>(content: Content, codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
     if let Some(value) = find_decoded(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
     {
         return Ok(*value);
     }
     let value = decode_argument::<T>(codec, bytes)?;
-    remember(content, codec, &value);
+    cache_decoded(content, codec, &value);
     Ok(value)
 }
 
 /// Another handle on the value of type `kind` that was decoded from `content`.
 fn find_decoded(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + Send + Sync>> {
-    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
-    let at = all.iter().position(|read| read.is(content, codec, kind))?;
+    let mut all = DECODED.lock().unwrap_or_else(PoisonError::into_inner);
+    let at = all.iter().position(|read| read.matches(content, codec, kind))?;
     all[at..].rotate_left(1);
-    Some(lookup(&*all.last()?.value)?.clone)
+    Some(recognise(&*all.last()?.value)?.clone)
 }
 
 /// Keeps a handle on `value`, if it is a supported `Arc`.
-fn remember(content: Content, codec: Codec, value: &dyn Any) {
-    let Some(recognised) = lookup(value) else { return };
-    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
+fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
+    let Some(recognised) = recognise(value) else { return };
+    let mut all = DECODED.lock().unwrap_or_else(PoisonError::into_inner);
     // Another lane may have read it meanwhile.
-    if all.iter().any(|read| read.is(content, codec, value.type_id())) {
+    if all.iter().any(|read| read.matches(content, codec, value.type_id())) {
         return;
     }
-    let oldest = (all.len() >= READ_MAX).then(|| all.remove(0));
-    all.push(Read { content, codec, value: recognised.clone });
+    let oldest = (all.len() >= DECODED_MAX).then(|| all.remove(0));
+    all.push(DecodedValue { content, codec, value: recognised.clone });
     // Freeing a large value takes time, so release the lock first.
     drop(all);
     drop(oldest);
 }
 
 /// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
-pub(crate) fn forget_what_was_read() {
-    let forgotten = std::mem::take(&mut *READ.lock().unwrap_or_else(PoisonError::into_inner));
+pub(crate) fn clear_decoded() {
+    let forgotten = std::mem::take(&mut *DECODED.lock().unwrap_or_else(PoisonError::into_inner));
     drop(forgotten);
 }
 
@@ -273,8 +273,8 @@ mod tests {
     fn write<T: Serialize + 'static>(
         codec: Codec,
         value: &T,
-    ) -> Result<Option<Arc<Once>>, EncodeError> {
-        super::write(codec, value, &encoder(value))
+    ) -> Result<Option<Arc<LargeArgument>>, EncodeError> {
+        super::get_or_encode(codec, value, &encoder(value))
     }
 
     #[test]
@@ -294,22 +294,22 @@ mod tests {
     fn arc_argument_is_hashed_only_once_for_cache_keys() {
         let array = Arc::new(vec![7u64; 10_000]);
         assert!(write(Codec::Canonical, &array).unwrap().is_none(), "nothing was written");
-        let once = write(Codec::Bincode, &array).unwrap().unwrap();
+        let argument = write(Codec::Bincode, &array).unwrap().unwrap();
         let for_key = write(Codec::Canonical, &array).unwrap().unwrap();
-        assert!(Arc::ptr_eq(&once, &for_key));
+        assert!(Arc::ptr_eq(&argument, &for_key));
         let (mut plain, mut first, mut again) = (Vec::new(), Vec::new(), Vec::new());
         encode(Codec::Canonical, &*array, &mut plain).unwrap();
-        once.put_canonical(&encoder(&array), &mut first).unwrap();
+        argument.put_canonical(&encoder(&array), &mut first).unwrap();
         assert_eq!(first, plain);
         // The second value is ignored.
-        once.put_canonical(&encoder(&0u8), &mut again).unwrap();
+        argument.put_canonical(&encoder(&0u8), &mut again).unwrap();
         assert_eq!(again, plain);
     }
 
     #[test]
     fn arc_argument_is_stored_only_once_per_cluster() {
-        let array = Arc::new(vec![7u8; BYTES_MIN]);
-        let once = write(Codec::Described, &array).unwrap().unwrap();
+        let array = Arc::new(vec![7u8; CACHED_BYTES_MIN]);
+        let argument = write(Codec::Described, &array).unwrap().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let [one, other] = [1, 2].map(|name| ClusterId([name; 16]));
         let store = allhands_store::blobs::Store::open(dir.path(), one, 16 << 20).unwrap();
@@ -320,11 +320,11 @@ mod tests {
                 let blob = store.put_bytes(bytes).unwrap();
                 Ok::<_, std::convert::Infallible>(Arc::new(Stored::here(cluster, blob)))
             };
-            once.stored(cluster, put).unwrap().0
+            argument.get_or_store(cluster, put).unwrap().0
         };
         let (first, again) = (stored(one), stored(one));
         assert!(Arc::ptr_eq(&first, &again));
-        assert_eq!((first.reference().bytes, times.get()), (once.bytes().len() as u64, 1));
+        assert_eq!((first.reference().bytes, times.get()), (argument.bytes().len() as u64, 1));
         stored(other);
         assert_eq!(times.get(), 2, "another cluster has its own");
     }
@@ -335,11 +335,11 @@ mod tests {
         for number in 0..50u64 {
             // As a rule the allocator gives the address that was just freed.
             let array: Arc<[u64]> = vec![number; 10_000].into();
-            let once = write(Codec::Described, &array).unwrap().unwrap();
+            let argument = write(Codec::Described, &array).unwrap().unwrap();
             drop(array);
-            let read = decode::<Vec<u64>>(Codec::Described, once.bytes()).unwrap();
+            let read = decode::<Vec<u64>>(Codec::Described, argument.bytes()).unwrap();
             assert_eq!(read[9_999], number);
-            last = (number % 3 == 0).then_some(once);
+            last = (number % 3 == 0).then_some(argument);
         }
         drop(last);
     }

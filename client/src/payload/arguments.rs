@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::Arg;
 use super::described::rows::{self, Row};
-use super::arc_cache::{self, Once};
+use super::arc_cache::{self, LargeArgument};
 use super::{Codec, Encode, EncodeError, canonical, encoder, locks};
 
 /// The most arguments that a function may have.
@@ -32,7 +32,7 @@ const INLINE_BYTES_MAX: usize = 64;
 const MOVED_BYTES_MIN: usize = 4 << 10;
 
 /// From this size on, an argument's buffer is allocated in advance: growing it would copy it.
-const ROOM_BYTES_MIN: usize = 1 << 20;
+const PREALLOCATE_BYTES_MIN: usize = 1 << 20;
 
 /// Spare capacity after a large argument, so that a few small ones and the key fit without a reallocation.
 const SPARE_BYTES: usize = 256;
@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     /// A bit for each argument that is a stand-in for outcomes of executions. In canonical form: for each ignored argument.
     stand_ins: u8,
     /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in `buffer` are placeholders.
-    once: Option<Box<[Option<Arc<Once>>; ARGUMENTS_MAX]>>,
+    external: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
 }
 
 /// Bytes that are stored inline until they outgrow it, then on the heap.
@@ -108,8 +108,8 @@ thread_local! {
 }
 
 /// Allocates the buffer in advance for a large array of `bytes` bytes and its length prefix.
-fn make_room(scratch: &mut Vec<u8>, bytes: usize) {
-    if bytes >= ROOM_BYTES_MIN && scratch.capacity() < bytes {
+fn preallocate(scratch: &mut Vec<u8>, bytes: usize) {
+    if bytes >= PREALLOCATE_BYTES_MIN && scratch.capacity() < bytes {
         *scratch = room_for(size_of::<u64>() + bytes + SPARE_BYTES);
     }
 }
@@ -125,8 +125,8 @@ fn encode_in_scratch(
     // If a `Serialize` builds another call, that call finds the cell empty and allocates its own buffer.
     let mut scratch = SCRATCH.take();
     scratch.clear();
-    make_room(&mut scratch, size);
-    handles::during(|| referenced::during(place, || locks::sending(|| encode(codec, &mut scratch))))?;
+    preallocate(&mut scratch, size);
+    handles::during(|| referenced::during(place, || locks::while_sending(|| encode(codec, &mut scratch))))?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;
@@ -145,13 +145,13 @@ impl Arguments {
     pub(crate) const fn new(codec: Codec) -> Self {
         let buffer = Buffer { inline: [0; INLINE_BYTES_MAX], inline_len: 0, heap: Vec::new() };
         let ends = [0; ARITY_MAX];
-        Self { buffer, ends, count: 0, has_key: false, codec, stand_ins: 0, once: None }
+        Self { buffer, ends, count: 0, has_key: false, codec, stand_ins: 0, external: None }
     }
 
     /// A list of one argument that is already encoded.
-    pub(crate) fn written(codec: Codec, bytes: &[u8]) -> Result<Self, EncodeError> {
+    pub(crate) fn from_encoded(codec: Codec, bytes: &[u8]) -> Result<Self, EncodeError> {
         let mut arguments = Self::new(codec);
-        ArgWriter::new(&mut arguments).put_written(bytes)?;
+        ArgWriter::new(&mut arguments).put_bytes(bytes)?;
         Ok(arguments)
     }
 
@@ -164,7 +164,7 @@ impl Arguments {
 
     /// The canonical form of all arguments, from which the key is computed.
     pub(crate) fn canonical(&self) -> &[u8] {
-        debug_assert!(self.codec == Codec::Canonical && self.once.is_none());
+        debug_assert!(self.codec == Codec::Canonical && self.external.is_none());
         self.buffer.bytes()
     }
 
@@ -221,8 +221,8 @@ impl Arguments {
     /// The byte string at index `place`.
     #[inline]
     pub(crate) fn string(&self, place: usize) -> &[u8] {
-        if let Some(once) = self.once(place) {
-            return once.bytes();
+        if let Some(external) = self.external(place) {
+            return external.bytes();
         }
         let start = place.checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.buffer.bytes()[start as usize..self.ends[place] as usize]
@@ -231,23 +231,23 @@ impl Arguments {
     /// The total length of all byte strings.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
-        let once = self.once.as_ref().map_or(0, |all| {
-            let lengths = all.iter().flatten().map(|once| once.length());
+        let external = self.external.as_ref().map_or(0, |all| {
+            let lengths = all.iter().flatten().map(|external| external.length());
             lengths.sum::<usize>()
         });
-        self.buffer.bytes().len() + once
+        self.buffer.bytes().len() + external
     }
 
     /// Whether any argument is stored outside the buffer.
     #[inline]
-    pub(crate) const fn has_once(&self) -> bool {
-        self.once.is_some()
+    pub(crate) const fn has_external(&self) -> bool {
+        self.external.is_some()
     }
 
     /// The argument at index `place`, if it is stored outside the buffer.
     #[inline]
-    pub(crate) fn once(&self, place: usize) -> Option<&Arc<Once>> {
-        self.once.as_ref()?.get(place)?.as_ref()
+    pub(crate) fn external(&self, place: usize) -> Option<&Arc<LargeArgument>> {
+        self.external.as_ref()?.get(place)?.as_ref()
     }
 
     /// Calls `run` with the byte strings as a slice of slices, as a function's entry takes them.
@@ -271,37 +271,37 @@ impl fmt::Debug for Arguments {
 pub struct ArgWriter<'a> {
     arguments: &'a mut Arguments,
     /// Whether the caller moves the arguments into the call after all are written.
-    is_given: bool,
+    is_moved: bool,
     /// Whether the next argument can be moved that way.
-    is_next_given: bool,
+    is_next_moved: bool,
 }
 
 impl<'a> ArgWriter<'a> {
     pub(crate) const fn new(arguments: &'a mut Arguments) -> Self {
-        Self { arguments, is_given: false, is_next_given: false }
+        Self { arguments, is_moved: false, is_next_moved: false }
     }
 
     /// A writer that postpones the encoding of large vectors of numbers. The caller must pass them to [`move_in`](Self::move_in) afterwards.
-    pub(crate) const fn of_given(arguments: &'a mut Arguments) -> Self {
-        Self { arguments, is_given: true, is_next_given: false }
+    pub(crate) const fn deferring(arguments: &'a mut Arguments) -> Self {
+        Self { arguments, is_moved: true, is_next_moved: false }
     }
 
     /// Sets whether the next argument can be moved into the call.
     #[inline(always)]
-    pub(crate) const fn next_is_given(&mut self, is_given: bool) {
-        self.is_next_given = is_given;
+    pub(crate) const fn set_next_moved(&mut self, is_moved: bool) {
+        self.is_next_moved = is_moved;
     }
 
     /// Moves `value` into the call, if the encoding of argument `place` was postponed.
-    pub(crate) fn give<T: 'static>(&self, place: usize, mut value: T) {
-        if let Some(awaited) = self.arguments.once(place) {
-            awaited.give(&mut value);
+    pub(crate) fn move_in<T: 'static>(&self, place: usize, mut value: T) {
+        if let Some(deferred) = self.arguments.external(place) {
+            deferred.fill(&mut value);
         }
     }
 
     /// Appends an argument that is already encoded.
     #[inline]
-    pub(crate) fn put_written(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+    pub(crate) fn put_bytes(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.arguments.buffer.extend(bytes);
         self.end_argument(type_name::<[u8]>())
     }
@@ -373,17 +373,17 @@ impl<'a> ArgWriter<'a> {
         type_name: &'static str,
     ) -> Result<(), EncodeError> {
         if size_of_val(value) <= size_of::<Arc<str>>()
-            && let Some(once) = arc_cache::write(self.arguments.codec, value, encode)?
+            && let Some(external) = arc_cache::get_or_encode(self.arguments.codec, value, encode)?
         {
-            return self.put_once(once, encode);
+            return self.put_arc(external, encode);
         }
-        let row = Row::of_any(value).filter(|row| row.bytes.len() >= ROOM_BYTES_MIN);
+        let row = Row::of_any(value).filter(|row| row.bytes.len() >= PREALLOCATE_BYTES_MIN);
         match (row, self.arguments.codec) {
             (Some(row), Codec::Canonical) => {
                 return self.put_canonical(|out| canonical::encode_row(row.number, row.bytes, out));
             }
-            (Some(row), Codec::Described) if self.is_given && self.is_next_given => {
-                return self.put_behind(Arc::new(Once::awaited(row.encoded_length())));
+            (Some(row), Codec::Described) if self.is_moved && self.is_next_moved => {
+                return self.put_external(Arc::new(LargeArgument::placeholder(row.encoded_length())));
             }
             _ => {}
         }
@@ -430,18 +430,18 @@ impl<'a> ArgWriter<'a> {
     }
 
     #[cold]
-    fn put_once(&mut self, once: Arc<Once>, encode: Encode<'_>) -> Result<(), EncodeError> {
+    fn put_arc(&mut self, external: Arc<LargeArgument>, encode: Encode<'_>) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
-            return self.put_canonical(|out| once.put_canonical(encode, out));
+            return self.put_canonical(|out| external.put_canonical(encode, out));
         }
-        self.put_behind(once)
+        self.put_external(external)
     }
 
-    fn put_behind(&mut self, once: Arc<Once>) -> Result<(), EncodeError> {
+    fn put_external(&mut self, external: Arc<LargeArgument>) -> Result<(), EncodeError> {
         let place = usize::from(self.arguments.count);
         // A placeholder among the byte strings.
-        self.put_written(&[])?;
-        self.arguments.once.get_or_insert_default()[place] = Some(once);
+        self.put_bytes(&[])?;
+        self.arguments.external.get_or_insert_default()[place] = Some(external);
         Ok(())
     }
 }
@@ -491,14 +491,14 @@ mod tests {
 
     #[test]
     fn postponed_vector_has_the_bytes_and_the_length_of_any_other() {
-        let vector = vec![1.5f64; ROOM_BYTES_MIN / 8];
+        let vector = vec![1.5f64; PREALLOCATE_BYTES_MIN / 8];
         let [mut plain, mut postponed] = [const { Arguments::new(Codec::Described) }; 2];
         ArgWriter::new(&mut plain).put_owned(&vector).unwrap();
-        let mut writer = ArgWriter::of_given(&mut postponed);
-        writer.next_is_given(true);
+        let mut writer = ArgWriter::deferring(&mut postponed);
+        writer.set_next_moved(true);
         writer.put_owned(&vector).unwrap();
-        writer.give(0, vector);
-        assert!(postponed.has_once() && postponed.bytes() == plain.bytes());
+        writer.move_in(0, vector);
+        assert!(postponed.has_external() && postponed.bytes() == plain.bytes());
         assert!(postponed.iter().eq(plain.iter()));
     }
 }

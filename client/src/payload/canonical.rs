@@ -76,7 +76,7 @@ use serde::ser::{
 
 use super::EncodeError;
 use super::described::with_stack;
-use array::Number;
+use array::NumberType;
 use maps::{Entries, UnknownMap, has_no_order};
 
 /// A longer text is replaced by its blob id.
@@ -132,12 +132,12 @@ enum Kind {
 
 thread_local! {
     /// While a canonical form is written: how many more levels the stack holds. Below zero once it needed more.
-    static LEVELS: Cell<Option<i64>> = const { Cell::new(None) };
+    static DEPTH_LEFT: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
 /// Whether this thread is writing a canonical form. A handle then serialises its content's identity, not its location.
-pub(crate) fn is_written() -> bool {
-    LEVELS.get().is_some()
+pub(crate) fn is_being_written() -> bool {
+    DEPTH_LEFT.get().is_some()
 }
 
 /// Appends the canonical form of `value` to `out`.
@@ -158,32 +158,32 @@ fn encode_with(
     out: &mut Vec<u8>,
 ) -> Result<(), Refused> {
     /// Restores the levels, even if a user's `Serialize` panics.
-    struct Restore(Option<i64>);
-    impl Drop for Restore {
+    struct RestoreDepth(Option<i64>);
+    impl Drop for RestoreDepth {
         fn drop(&mut self) {
-            LEVELS.set(self.0);
+            DEPTH_LEFT.set(self.0);
         }
     }
-    let (_restore, start, mut written) = (Restore(LEVELS.get()), out.len(), Ok(()));
+    let (_restore, start, mut written) = (RestoreDepth(DEPTH_LEFT.get()), out.len(), Ok(()));
     let is_shallow = with_stack(&mut |levels| {
         out.truncate(start);
-        LEVELS.set(Some(levels.into()));
+        DEPTH_LEFT.set(Some(levels.into()));
         written = write(out);
-        LEVELS.get() >= Some(0)
+        DEPTH_LEFT.get() >= Some(0)
     });
     is_shallow.map_err(serde::ser::Error::custom).and(written)
 }
 
 /// Writes a value that is inside of another.
 #[inline]
-fn inner<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), Refused> {
-    let levels = LEVELS.get();
-    LEVELS.set(levels.map(|levels| levels - 1));
+fn write_nested<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), Refused> {
+    let levels = DEPTH_LEFT.get();
+    DEPTH_LEFT.set(levels.map(|levels| levels - 1));
     if levels.is_some_and(|levels| levels <= 0) {
         return Err(Refused(String::new()));
     }
     value.serialize(Canonical(out))?;
-    LEVELS.set(levels);
+    DEPTH_LEFT.set(levels);
     Ok(())
 }
 
@@ -194,8 +194,8 @@ pub(super) fn encode_row(
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     let refused = |Refused(why)| EncodeError::new(number, &why);
-    let number = Number::of(number).ok_or_else(|| refused(Refused("no number".into())))?;
-    array::of_bytes(number, bytes)
+    let number = NumberType::from_type_name(number).ok_or_else(|| refused(Refused("no number".into())))?;
+    array::hash_bytes(number, bytes)
         .and_then(|array| array.serialize(Canonical(out)))
         .map_err(refused)
 }
@@ -248,10 +248,10 @@ impl<'a> Canonical<'a> {
     }
 
     /// Starts a compound value with its tag and names.
-    fn parts(mut self, kind: Kind, names: &[&str]) -> Compound<'a> {
+    fn begin_compound(mut self, kind: Kind, names: &[&str]) -> Compound<'a> {
         self.kind(kind);
         names.iter().for_each(|name| self.name(name));
-        Compound { page: self.0.len(), out: self.0 }
+        Compound { page_start: self.0.len(), out: self.0 }
     }
 }
 
@@ -311,7 +311,7 @@ impl<'a> Serializer for Canonical<'a> {
 
     fn serialize_some<T: Serialize + ?Sized>(mut self, value: &T) -> Result<(), Refused> {
         self.kind(Kind::Some);
-        inner(value, self.0)
+        write_nested(value, self.0)
     }
 
     fn serialize_unit(mut self) -> Result<(), Refused> {
@@ -344,7 +344,7 @@ impl<'a> Serializer for Canonical<'a> {
     ) -> Result<(), Refused> {
         self.kind(Kind::NewtypeStruct);
         self.name(name);
-        inner(value, self.0)
+        write_nested(value, self.0)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -357,19 +357,19 @@ impl<'a> Serializer for Canonical<'a> {
         self.kind(Kind::NewtypeVariant);
         self.name(name);
         self.name(variant);
-        inner(value, self.0)
+        write_nested(value, self.0)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Compound<'a>, Refused> {
-        Ok(self.parts(Kind::Sequence, &[]))
+        Ok(self.begin_compound(Kind::Sequence, &[]))
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Compound<'a>, Refused> {
-        Ok(self.parts(Kind::Tuple, &[]))
+        Ok(self.begin_compound(Kind::Tuple, &[]))
     }
 
     fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Refused> {
-        Ok(self.parts(Kind::TupleStruct, &[name]))
+        Ok(self.begin_compound(Kind::TupleStruct, &[name]))
     }
 
     fn serialize_tuple_variant(
@@ -379,7 +379,7 @@ impl<'a> Serializer for Canonical<'a> {
         variant: &'static str,
         _: usize,
     ) -> Result<Compound<'a>, Refused> {
-        Ok(self.parts(Kind::TupleVariant, &[name, variant]))
+        Ok(self.begin_compound(Kind::TupleVariant, &[name, variant]))
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<UnknownMap<'a>, Refused> {
@@ -387,7 +387,7 @@ impl<'a> Serializer for Canonical<'a> {
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Refused> {
-        Ok(self.parts(Kind::Struct, &[name]))
+        Ok(self.begin_compound(Kind::Struct, &[name]))
     }
 
     fn serialize_struct_variant(
@@ -397,7 +397,7 @@ impl<'a> Serializer for Canonical<'a> {
         variant: &'static str,
         _: usize,
     ) -> Result<Compound<'a>, Refused> {
-        Ok(self.parts(Kind::StructVariant, &[name, variant]))
+        Ok(self.begin_compound(Kind::StructVariant, &[name, variant]))
     }
 
     /// The collection's type is known here, so sets and arrays of numbers get their own forms.
@@ -408,13 +408,13 @@ impl<'a> Serializer for Canonical<'a> {
         if has_no_order(type_name::<I>()) {
             let mut entries = Entries::new(Kind::Set, self.0);
             iter.into_iter().try_for_each(|element| entries.add(&element))?;
-            entries.sort();
+            entries.finish_sorted();
             return Ok(());
         }
-        if let Some(number) = Number::of(type_name::<I::Item>()) {
-            return array::of(number, iter.into_iter())?.serialize(self);
+        if let Some(number) = NumberType::from_type_name(type_name::<I::Item>()) {
+            return array::from_type_name(number, iter.into_iter())?.serialize(self);
         }
-        let mut parts = self.parts(Kind::Sequence, &[]);
+        let mut parts = self.begin_compound(Kind::Sequence, &[]);
         iter.into_iter().try_for_each(|element| parts.add(&element))?;
         parts.finish();
         Ok(())
@@ -434,10 +434,10 @@ impl<'a> Serializer for Canonical<'a> {
                 entries.add_key(&key)?;
                 entries.add(&value)?;
             }
-            entries.sort();
+            entries.finish_sorted();
             return Ok(());
         }
-        let mut parts = self.parts(Kind::Sequence, &[]);
+        let mut parts = self.begin_compound(Kind::Sequence, &[]);
         pairs.into_iter().try_for_each(|pair| parts.add(&pair))?;
         parts.finish();
         Ok(())
@@ -453,13 +453,13 @@ impl<'a> Serializer for Canonical<'a> {
 struct Compound<'a> {
     out: &'a mut Vec<u8>,
     /// The offset of the first element that is not hashed yet.
-    page: usize,
+    page_start: usize,
 }
 
 impl Compound<'_> {
     fn add<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Refused> {
-        inner(part, self.out)?;
-        self.page = fold(self.out, self.page);
+        write_nested(part, self.out)?;
+        self.page_start = hash_full_page(self.out, self.page_start);
         Ok(())
     }
 
@@ -476,7 +476,7 @@ impl Compound<'_> {
 }
 
 /// Replaces the bytes from `page` on by their hash, if they fill a page. Returns the start of the current page.
-fn fold(out: &mut Vec<u8>, page: usize) -> usize {
+fn hash_full_page(out: &mut Vec<u8>, page: usize) -> usize {
     if out.len() - page < PAGE_BYTES {
         return page;
     }

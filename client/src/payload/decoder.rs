@@ -25,7 +25,7 @@ impl<R> Decoder<R> {
 
     /// Lends `read` a [`Decode`]. Returns what `read` returns, and the value if it has decoded one.
     #[inline]
-    pub(crate) fn lend<T>(self, read: impl FnOnce(Decode<'_>) -> T) -> (T, Option<R>) {
+    pub(crate) fn with_decode<T>(self, read: impl FnOnce(Decode<'_>) -> T) -> (T, Option<R>) {
         let mut value = None;
         let read = read(&mut |codec, bytes| {
             value = Some((self.0)(codec, bytes)?);

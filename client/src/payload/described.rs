@@ -32,7 +32,7 @@ mod write;
 pub(super) use compare::is_same;
 pub(super) use depth::with_stack;
 pub(super) use positional::decode as decode_bincode;
-pub(crate) use fallback::{Echo, decode, echo, give_up, has_more_than_its_compact_form, note_echo};
+pub(crate) use fallback::{Echo, decode, echo, skip_fallbacks, compact_form_is_lossy, register_echo};
 pub(super) use write::encode;
 
 /// A tag. Beyond a byte there are layouts with high numbers, and what the reader makes up.

@@ -16,7 +16,7 @@ use super::handle;
 
 /// The kinds of result that the cluster distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ResultKind {
     /// A value.
     Value,
     /// A `Result::Err`.
@@ -27,26 +27,26 @@ pub(crate) enum Kind {
 
 /// Classifies `value`.
 #[inline]
-pub(crate) fn kind<T: Serialize + ?Sized>(value: &T) -> Kind {
-    value.serialize(Probe::Result).unwrap_or(Kind::Value)
+pub(crate) fn classify<T: Serialize + ?Sized>(value: &T) -> ResultKind {
+    value.serialize(Probe::Result).unwrap_or(ResultKind::Value)
 }
 
 /// The status of a call that returned `value`, once the value is encoded.
 #[inline]
-pub(crate) fn kind_status<T: Serialize + ?Sized>(value: &T) -> CallStatus {
-    match kind(value) {
-        Kind::Value => CallStatus::Done,
-        Kind::Failed => CallStatus::Failed,
-        Kind::Forwarded(task) => CallStatus::Forwarded(task),
+pub(crate) fn call_status_of<T: Serialize + ?Sized>(value: &T) -> CallStatus {
+    match classify(value) {
+        ResultKind::Value => CallStatus::Done,
+        ResultKind::Failed => CallStatus::Failed,
+        ResultKind::Forwarded(task) => CallStatus::Forwarded(task),
     }
 }
 
 /// The task that `value` forwards to, if it is an execution or an `Ok` of one.
 #[cfg(test)]
 pub(crate) fn forwarded<T: Serialize + ?Sized>(value: &T) -> Option<TaskId> {
-    match kind(value) {
-        Kind::Forwarded(task) => Some(task),
-        Kind::Value | Kind::Failed => None,
+    match classify(value) {
+        ResultKind::Forwarded(task) => Some(task),
+        ResultKind::Value | ResultKind::Failed => None,
     }
 }
 
@@ -79,10 +79,10 @@ impl serde::ser::Error for No {
     }
 }
 
-type ProbeResult = Result<Kind, No>;
-type Never = Impossible<Kind, No>;
+type ProbeResult = Result<ResultKind, No>;
+type Never = Impossible<ResultKind, No>;
 
-macro_rules! no {
+macro_rules! reject {
     ($($method:ident($($type:ty),*) -> $answer:ty;)*) => {$(
         #[inline(always)]
         fn $method(self, $(_: $type),*) -> $answer {
@@ -92,7 +92,7 @@ macro_rules! no {
 }
 
 impl Serializer for Probe {
-    type Ok = Kind;
+    type Ok = ResultKind;
     type Error = No;
     type SerializeSeq = Never;
     type SerializeTuple = Never;
@@ -102,7 +102,7 @@ impl Serializer for Probe {
     type SerializeStruct = Never;
     type SerializeStructVariant = Never;
 
-    no! {
+    reject! {
         serialize_bool(bool) -> ProbeResult;
         serialize_i8(i8) -> ProbeResult;
         serialize_i16(i16) -> ProbeResult;
@@ -139,7 +139,7 @@ impl Serializer for Probe {
     #[inline(always)]
     fn serialize_bytes(self, bytes: &[u8]) -> ProbeResult {
         match self {
-            Self::Handle => handle::task_of(bytes).map(Kind::Forwarded).ok_or(No),
+            Self::Handle => handle::task_of(bytes).map(ResultKind::Forwarded).ok_or(No),
             Self::Result | Self::Ok => Err(No),
         }
     }
@@ -165,7 +165,7 @@ impl Serializer for Probe {
         value: &T,
     ) -> ProbeResult {
         match (self, name, variant) {
-            (Self::Result, "Result", "Err") => Ok(Kind::Failed),
+            (Self::Result, "Result", "Err") => Ok(ResultKind::Failed),
             (Self::Result, "Result", "Ok") => value.serialize(Self::Ok),
             _ => Err(No),
         }
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     fn is_failed<T: Serialize>(value: &T) -> bool {
-        kind(value) == Kind::Failed
+        classify(value) == ResultKind::Failed
     }
 
     #[test]

@@ -20,15 +20,15 @@ pub(crate) const HANDLE_BYTES: usize = 2 + TASK_ID_BYTES + 16;
 
 /// The task that the bytes of a handle name.
 pub(crate) fn task_of(bytes: &[u8]) -> Option<TaskId> {
-    read(bytes).map(|(of, _)| of.task)
+    read(bytes).map(|(awaited, _)| awaited.task)
 }
 
 /// Encodes a handle.
-pub(crate) fn write(of: Awaited, cluster: ClusterId) -> [u8; HANDLE_BYTES] {
+pub(crate) fn write(awaited: Awaited, cluster: ClusterId) -> [u8; HANDLE_BYTES] {
     let mut bytes = [0; HANDLE_BYTES];
     bytes[0] = VERSION;
-    bytes[1] = if of.follow { FOLLOW } else { 0 };
-    bytes[2..2 + TASK_ID_BYTES].copy_from_slice(&of.task.to_bytes());
+    bytes[1] = if awaited.follow { FOLLOW } else { 0 };
+    bytes[2..2 + TASK_ID_BYTES].copy_from_slice(&awaited.task.to_bytes());
     bytes[2 + TASK_ID_BYTES..].copy_from_slice(&cluster.0);
     bytes
 }
@@ -53,10 +53,10 @@ mod tests {
     #[test]
     fn handle_encoding_matches_golden_bytes() {
         let task = TaskId { batch: allhands_common::id::BatchId([7; 16]), index: 0x0102 };
-        let of = Awaited { task, follow: true };
-        let bytes = write(of, ClusterId([9; 16]));
+        let awaited = Awaited { task, follow: true };
+        let bytes = write(awaited, ClusterId([9; 16]));
         assert_eq!((bytes[..2].to_vec(), &bytes[18..22]), (vec![1, 1], &[2, 1, 0, 0][..]));
-        assert_eq!(read(&bytes), Some((of, ClusterId([9; 16]))));
+        assert_eq!(read(&bytes), Some((awaited, ClusterId([9; 16]))));
         assert_eq!(task_of(&bytes), Some(task));
         for wrong in [&bytes[1..], &bytes[..37], &[bytes.as_slice(), &[0]].concat()] {
             assert_eq!(read(wrong), None);

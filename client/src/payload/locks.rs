@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use allhands_session::notice::notice;
 
 /// The modules of the types with interior mutability that have serde's traits.
-const MODULES: [&str; 11] = [
+const MUTABLE_TYPE_MODULES: [&str; 11] = [
     "core::cell::",
     "core::sync::atomic::",
     "std::sync::",
@@ -33,7 +33,7 @@ const POINTERS: [&str; 7] = [
 ];
 
 /// A cache of the type names that need no further check, identified by address and length.
-static HARMLESS: [AtomicUsize; 512] = [const { AtomicUsize::new(0) }; 512];
+static CHECKED_TYPES: [AtomicUsize; 512] = [const { AtomicUsize::new(0) }; 512];
 
 thread_local! {
     static IS_SENDING: Cell<bool> = const { Cell::new(false) };
@@ -41,7 +41,7 @@ thread_local! {
 
 /// Runs `write`, which writes an argument or a context.
 #[inline]
-pub(crate) fn sending<R>(write: impl FnOnce() -> R) -> R {
+pub(crate) fn while_sending<R>(write: impl FnOnce() -> R) -> R {
     /// Restores the flag, even if a user's `Serialize` panics.
     struct Restore(bool);
     impl Drop for Restore {
@@ -60,17 +60,17 @@ pub(super) fn check_type(type_name: &'static str) {
     if type_name.len() > "usize".len() {
         // One name may be the beginning of another.
         let mark = type_name.as_ptr().addr() ^ type_name.len() << 48;
-        let slot = &HARMLESS[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
-        if slot.load(Ordering::Relaxed) != mark && is_harmless(type_name) {
+        let slot = &CHECKED_TYPES[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
+        if slot.load(Ordering::Relaxed) != mark && warn_if_mutable(type_name) {
             slot.store(mark, Ordering::Relaxed);
         }
     }
 }
 
 #[cold]
-fn is_harmless(type_name: &str) -> bool {
+fn warn_if_mutable(type_name: &str) -> bool {
     static WARNING: Once = Once::new();
-    if is_mutable(type_name) && !WARNING.is_completed() {
+    if has_interior_mutability(type_name) && !WARNING.is_completed() {
         if !IS_SENDING.get() {
             return false;
         }
@@ -85,11 +85,11 @@ fn is_harmless(type_name: &str) -> bool {
     true
 }
 
-fn is_mutable(mut name: &str) -> bool {
+fn has_interior_mutability(mut name: &str) -> bool {
     while let Some(inner) = POINTERS.iter().find_map(|pointer| name.strip_prefix(pointer)) {
         name = inner;
     }
-    MODULES.iter().any(|module| name.starts_with(module))
+    MUTABLE_TYPE_MODULES.iter().any(|module| name.starts_with(module))
 }
 
 #[cfg(test)]
@@ -100,16 +100,16 @@ mod tests {
     use std::sync::atomic::AtomicBool;
     use std::sync::{Arc, Mutex, RwLock};
 
-    use super::is_mutable;
+    use super::has_interior_mutability;
 
     struct Cell;
 
     #[test]
     fn locks_cells_and_atomics_are_recognised_behind_pointers() {
-        assert!(is_mutable(type_name::<&Arc<Mutex<Vec<u8>>>>()));
-        assert!(is_mutable(type_name::<Box<RwLock<u8>>>()));
-        assert!(is_mutable(type_name::<RefCell<u8>>()) && is_mutable(type_name::<AtomicBool>()));
-        assert!(!is_mutable(type_name::<Arc<Cell>>()), "a type of the user's");
-        assert!(!is_mutable(type_name::<PhantomData<Mutex<u8>>>()));
+        assert!(has_interior_mutability(type_name::<&Arc<Mutex<Vec<u8>>>>()));
+        assert!(has_interior_mutability(type_name::<Box<RwLock<u8>>>()));
+        assert!(has_interior_mutability(type_name::<RefCell<u8>>()) && has_interior_mutability(type_name::<AtomicBool>()));
+        assert!(!has_interior_mutability(type_name::<Arc<Cell>>()), "a type of the user's");
+        assert!(!has_interior_mutability(type_name::<PhantomData<Mutex<u8>>>()));
     }
 }

@@ -14,9 +14,9 @@ use super::{Codec, DecodeError, EncodeError, described};
 
 const CONFIG: Configuration<LittleEndian, Fixint> = standard().with_fixed_int_encoding();
 
-struct Growing<'a>(&'a mut Vec<u8>);
+struct VecWriter<'a>(&'a mut Vec<u8>);
 
-impl Writer for Growing<'_> {
+impl Writer for VecWriter<'_> {
     #[inline(always)]
     fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
         self.0.extend_from_slice(bytes);
@@ -32,8 +32,8 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     debug_assert_eq!(codec, Codec::Bincode);
-    bincode::serde::encode_into_writer(value, Growing(out), CONFIG)
-        .map_err(|cause| not_written(type_name::<T>(), cause))
+    bincode::serde::encode_into_writer(value, VecWriter(out), CONFIG)
+        .map_err(|cause| bincode_encode_error(type_name::<T>(), cause))
 }
 
 #[inline(never)]
@@ -43,7 +43,7 @@ pub(super) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
     }
     let mut rest = bytes;
     let value = ciborium::from_reader(&mut rest);
-    let value = value.map_err(|cause| not_cbor(type_name::<T>(), cause))?;
+    let value = value.map_err(|cause| cbor_decode_error(type_name::<T>(), cause))?;
     match rest.len() {
         0 => Ok(value),
         left => {
@@ -64,10 +64,10 @@ pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) 
         Codec::Cbor => ciborium::into_writer(&value, &mut again).is_ok(),
         _ => encode(codec, &value, &mut again).is_ok(),
     };
-    is_written && counts(bytes) == counts(&again)
+    is_written && byte_histogram(bytes) == byte_histogram(&again)
 }
 
-fn counts(bytes: &[u8]) -> [usize; 256] {
+fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
     let mut counts = [0; 256];
     bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
     counts
@@ -76,7 +76,7 @@ fn counts(bytes: &[u8]) -> [usize; 256] {
 // The errors of both libraries print themselves as debug values.
 
 #[cold]
-fn not_written(type_name: &'static str, cause: bincode::error::EncodeError) -> EncodeError {
+fn bincode_encode_error(type_name: &'static str, cause: bincode::error::EncodeError) -> EncodeError {
     match cause {
         bincode::error::EncodeError::OtherString(text) => EncodeError::new(type_name, &text),
         other => EncodeError::new(type_name, &other),
@@ -84,7 +84,7 @@ fn not_written(type_name: &'static str, cause: bincode::error::EncodeError) -> E
 }
 
 #[cold]
-fn not_cbor(type_name: &'static str, cause: ciborium::de::Error<std::io::Error>) -> DecodeError {
+fn cbor_decode_error(type_name: &'static str, cause: ciborium::de::Error<std::io::Error>) -> DecodeError {
     match cause {
         ciborium::de::Error::Semantic(_, text) => DecodeError::new(type_name, &text),
         other => DecodeError::new(type_name, &other),

@@ -36,16 +36,16 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
 /// Decodes the argument at `position` as a `T`, and formats it through its `Serialize`.
 pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> String {
     let bytes = args.get(position).copied().unwrap_or_default();
-    text_of(bytes, &|| {
-        Some(shown(format_args!("{:?}", to_debug(&decode_argument::<T>(codec, bytes).ok()?))))
+    format_or_fallback(bytes, &|| {
+        Some(format_truncated(format_args!("{:?}", to_debug(&decode_argument::<T>(codec, bytes).ok()?))))
     })
 }
 
 /// The text that `format` makes of `bytes`, unless they hold an array or cannot be decoded.
-fn text_of(bytes: &[u8], format: &dyn Fn() -> Option<String>) -> String {
-    ARRAY.set(allhands_executor::is_executor().then(String::new));
+fn format_or_fallback(bytes: &[u8], format: &dyn Fn() -> Option<String>) -> String {
+    ARRAY_TEXT.set(allhands_executor::is_executor().then(String::new));
     let text = catch_unwind(AssertUnwindSafe(format)).ok().flatten();
-    let array = ARRAY.take().filter(|array| !array.is_empty());
+    let array = ARRAY_TEXT.take().filter(|array| !array.is_empty());
     array.or(text).unwrap_or_else(|| bytes_text(bytes))
 }
 
@@ -59,20 +59,20 @@ pub(crate) fn arguments_text(texts: &mut [String], names: &[&str]) -> String {
 
 thread_local! {
     /// `Some` while an executor decodes an argument only to format it. Holds the text of the array in that argument, if any.
-    static ARRAY: RefCell<Option<String>> = const { RefCell::new(None) };
+    static ARRAY_TEXT: RefCell<Option<String>> = const { RefCell::new(None) };
     static IS_FORMATTING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Whether an array is decoded only to be formatted, and so must not be fetched. Its shape then becomes the argument's text.
-pub(crate) fn is_only_shown(element: &str, shape: &[u64]) -> bool {
-    ARRAY.with_borrow_mut(|array| {
+pub(crate) fn is_decoded_for_display(element: &str, shape: &[u64]) -> bool {
+    ARRAY_TEXT.with_borrow_mut(|array| {
         array.iter_mut().for_each(|text| *text = array_text(element, shape));
         array.is_some()
     })
 }
 
 /// The text of an array, if it is serialised only to be formatted. Its handle would mean nothing to the reader.
-pub(crate) fn shown_array(element: &str, shape: &[u64]) -> Option<String> {
+pub(crate) fn array_display_text(element: &str, shape: &[u64]) -> Option<String> {
     IS_FORMATTING.get().then(|| array_text(element, shape))
 }
 
@@ -86,17 +86,17 @@ pub(crate) fn error_text<R: Serialize>(codec: Codec, result: &R, bytes: &[u8]) -
 }
 
 fn inner_text(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
-    let text = shown(format_args!("{result:?}"));
+    let text = format_truncated(format_args!("{result:?}"));
     if text.starts_with("Err(Failure {")
         && let Ok(Err(failure)) = decode::<Result<(), Failure>>(codec, bytes)
     {
-        return shown(format_args!("{failure:#}"));
+        return format_truncated(format_args!("{failure:#}"));
     }
     let inner = text.strip_prefix("Err(").map(|text| text.strip_suffix(')').unwrap_or(text));
     inner.unwrap_or(&text).to_owned()
 }
 
-fn shown(text: fmt::Arguments<'_>) -> String {
+fn format_truncated(text: fmt::Arguments<'_>) -> String {
     let mut short = Truncated { text: String::new(), is_full: false };
     // The flag must not outlast a panic of the user's `Serialize`: later arrays would be encoded as text.
     IS_FORMATTING.set(true);

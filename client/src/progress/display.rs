@@ -11,19 +11,19 @@ use indicatif::{ProgressBar, ProgressStyle};
 use super::Progress;
 
 /// The interval for redrawing a bar or calling the callback. Faster updates would not be visible.
-const REDRAW: Duration = Duration::from_millis(100);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The interval between lines at `verbose(1)`. `verbose(n)` divides it by `n`.
-const LINES: Duration = Duration::from_secs(10);
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A user's own display of progress.
 pub(crate) type Callback = Arc<dyn Fn(&Progress) + Send + Sync>;
 
 /// Shows the progress of one call.
-pub(crate) struct Display {
-    begun: Instant,
-    shown: Instant,
-    every: Duration,
+pub(crate) struct ProgressDisplay {
+    started_at: Instant,
+    last_shown_at: Instant,
+    interval: Duration,
     /// The total number of tasks, if it is known.
     total: Option<u64>,
     output: Output,
@@ -35,9 +35,9 @@ enum Output {
     Function(Callback),
 }
 
-impl Display {
+impl ProgressDisplay {
     /// Uses the user's `function` if there is one, or else `verbose`. Returns `None` if nothing is to be shown.
-    pub(crate) fn of(
+    pub(crate) fn new(
         function: Option<&Callback>,
         verbose: u32,
         name: Option<&str>,
@@ -49,31 +49,31 @@ impl Display {
             None if std::io::stderr().is_terminal() => Output::Bar(bar(name)),
             None => Output::Lines,
         };
-        let every = match output {
-            Output::Lines => (LINES / verbose).max(REDRAW),
-            Output::Bar(_) | Output::Function(_) => REDRAW,
+        let interval = match output {
+            Output::Lines => (LINE_INTERVAL / verbose).max(REDRAW_INTERVAL),
+            Output::Bar(_) | Output::Function(_) => REDRAW_INTERVAL,
         };
         let now = Instant::now();
-        Some(Self { begun: now, shown: now, every, total, output })
+        Some(Self { started_at: now, last_shown_at: now, interval, total, output })
     }
 
     /// The time until the next update is due.
     pub(crate) fn until_next_update(&self) -> Duration {
-        self.every.saturating_sub(self.shown.elapsed()).max(Duration::from_millis(1))
+        self.interval.saturating_sub(self.last_shown_at.elapsed()).max(Duration::from_millis(1))
     }
 
     /// Shows the progress, if an update is due.
     pub(crate) fn show(&mut self, done: u64, failed: u64) {
         let now = Instant::now();
-        if now - self.shown >= self.every {
-            self.shown = now;
-            self.draw(done, failed, now - self.begun);
+        if now - self.last_shown_at >= self.interval {
+            self.last_shown_at = now;
+            self.draw(done, failed, now - self.started_at);
         }
     }
 
     /// Shows the end.
     pub(crate) fn finish(self, done: u64, failed: u64) {
-        self.draw(done, failed, self.begun.elapsed());
+        self.draw(done, failed, self.started_at.elapsed());
         if let Output::Bar(bar) = &self.output {
             bar.abandon();
         }
@@ -97,9 +97,9 @@ impl Display {
     }
 }
 
-impl fmt::Debug for Display {
+impl fmt::Debug for ProgressDisplay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Display(every {:?})", self.every)
+        write!(f, "Display(every {:?})", self.interval)
     }
 }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Shared, identity, size_of_element};
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::into_arg::IntoArg;
-use crate::payload::{Arg, ArgWriter, EncodeError, canonical, give_up, is_only_shown, shown_array};
+use crate::payload::{Arg, ArgWriter, EncodeError, canonical, skip_fallbacks, is_decoded_for_display, array_display_text};
 
 /// The most axes of an array: more than any real use needs.
 const AXES_MAX: usize = 16;
@@ -33,10 +33,10 @@ impl<T: Pod> Serialize for Shared<[T]> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::Error as _;
 
-        if canonical::is_written() {
+        if canonical::is_being_written() {
             return identity::write(self, serializer);
         }
-        if let Some(text) = shown_array(std::any::type_name::<T>(), &self.shape) {
+        if let Some(text) = array_display_text(std::any::type_name::<T>(), &self.shape) {
             return serializer.collect_str(&text);
         }
         handles::note(&self.mapping, &self.bytes);
@@ -60,20 +60,20 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
                 size_of::<T>()
             )));
         }
-        let bytes = bytes_of::<T>(offset, &shape, content, None).map_err(D::Error::custom)?;
-        if is_only_shown(std::any::type_name::<T>(), &shape) {
+        let bytes = byte_range::<T>(offset, &shape, content, None).map_err(D::Error::custom)?;
+        if is_decoded_for_display(std::any::type_name::<T>(), &shape) {
             return Err(D::Error::custom(
                 "a shared array is not downloaded just to print a task's arguments",
             ));
         }
-        let mapping = mapping::find(content, &bytes).inspect_err(|_| give_up());
+        let mapping = mapping::find(content, &bytes).inspect_err(|_| skip_fallbacks());
         let mapping = mapping.map_err(D::Error::custom)?;
-        Ok(Self::of(mapping, bytes, shape.into()))
+        Ok(Self::from_parts(mapping, bytes, shape.into()))
     }
 }
 
 /// The bytes of an array of this shape that begins at byte `offset` of its content.
-pub(super) fn bytes_of<T: Pod>(
+pub(super) fn byte_range<T: Pod>(
     offset: u64,
     shape: &[u64],
     content: Content,

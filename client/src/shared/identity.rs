@@ -6,7 +6,7 @@ use serde::ser::{Error as _, SerializeTupleStruct};
 use serde::{Serialize, Serializer};
 
 use super::Shared;
-use crate::payload::canonical::array::{Array, Id, Number};
+use crate::payload::canonical::array::{Array, BlobIdBytes, NumberType};
 
 /// Writes the canonical form. A whole one-dimensional blob of numbers equals a `Vec` of them. Any other array is
 /// written as its blob, offset and shape. A file in place is hashed once to get its blob id.
@@ -15,18 +15,18 @@ pub(super) fn write<T: Pod, S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let BlobRef { id: blob, bytes } = shared.mapping.blob().map_err(S::Error::custom)?;
-    let number = Number::of(std::any::type_name::<T>());
+    let number = NumberType::from_type_name(std::any::type_name::<T>());
     match number {
-        Some(of) if shared.bytes == (0..bytes) && shared.shape.len() == 1 => {
-            Array { of, bytes, blob }.serialize(serializer)
+        Some(element_type) if shared.bytes == (0..bytes) && shared.shape.len() == 1 => {
+            Array { from_type_name: element_type, bytes, blob }.serialize(serializer)
         }
         _ => {
             let mut parts = serializer.serialize_tuple_struct("part of a blob", 4)?;
             match number {
-                Some(of) => parts.serialize_field(&of)?,
+                Some(element_type) => parts.serialize_field(&element_type)?,
                 None => parts.serialize_field(&size_of::<T>())?,
             }
-            parts.serialize_field(&Id(&blob))?;
+            parts.serialize_field(&BlobIdBytes(&blob))?;
             parts.serialize_field(&shared.bytes.start)?;
             parts.serialize_field(&shared.shape)?;
             parts.end()

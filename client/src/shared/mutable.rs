@@ -16,7 +16,7 @@ pub struct SharedMut<T: ?Sized> {
 }
 
 impl<T: Pod> SharedMut<[T]> {
-    pub(crate) fn of(pages: PrivateMap, shape: Vec<usize>) -> Self {
+    pub(crate) fn from_map(pages: PrivateMap, shape: Vec<usize>) -> Self {
         Self { pages, shape, elements: PhantomData }
     }
 

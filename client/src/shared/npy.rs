@@ -11,7 +11,7 @@ use super::{ArrayWriter, Shared};
 use crate::error::{Error, ErrorKind, Result};
 
 /// Elements that are converted at a time.
-const CONVERTED: usize = 64 << 10;
+const CONVERT_BATCH_ELEMENTS: usize = 64 << 10;
 
 /// The buffer size for converting a column-major array to row-major order.
 const TRANSPOSE_BYTES: usize = 16 << 20;
@@ -41,30 +41,30 @@ macro_rules! numbers {
 numbers!(u8, u16, u32, u64, i8, i16, i32, i64, f32, f64);
 
 /// The header of a `.npy` file.
-struct Head {
+struct Header {
     bytes: Vec<u8>,
     dtype: DType,
     order: Order,
     shape: Vec<usize>,
 }
 
-fn wrong(path: &Path, what: impl std::fmt::Display) -> Error {
+fn file_error(path: &Path, what: impl std::fmt::Display) -> Error {
     Error::new(ErrorKind::Shape(format!("{} {what}", path.display())))
 }
 
-impl Head {
+impl Header {
     fn read(path: &Path, file: &mut File) -> Result<Self> {
         let no_npy = |error: &dyn std::fmt::Display| {
-            wrong(path, format_args!("is not a .npy file: {error}"))
+            file_error(path, format_args!("is not a .npy file: {error}"))
         };
         let unread = |error: std::io::Error| match error.kind() {
             std::io::ErrorKind::UnexpectedEof => no_npy(&"it is too short for NumPy's header"),
-            _ => wrong(path, format_args!("cannot be read: {error}")),
+            _ => file_error(path, format_args!("cannot be read: {error}")),
         };
         let mut bytes = vec![0; 10];
         file.read_exact(&mut bytes).map_err(unread)?;
         if bytes.starts_with(b"PK") {
-            return Err(wrong(
+            return Err(file_error(
                 path,
                 "is an .npz archive of several arrays: unzip it, or save one array with np.save(path, array)",
             ));
@@ -93,19 +93,19 @@ impl Head {
 
     /// Rejects a truncated file, which has fewer elements than its header says.
     fn check_length(&self, path: &Path, file: &File) -> Result<()> {
-        let there = file.metadata().map_err(|error| wrong(path, error))?.len();
+        let there = file.metadata().map_err(|error| file_error(path, error))?.len();
         let elements = self.shape.iter().map(|axis| *axis as u64).product::<u64>();
         let size = self.dtype.num_bytes().unwrap_or(0) as u64;
         let wanted = (self.bytes.len() as u64).saturating_add(elements.saturating_mul(size));
         match there < wanted {
             true => {
-                Err(wrong(path, format_args!("is truncated: it has {there} of {wanted} bytes")))
+                Err(file_error(path, format_args!("is truncated: it has {there} of {wanted} bytes")))
             }
             false => Ok(()),
         }
     }
 
-    fn is_by_column(&self) -> bool {
+    fn is_column_major(&self) -> bool {
         self.order == Order::Fortran && self.shape.len() > 1
     }
 }
@@ -130,12 +130,12 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
     /// not of type `T`. [`convert_npy`](Self::convert_npy) converts other types.
     pub fn open_npy(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        let cannot = |error| wrong(path, format_args!("cannot be opened: {error}"));
+        let cannot = |error| file_error(path, format_args!("cannot be opened: {error}"));
         let mut file = File::open(path).map_err(cannot)?;
-        let head = Head::read(path, &mut file)?;
-        let (is, wanted) = (head.dtype.descr(), T::default_dtype().descr());
+        let header = Header::read(path, &mut file)?;
+        let (is, wanted) = (header.dtype.descr(), T::default_dtype().descr());
         if is != wanted {
-            return Err(wrong(
+            return Err(file_error(
                 path,
                 format_args!(
                     "holds elements of the type {is}, not {wanted} ({0}): `Shared::<[{0}]>::convert_npy` converts them",
@@ -143,13 +143,13 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
                 ),
             ));
         }
-        head.check_length(path, &file)?;
-        let offset = head.bytes.len() as u64;
-        if head.is_by_column() {
-            let elements = head.shape.iter().product();
-            return Self::open_part(path, offset, &[elements])?.to_row_major(&head.shape);
+        header.check_length(path, &file)?;
+        let offset = header.bytes.len() as u64;
+        if header.is_column_major() {
+            let elements = header.shape.iter().product();
+            return Self::open_part(path, offset, &[elements])?.to_row_major(&header.shape);
         }
-        Self::open_part(path, offset, &head.shape)
+        Self::open_part(path, offset, &header.shape)
     }
 
     /// Copies these elements, a column-major array of `shape`, into row-major order.
@@ -158,7 +158,7 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         if self.is_empty() {
             return self.reshape(shape);
         }
-        let mut turned = ArrayWriter::of_rows(row)?;
+        let mut transposed = ArrayWriter::of_rows(row)?;
         let length: usize = row.iter().product();
         let at_once = (TRANSPOSE_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
         let mut buffer = vec![T::zeroed(); at_once * length];
@@ -179,9 +179,9 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
                     }
                 }
             }
-            turned.push(&buffer[..some * length])?;
+            transposed.push(&buffer[..some * length])?;
         }
-        turned.finish()
+        transposed.finish()
     }
 
     /// Writes the array to a new `.npy` file. Needs the feature `npy`.
@@ -216,24 +216,24 @@ impl<T: Number> Shared<[T]> {
     /// the copy.
     pub fn convert_npy(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
-        let cannot = |error| wrong(path, format_args!("cannot be opened: {error}"));
+        let cannot = |error| file_error(path, format_args!("cannot be opened: {error}"));
         let mut file = File::open(path).map_err(cannot)?;
-        let head = Head::read(path, &mut file)?;
-        head.check_length(path, &file)?;
-        let descr = head.dtype.descr();
+        let header = Header::read(path, &mut file)?;
+        header.check_length(path, &file)?;
+        let descr = header.dtype.descr();
         let flat = match descr.trim_matches('\'').trim_start_matches(['<', '>', '|', '=']) {
-            "u1" => convert::<u8, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "u2" => convert::<u16, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "u4" => convert::<u32, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "u8" => convert::<u64, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "i1" => convert::<i8, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "i2" => convert::<i16, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "i4" => convert::<i32, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "i8" => convert::<i64, T>(path, &head, file, |n| T::of_integer(n.into())),
-            "f4" => convert::<f32, T>(path, &head, file, |n| T::of_float(n.into())),
-            "f8" => convert::<f64, T>(path, &head, file, T::of_float),
-            "b1" => convert::<bool, T>(path, &head, file, |n| T::of_integer(n.into())),
-            _ => Err(wrong(
+            "u1" => convert::<u8, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u2" => convert::<u16, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u4" => convert::<u32, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "u8" => convert::<u64, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i1" => convert::<i8, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i2" => convert::<i16, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i4" => convert::<i32, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "i8" => convert::<i64, T>(path, &header, file, |n| T::of_integer(n.into())),
+            "f4" => convert::<f32, T>(path, &header, file, |n| T::of_float(n.into())),
+            "f8" => convert::<f64, T>(path, &header, file, T::of_float),
+            "b1" => convert::<bool, T>(path, &header, file, |n| T::of_integer(n.into())),
+            _ => Err(file_error(
                 path,
                 format_args!(
                     "holds elements of the type {descr}, but `convert_npy` reads only integers, \
@@ -241,26 +241,26 @@ impl<T: Number> Shared<[T]> {
                 ),
             )),
         }?;
-        if head.is_by_column() { flat.to_row_major(&head.shape) } else { flat.reshape(&head.shape) }
+        if header.is_column_major() { flat.to_row_major(&header.shape) } else { flat.reshape(&header.shape) }
     }
 }
 
 fn convert<From: Deserialize, T: Number>(
     path: &Path,
-    head: &Head,
+    header: &Header,
     file: File,
     to: impl Fn(From) -> T,
 ) -> Result<Shared<[T]>> {
     let broken =
-        |error: &dyn std::fmt::Display| wrong(path, format_args!("cannot be read: {error}"));
-    let whole = Cursor::new(&head.bytes).chain(BufReader::with_capacity(1 << 20, file));
+        |error: &dyn std::fmt::Display| file_error(path, format_args!("cannot be read: {error}"));
+    let whole = Cursor::new(&header.bytes).chain(BufReader::with_capacity(1 << 20, file));
     let npy = NpyFile::new(whole).map_err(|error| broken(&error))?;
     let mut elements = npy.data::<From>().map_err(|error| broken(&error))?;
     let mut out = ArrayWriter::new()?;
-    let mut some = Vec::with_capacity(CONVERTED);
+    let mut some = Vec::with_capacity(CONVERT_BATCH_ELEMENTS);
     loop {
         some.clear();
-        for element in elements.by_ref().take(CONVERTED) {
+        for element in elements.by_ref().take(CONVERT_BATCH_ELEMENTS) {
             some.push(to(element.map_err(|error| match error.kind() {
                 std::io::ErrorKind::UnexpectedEof => broken(&"the file is truncated"),
                 _ => broken(&error),
@@ -330,7 +330,7 @@ mod tests {
         let data: Vec<u8> = [1.5f64, 2.5].iter().flat_map(|n| n.to_le_bytes()).collect();
         saved(&path, "'descr': '<f8', 'fortran_order': False, 'shape': (2L,)  ", &data);
         let mut file = File::open(&path).unwrap();
-        assert_eq!(Head::read(&path, &mut file).unwrap().shape, [2]);
+        assert_eq!(Header::read(&path, &mut file).unwrap().shape, [2]);
     }
 
     #[test]

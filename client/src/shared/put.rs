@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 thread_local! {
     /// The cluster of the `n_jobs(1)` call that is running on this thread.
-    static INLINE: RefCell<Option<Cluster>> = const { RefCell::new(None) };
+    static INLINE_CLUSTER: RefCell<Option<Cluster>> = const { RefCell::new(None) };
 }
 
 /// Where this thread puts arrays.
@@ -29,14 +29,14 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    pub(super) fn here() -> Result<Self> {
+    pub(super) fn current() -> Result<Self> {
         if executor::is_executor() {
             return tasks::owner().map(Self::Worker).map_err(|why| match why {
                 TaskCallError::AnotherThread => Error::new(ErrorKind::NoTask),
                 why => Error::new(ErrorKind::InTask(why.to_string())),
             });
         }
-        match INLINE.with_borrow(Clone::clone) {
+        match INLINE_CLUSTER.with_borrow(Clone::clone) {
             Some(cluster) => Ok(Self::Cluster(cluster)),
             None => Ok(Self::Cluster(Cluster::from_env()?)),
         }
@@ -44,15 +44,15 @@ impl Destination {
 }
 
 /// Calls `run` with `cluster`, if there is one, as this thread's destination for arrays.
-pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
+pub(crate) fn with_inline_cluster<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
     struct RestoreInline(Option<Cluster>);
     impl Drop for RestoreInline {
         fn drop(&mut self) {
-            INLINE.set(self.0.take());
+            INLINE_CLUSTER.set(self.0.take());
         }
     }
     let Some(cluster) = cluster else { return run() };
-    let _restore = RestoreInline(INLINE.replace(Some(cluster.clone())));
+    let _restore = RestoreInline(INLINE_CLUSTER.replace(Some(cluster.clone())));
     run()
 }
 
@@ -100,7 +100,7 @@ impl<T: Pod> Element for T {}
 /// task that [cannot be known](crate::Context::enter).
 // The compiler shows the next line to somebody who passes a struct.
 pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<Shared<[T]>> {
-    match Destination::here()? {
+    match Destination::current()? {
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
@@ -112,7 +112,7 @@ pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<
 
 /// Stores `bytes` in `cluster` or, in a task, with the worker.
 pub(crate) fn store(bytes: &[u8], cluster: Option<&Cluster>) -> Result<Arc<Mapping>> {
-    inline_on(cluster, || put(bytes)).map(|stored| Arc::clone(&stored.mapping))
+    with_inline_cluster(cluster, || put(bytes)).map(|stored| Arc::clone(&stored.mapping))
 }
 
 impl Cluster {

@@ -42,11 +42,11 @@ use crate::error::{Error, ErrorKind, Result, chain};
 /// An `ArrayWriter<u8>` implements [`io::Write`].
 pub struct ArrayWriter<T: Pod> {
     /// Elements along each axis but the first.
-    row: Vec<u64>,
+    row_shape: Vec<u64>,
     elements: u64,
     /// `None` after a write has failed.
     sink: Option<Sink>,
-    of: PhantomData<fn(T)>,
+    element_type: PhantomData<fn(T)>,
 }
 
 /// Where the bytes of the array go.
@@ -54,7 +54,7 @@ enum Sink {
     /// The worker that runs this task.
     Worker(BlobStream),
     /// A thread that writes them to this process's store.
-    Here { pieces: PiecesWriter<PipeWriter>, stored: JoinHandle<Result<Stored>> },
+    Local { pieces: PiecesWriter<PipeWriter>, stored: JoinHandle<Result<Stored>> },
 }
 
 impl<T: Pod> ArrayWriter<T> {
@@ -73,10 +73,10 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// As for [`new`](Self::new), or a row has no elements.
     pub fn of_rows(row: &[usize]) -> Result<Self> {
-        match Destination::here()? {
+        match Destination::current()? {
             Destination::Worker(task) => {
                 let sink = blob_socket::stream(task).map_err(Error::blob)?;
-                Self::with(row, Sink::Worker(sink))
+                Self::with_sink(row, Sink::Worker(sink))
             }
             Destination::Cluster(cluster) => Self::of_rows_on(&cluster, row),
         }
@@ -94,22 +94,22 @@ impl<T: Pod> ArrayWriter<T> {
             .name("allhands-writer".into())
             .spawn(move || Ok(data.put_reader(Pieces::new(reader))?))
             .map_err(Error::data)?;
-        Self::with(row, Sink::Here { pieces: PiecesWriter::new(writer), stored })
+        Self::with_sink(row, Sink::Local { pieces: PiecesWriter::new(writer), stored })
     }
 
-    fn with(row: &[usize], sink: Sink) -> Result<Self> {
-        let row: Vec<u64> = row.iter().map(|axis| *axis as u64).collect();
-        let elements = row.iter().try_fold(1u64, |product, axis| product.checked_mul(*axis));
+    fn with_sink(row: &[usize], sink: Sink) -> Result<Self> {
+        let row_shape: Vec<u64> = row.iter().map(|axis| *axis as u64).collect();
+        let elements = row_shape.iter().try_fold(1u64, |product, axis| product.checked_mul(*axis));
         if elements.is_none_or(|elements| elements == 0) {
             let what = format!(
-                "cannot write rows of the shape {row:?}: a row must have at least one element, \
+                "cannot write rows of the shape {row_shape:?}: a row must have at least one element, \
                  and fewer than 2^64"
             );
             return Err(Error::new(ErrorKind::Shape(what)));
         }
         // An element without bytes is refused when this is compiled.
         _ = size_of_element::<T>();
-        Ok(Self { row, elements: 0, sink: Some(sink), of: PhantomData })
+        Ok(Self { row_shape, elements: 0, sink: Some(sink), element_type: PhantomData })
     }
 
     /// Appends elements. They may be one row, several rows, or part of a row.
@@ -118,9 +118,9 @@ impl<T: Pod> ArrayWriter<T> {
     /// There is no room for the elements. All later writes fail too.
     pub fn push(&mut self, elements: &[T]) -> Result<()> {
         let bytes = bytemuck::cast_slice(elements);
-        let pushed = match self.sink.as_mut().ok_or_else(failed_before)? {
+        let pushed = match self.sink.as_mut().ok_or_else(earlier_write_failed)? {
             Sink::Worker(stream) => stream.push(bytes).map_err(Error::blob),
-            Sink::Here { pieces, .. } => pieces.push(bytes).map_err(Error::data),
+            Sink::Local { pieces, .. } => pieces.push(bytes).map_err(Error::data),
         };
         match pushed {
             Ok(()) => {
@@ -129,9 +129,9 @@ impl<T: Pod> ArrayWriter<T> {
             }
             // The storing thread has the real cause of the broken pipe.
             Err(error) => Err(match self.sink.take() {
-                Some(Sink::Here { pieces, stored }) => {
+                Some(Sink::Local { pieces, stored }) => {
                     drop(pieces);
-                    joined(stored).err().unwrap_or(error)
+                    join_store_thread(stored).err().unwrap_or(error)
                 }
                 Some(Sink::Worker(_)) | None => error,
             }),
@@ -148,32 +148,32 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// The last row is incomplete, or there is no room. The array is then discarded.
     pub fn finish(self) -> Result<Shared<[T]>> {
-        let Self { row, elements, sink, .. } = self;
-        let of_row: u64 = row.iter().product();
-        if !elements.is_multiple_of(of_row) {
+        let Self { row_shape, elements, sink, .. } = self;
+        let row_length: u64 = row_shape.iter().product();
+        if !elements.is_multiple_of(row_length) {
             return Err(Error::new(ErrorKind::Shape(format!(
                 "{elements} elements were written, which is not a whole number of rows of the \
-                 shape {row:?}"
+                 shape {row_shape:?}"
             ))));
         }
-        let mapping = match sink.ok_or_else(failed_before)? {
+        let mapping = match sink.ok_or_else(earlier_write_failed)? {
             Sink::Worker(stream) => stream.finish().and_then(mapping::made).map_err(Error::blob)?,
-            Sink::Here { pieces, stored } => {
+            Sink::Local { pieces, stored } => {
                 // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();
-                Mapping::put(joined(stored)?)?
+                Mapping::put(join_store_thread(stored)?)?
             }
         };
-        let shape: Vec<u64> = std::iter::once(elements / of_row).chain(row).collect();
+        let shape: Vec<u64> = std::iter::once(elements / row_length).chain(row_shape).collect();
         Shared::new(mapping, 0, &shape)
     }
 }
 
-fn joined(stored: JoinHandle<Result<Stored>>) -> Result<Stored> {
+fn join_store_thread(stored: JoinHandle<Result<Stored>>) -> Result<Stored> {
     stored.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn failed_before() -> Error {
+fn earlier_write_failed() -> Error {
     Error::data(io::Error::new(
         io::ErrorKind::BrokenPipe,
         "an earlier write to this `ArrayWriter` failed: start again with a new one",

@@ -27,7 +27,7 @@ fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, Need, u8)>) {
     let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
     let needs =
-        call.call.needs().iter().map(|named| (named.promise.of().task, named.need, named.place));
+        call.call.dependencies().iter().map(|named| (named.promise.of().task, named.need, named.place));
     (filling, needs.collect())
 }
 
@@ -141,12 +141,12 @@ fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
         call.iter().map(|named| (named.promise.of().task, named.need)).collect()
     };
     assert_eq!(handle.call.arguments.stand_ins(), 0);
-    assert_eq!(needs(handle.call.needs()), [(task(1), Need::Handle)]);
+    assert_eq!(needs(handle.call.dependencies()), [(task(1), Need::Handle)]);
     let bytes = handle.call.arguments.iter().next().unwrap();
     assert_eq!(decode::<Execution<u8>>(handle.call.codec(), bytes).unwrap().id(), task(1));
     let nested = given::<Vec<Option<Execution<u8>>>>(vec![None, Some(execution)]);
-    assert_eq!(needs(nested.call.needs()), [(task(1), Need::Handle)]);
-    assert!(given::<u8>(7).call.needs().is_empty(), "what others have named is theirs");
+    assert_eq!(needs(nested.call.dependencies()), [(task(1), Need::Handle)]);
+    assert!(given::<u8>(7).call.dependencies().is_empty(), "what others have named is theirs");
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handl
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
-    assert_eq!((call.call.arguments.stand_ins(), call.call.needs()[0].need), (0, Need::Handle));
+    assert_eq!((call.call.arguments.stand_ins(), call.call.dependencies()[0].need), (0, Need::Handle));
     let bytes = call.call.arguments.iter().next().unwrap();
     let read: Execution<u8> = decode(call.call.codec(), bytes).unwrap();
     assert_eq!(read.untyped.promise().of(), Awaited { task: task(1), follow: true });

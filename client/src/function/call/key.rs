@@ -9,34 +9,34 @@ use allhands_common::caching::CacheKey;
 use allhands_executor as executor;
 use allhands_session::data_plane::trees::{digest_files, resolved};
 
-use super::{Put, refused};
+use super::{EncodeArguments, argument_error};
 use crate::function::entry::Entry;
-use crate::function::registry::{Cached, TASKS};
-use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, has_more_than_its_compact_form};
+use crate::function::registry::{CacheSettings, TASKS};
+use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
 /// Carries a [`Given`] to tasks, whose calls inherit what they were given.
-const GIVEN: &str = "ALLHANDS_GIVEN";
+const INPUTS_VARIABLE: &str = "ALLHANDS_GIVEN";
 
 /// A digest of what a program gives to a call beside its arguments: variables, named files, outputs and an initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Given(blake3::Hash);
+pub(crate) struct InputsDigest(blake3::Hash);
 
 /// What the tasks of this executor were given.
-pub(crate) fn inherited_given() -> Option<Given> {
-    static INHERITED: LazyLock<Option<Given>> =
-        LazyLock::new(|| std::env::var(GIVEN).ok()?.parse().ok().map(Given));
+pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
+    static INHERITED: LazyLock<Option<InputsDigest>> =
+        LazyLock::new(|| std::env::var(INPUTS_VARIABLE).ok()?.parse().ok().map(InputsDigest));
     executor::is_executor().then(|| *INHERITED).flatten()
 }
 
-impl Given {
+impl InputsDigest {
     /// `None` if nothing is given. Reads the `files`.
-    pub(crate) fn of(
+    pub(crate) fn compute(
         env: &[(String, String)],
         files: &[PathBuf],
         outputs: &[PathBuf],
         initializer: Option<&[u8; 32]>,
     ) -> crate::Result<Option<Self>> {
-        let inherited = inherited_given();
+        let inherited = inherited_inputs();
         if env.is_empty() && files.is_empty() && outputs.is_empty() && initializer.is_none() {
             return Ok(inherited);
         }
@@ -60,15 +60,15 @@ impl Given {
 
     /// The variable that gives this to the calls of tasks.
     pub(crate) fn variable(&self) -> (String, String) {
-        (GIVEN.to_owned(), self.0.to_string())
+        (INPUTS_VARIABLE.to_owned(), self.0.to_string())
     }
 
-    pub(super) fn added_to(&self, key: CacheKey) -> CacheKey {
-        with_more(key, self.0.as_bytes())
+    pub(super) fn mix_into(&self, key: CacheKey) -> CacheKey {
+        extend_key(key, self.0.as_bytes())
     }
 }
 
-fn with_more(key: CacheKey, more: &[u8]) -> CacheKey {
+fn extend_key(key: CacheKey, more: &[u8]) -> CacheKey {
     let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call with more");
     CacheKey(hasher.update(&key.0).update(more).finalize().into())
 }
@@ -83,12 +83,12 @@ fn with_readable_forms(
     let is_value = |place: usize| {
         arguments.codec() == Codec::Described
             && (ignored | arguments.stand_ins()) & 1 << place == 0
-            && arguments.once(place).is_none()
+            && arguments.external(place).is_none()
     };
     let values = entry.echoes.iter().enumerate().filter(|(place, _)| is_value(*place));
     values.fold(key, |key, (place, echo)| match arguments.string(place) {
-        bytes if has_more_than_its_compact_form(bytes, *echo) => {
-            with_more(with_more(key, &[place as u8]), bytes)
+        bytes if compact_form_is_lossy(bytes, *echo) => {
+            extend_key(extend_key(key, &[place as u8]), bytes)
         }
         _ => key,
     })
@@ -98,9 +98,9 @@ fn with_readable_forms(
 /// such an argument is not known yet, so the call gets no key unless the cache ignores that argument.
 pub(super) fn write(
     entry: &'static Entry,
-    cached: &Cached,
+    cached: &CacheSettings,
     named: u8,
-    put: Put<'_>,
+    put: EncodeArguments<'_>,
     arguments: &mut Arguments,
 ) -> Result<(), ArgumentError> {
     let mut key = None;
@@ -108,24 +108,24 @@ pub(super) fn write(
         let mut values = Arguments::for_key(cached.ignored);
         let mut writer = ArgWriter::new(&mut values);
         if let Err(error) = put(&mut writer) {
-            return Err(refused(entry, writer.position(), &error));
+            return Err(argument_error(entry, writer.position(), &error));
         }
         let of_values = cached.key(values.canonical());
         key = Some(with_readable_forms(of_values, entry, arguments, cached.ignored));
     }
     let position = arguments.arity() as u8;
-    arguments.set_key(key).map_err(|error| refused(entry, position, &error))
+    arguments.set_key(key).map_err(|error| argument_error(entry, position, &error))
 }
 
 /// The key of a call whose values are gone. They are decoded, because the order of a map's entries must not count.
-pub(super) fn of_encoded(
+pub(super) fn from_encoded(
     entry: &'static Entry,
-    cached: &Cached,
+    cached: &CacheSettings,
     arguments: &Arguments,
 ) -> Result<CacheKey, ArgumentError> {
     let (mut canonical, mut skipped) = (Vec::new(), 0);
     for place in 0..arguments.arity() {
-        if let Some(digest) = arguments.once(place).map(|once| once.digest()) {
+        if let Some(digest) = arguments.external(place).map(|once| once.digest()) {
             canonical.extend([place as u8].iter().chain(digest));
             skipped |= 1 << place;
         }
@@ -133,7 +133,7 @@ pub(super) fn of_encoded(
     let mut values = Arguments::for_key(0);
     let mut writer = ArgWriter::new(&mut values);
     let read = |args: &[&[u8]]| entry.rewrite(arguments.codec(), args, skipped, &mut writer);
-    arguments.with_slices(read).map_err(|bad| refused(entry, bad.position, &bad.message))?;
+    arguments.with_slices(read).map_err(|bad| argument_error(entry, bad.position, &bad.message))?;
     let key = cached.key(&[&[skipped], &canonical[..], values.canonical()].concat());
     Ok(with_readable_forms(key, entry, arguments, 0))
 }

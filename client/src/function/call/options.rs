@@ -11,7 +11,7 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_BYTES_MAX, Policy, Prefer};
 use allhands_common::resources::Resources;
 
-use crate::function::predicate::Judge;
+use crate::function::predicate::Predicate;
 
 /// When, where and how often a call runs. `None` means that the option is not set.
 ///
@@ -20,8 +20,8 @@ use crate::function::predicate::Judge;
 pub struct CallOptions {
     pub retries: Option<u32>,
     pub backoff: Option<Backoff>,
-    pub retry_when: Option<Judge>,
-    pub recurs: Option<Judge>,
+    pub retry_when: Option<Predicate>,
+    pub recurs: Option<Predicate>,
     pub group: Option<Cow<'static, str>>,
     pub detached: Option<bool>,
     pub equal_calls: Option<EqualCalls>,
@@ -217,7 +217,7 @@ impl From<TaskResources> for Resources {
 
 /// The name of a predicate between processes. The error can be dropped, because `function_name`
 /// reports it before a policy is built.
-fn name(judge: Option<Judge>) -> Option<FunctionName> {
+fn name(judge: Option<Predicate>) -> Option<FunctionName> {
     judge.and_then(|judge| judge.name().ok())
 }
 

@@ -5,14 +5,14 @@ use std::sync::{Arc, OnceLock};
 use allhands_calls::inbox::CallNumber;
 use allhands_common::options::BatchOptions;
 
-use super::{CallOptions, Given};
-use crate::function::registry::Cached;
+use super::{CallOptions, InputsDigest};
+use crate::function::registry::CacheSettings;
 
 /// What distinguishes a call from other calls of its function, apart from the arguments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Patch {
     pub(crate) options: CallOptions,
-    pub(crate) cached: Option<Arc<Cached>>,
+    pub(crate) cached: Option<Arc<CacheSettings>>,
     /// Ignore a cached result.
     pub(crate) refresh: bool,
     pub(crate) base: Option<Arc<ParallelOptions>>,
@@ -26,7 +26,7 @@ pub(crate) struct ParallelOptions {
     pub(crate) options: BatchOptions,
     pub(crate) call: Option<CallNumber>,
     /// What goes into the keys of cached calls.
-    pub(crate) given: Option<Given>,
+    pub(crate) inputs: Option<InputsDigest>,
 }
 
 impl ParallelOptions {
@@ -38,7 +38,7 @@ impl ParallelOptions {
     ) -> Self {
         call_options.task_deadline_ms = call_options.deadline_ms.take();
         call_options.batch_size = None;
-        Self { call_options, options, call, given: None }
+        Self { call_options, options, call, inputs: None }
     }
 }
 

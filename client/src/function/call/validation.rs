@@ -35,14 +35,14 @@ impl Call {
     }
 
     /// The call's predicate, if it has one and may use a cached result.
-    pub(crate) fn judged(&self) -> Option<&Validation> {
+    pub(crate) fn active_validation(&self) -> Option<&Validation> {
         let extra = self.extra.as_deref().filter(|extra| !extra.patch.refresh)?;
         extra.validation.as_ref().filter(|_| self.arguments.key().is_some())
     }
 
     /// Runs the call's predicate, if any, on its cached result.
     pub(crate) fn validate(&mut self, on: Option<&Cluster>) {
-        if self.judged().is_some() {
+        if self.active_validation().is_some() {
             validate(slice::from_mut(self), on);
         }
     }
@@ -50,13 +50,13 @@ impl Call {
 
 /// Sets `refresh` on the calls whose cached result is rejected, or cannot be looked up.
 pub(crate) fn validate(calls: &mut [Call], on: Option<&Cluster>) {
-    let judged = |call: &Call| call.judged().and_then(|_| call.arguments.key());
-    let found = find(calls.iter().filter_map(judged).collect(), on).inspect_err(|error| {
+    let key_to_validate = |call: &Call| call.active_validation().and_then(|_| call.arguments.key());
+    let found = find(calls.iter().filter_map(key_to_validate).collect(), on).inspect_err(|error| {
         tracing::debug!(%error, "cannot query the result cache; recomputing");
     });
     let mut found = found.unwrap_or_default().into_iter();
     for call in calls {
-        let Some(Validation(is_good)) = call.judged() else { continue };
+        let Some(Validation(is_good)) = call.active_validation() else { continue };
         // A missing result is computed anyway.
         let is_good = found.next().is_some_and(|found| found.as_ref().is_none_or(|it| is_good(it)));
         if !is_good && let Some(extra) = &mut call.extra {

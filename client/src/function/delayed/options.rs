@@ -85,7 +85,7 @@ impl<R> Delayed<R> {
     /// The predicate runs in the executor, so it must not capture. A predicate that panics counts
     /// as `false`.
     pub fn retry_when<K>(self, predicate: impl RetryWhen<R, K>) -> Self {
-        let judge = entry::judge_of::<R, _, K>(&predicate);
+        let judge = entry::for_predicate::<R, _, K>(&predicate);
         self.patched(|patch| patch.options.retry_when = Some(judge))
     }
 
@@ -114,8 +114,8 @@ impl<R> Delayed<R> {
     where
         R: Recurs,
     {
-        let recurs = entry::of_recurrence::<R>();
-        recurs.0.result.note_echo();
+        let recurs = entry::for_recurrence::<R>();
+        recurs.0.result.register_echo();
         let Self { call, .. } = self.patched(|patch| patch.options.recurs = Some(recurs));
         Delayed { call, decoder: Decoder::new() }
     }

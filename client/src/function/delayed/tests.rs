@@ -8,7 +8,7 @@ use allhands_common::resources::Resources;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::*;
-use crate::function::call::waiting;
+use crate::function::call::apply_wait_mask;
 use crate::function::entry::CallStatus;
 
 fn run<R>(call: &Delayed<R>) -> R {
@@ -154,7 +154,7 @@ fn wait_option_makes_a_call_wait_for_the_tasks_whose_handles_are_its_arguments()
     };
     let call = call(take, (&a, vec![b.clone()], &b));
     let needs = |waits: u8| -> Vec<Need> {
-        let needs = waiting(call.call.needs().to_vec(), waits);
+        let needs = apply_wait_mask(call.call.dependencies().to_vec(), waits);
         (0..3).map(|place| needs.iter().find(|one| one.place == place).unwrap().need).collect()
     };
     assert_eq!(needs(0), [Need::Handle, Need::Handle, Need::Returned]);

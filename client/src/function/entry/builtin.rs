@@ -7,11 +7,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{CallFn, CallStatus, Entry, MAGIC, NotATask, ResultType};
-use crate::function::predicate::{self, Judge, Recurs};
+use crate::function::predicate::{self, Predicate, Recurs};
 
 impl Entry {
     /// The record of a library function that `call` runs. `F` gives its display name, and `W` is its result type.
-    pub(crate) const fn own<F: 'static, W: Serialize + DeserializeOwned>(call: CallFn) -> Self {
+    pub(crate) const fn builtin<F: 'static, W: Serialize + DeserializeOwned>(call: CallFn) -> Self {
         Self {
             magic: MAGIC,
             call,
@@ -19,7 +19,7 @@ impl Entry {
             echoes: &[],
             result: ResultType::of::<W>(),
             text: |_, _, _| String::new(),
-            names: &[],
+            parameter_names: &[],
             task: None,
             type_name: type_name::<F>,
             type_id: TypeId::of::<F>,
@@ -32,16 +32,16 @@ impl Entry {
 struct Recurrence<R>(PhantomData<R>);
 
 impl<R: Recurs> Recurrence<R> {
-    const ENTRY: &'static Entry = &Entry::own::<R, R::Value>(predicate::call_recurs::<R>);
+    const ENTRY: &'static Entry = &Entry::builtin::<R, R::Value>(predicate::call_recurs::<R>);
 }
 
 /// The entry of the function that unwraps an `R`.
-pub(crate) const fn of_recurrence<R: Recurs>() -> Judge {
-    Judge(Recurrence::<R>::ENTRY)
+pub(crate) const fn for_recurrence<R: Recurs>() -> Predicate {
+    Predicate(Recurrence::<R>::ENTRY)
 }
 
 /// The record of the identity function on encoded bytes.
-static RETURNS: Entry = Entry {
+static IDENTITY: Entry = Entry {
     magic: MAGIC,
     call: |_, args, out| {
         out.extend_from_slice(args.first().copied().unwrap_or_default());
@@ -52,7 +52,7 @@ static RETURNS: Entry = Entry {
     // No name, so that it is never compared with the type that a caller expects.
     result: ResultType { name: || "", ..ResultType::of::<()>() },
     text: |_, _, _| String::new(),
-    names: &[],
+    parameter_names: &[],
     task: None,
     type_name: || "a result that was cached",
     type_id: TypeId::of::<NotATask>,
@@ -60,6 +60,6 @@ static RETURNS: Entry = Entry {
 };
 
 /// The entry of the identity function on encoded bytes.
-pub(crate) const fn of_return() -> &'static Entry {
-    &RETURNS
+pub(crate) const fn identity() -> &'static Entry {
+    &IDENTITY
 }

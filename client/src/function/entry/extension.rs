@@ -11,21 +11,21 @@ use super::{CallFn, Entry, TextFn};
 use crate::function::registry::Task;
 use crate::payload::decode;
 
-const MODULE: u16 = 1;
+const EXTENSION_MODULE: u16 = 1;
 
 /// The index of the argument that holds the arguments as text.
-const TEXT: usize = 3;
+const TEXT_ARGUMENT: usize = 3;
 
 /// All functions, if this library is part of an extension.
-pub(crate) static LIST: OnceLock<Vec<&'static Entry>> = OnceLock::new();
+pub(crate) static FUNCTIONS: OnceLock<Vec<&'static Entry>> = OnceLock::new();
 
 pub(super) fn name(entry: &Entry) -> Option<FunctionName> {
-    let place = LIST.get()?.iter().position(|listed| (listed.type_id)() == entry.type_id())?;
-    Some(FunctionName { module: MODULE, offset: place as u64 })
+    let place = FUNCTIONS.get()?.iter().position(|listed| (listed.type_id)() == entry.type_id())?;
+    Some(FunctionName { module: EXTENSION_MODULE, offset: place as u64 })
 }
 
 pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
-    let list = LIST.get().filter(|_| name.module == MODULE)?;
+    let list = FUNCTIONS.get().filter(|_| name.module == EXTENSION_MODULE)?;
     list.get(usize::try_from(name.offset).ok()?).copied()
 }
 
@@ -34,7 +34,7 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
 pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
     let text: TextFn = |codec, args, _| {
-        args.get(TEXT).and_then(|text| decode(codec, text).ok()).unwrap_or_default()
+        args.get(TEXT_ARGUMENT).and_then(|text| decode(codec, text).ok()).unwrap_or_default()
     };
     Box::leak(Box::new(Entry { task, text, ..*entry }))
 }

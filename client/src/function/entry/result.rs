@@ -12,7 +12,7 @@ use super::{CallStatus, Entry};
 use crate::function::registry::state_of;
 use crate::payload::released::shape::{self, Shape};
 use crate::payload::{
-    Codec, Echo, Encode, echo, encoder, error_text, fits, kind_status, note_echo,
+    Codec, Echo, Encode, echo, encoder, error_text, fits, call_status_of, register_echo,
 };
 
 /// The type of a function's result.
@@ -38,8 +38,8 @@ impl ResultType {
     }
 
     /// Lets those who only read the type use its echo.
-    pub(crate) fn note_echo(&self) {
-        note_echo((self.id)(), self.echo);
+    pub(crate) fn register_echo(&self) {
+        register_echo((self.id)(), self.echo);
     }
 }
 
@@ -55,10 +55,10 @@ pub(crate) fn write<R: Serialize>(
     if let Err(message) = append(codec, &encoder(value), out) {
         return CallStatus::BadResult { message };
     }
-    let status = kind_status(value);
+    let status = call_status_of(value);
     match (&status, cached) {
         (CallStatus::Failed, _) => last_error::note(|| error_text(codec, value, &out[start..])),
-        (CallStatus::Done, Some(entry)) => make_it_fit(entry, start, out),
+        (CallStatus::Done, Some(entry)) => normalize_for_cache(entry, start, out),
         _ => {}
     }
     status
@@ -77,7 +77,7 @@ fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), Str
 
 /// Replaces a result that will be checked by its echo. Else a field with `skip_deserializing` would look like a change of the type.
 #[cold]
-fn make_it_fit(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
+fn normalize_for_cache(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
     if state_of(entry).may_have_stale_results(entry)
         && let Some(again) = (entry.result.echo)(&out[start..], None)
     {

@@ -20,25 +20,25 @@ use crate::payload::Codec;
 
 /// The cache settings of a function.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Cached {
+pub(crate) struct CacheSettings {
     pub(crate) caching: Caching,
     /// A bit for each argument that is left out of the key.
     pub(crate) ignored: u8,
     /// Whether a cached result must be checked against its type, because the key may outlast a change of that.
     pub(crate) may_be_stale: bool,
     /// The function's hash, which is the first input of every key.
-    function: [u8; 32],
+    function_hash: [u8; 32],
 }
 
-impl Cached {
+impl CacheSettings {
     /// The settings from `#[task(cache)]`, if the task has them.
-    pub(super) fn of_task(state: &FunctionState, entry: &'static Entry) -> Option<Self> {
+    pub(super) fn for_task(state: &FunctionState, entry: &'static Entry) -> Option<Self> {
         let declared = state.task()?.caching.as_ref()?;
         Self::new(entry, state, Some(declared), declared.namespace, declared.max_age_ms)
     }
 
     /// The settings that a caller gives for any function. Missing ones come from its `#[task]`.
-    pub(crate) fn at_call(
+    pub(crate) fn with_overrides(
         entry: &'static Entry,
         namespace: Option<&str>,
         max_age_ms: Option<u64>,
@@ -52,7 +52,7 @@ impl Cached {
     }
 
     /// The settings of a function in the named run `run`, whose calls have `shared` in common.
-    pub(crate) fn of_run(
+    pub(crate) fn for_named_run(
         run: &str,
         keep_ms: u64,
         function: String,
@@ -61,7 +61,7 @@ impl Cached {
     ) -> Self {
         let (namespace, max_age_ms) = (format!("{RUN_PREFIX}{run}"), Some(keep_ms));
         Self {
-            function: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
+            function_hash: hasher_of([&namespace, &function, &version, shared]).finalize().into(),
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored: 0,
             may_be_stale: false,
@@ -77,10 +77,10 @@ impl Cached {
         max_age_ms: Option<u64>,
     ) -> Option<Self> {
         let task = state.task();
-        let twins = task.map_or(Twins::None, Twins::of);
-        let chosen = match twins {
-            Twins::OfPath => Version::Program,
-            Twins::None | Twins::OfName => declared.map_or(Version::Source, |it| it.version),
+        let collision = task.map_or(KeyCollision::None, KeyCollision::of);
+        let chosen = match collision {
+            KeyCollision::SamePath => Version::Program,
+            KeyCollision::None | KeyCollision::SameName => declared.map_or(Version::Source, |it| it.version),
         };
         let version = match (task, chosen) {
             (Some(task), Version::Source) => format!("{:032x}", task.digest.0),
@@ -100,7 +100,7 @@ impl Cached {
         // All instances of a generic function share one `#[task]`.
         let instance = match task {
             Some(task) if task.functions.is_empty() => entry.type_name(),
-            Some(task) if twins == Twins::OfName => (task.path)(),
+            Some(task) if collision == KeyCollision::SameName => (task.path)(),
             _ => "",
         };
         let mut hasher = hasher_of([namespace, &function, &version, instance]);
@@ -114,7 +114,7 @@ impl Cached {
             caching: Caching { function, version, namespace, max_age_ms, refresh: false },
             ignored: declared.map_or(0, |declared| declared.ignored),
             may_be_stale: chosen != Version::Program && state.may_have_stale_results(entry),
-            function: hasher.finalize().into(),
+            function_hash: hasher.finalize().into(),
         })
     }
 
@@ -123,7 +123,7 @@ impl Cached {
         static CONTEXT: LazyLock<ContextKey> =
             LazyLock::new(|| hash_derive_key_context("allhands 2026 cached call"));
         let mut hasher = blake3::Hasher::new_from_context_key(&CONTEXT);
-        hasher.update(&self.function);
+        hasher.update(&self.function_hash);
         hasher.update(arguments);
         CacheKey(hasher.finalize().into())
     }
@@ -131,15 +131,15 @@ impl Cached {
 
 /// Whether the program has another task that would get the same keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Twins {
+enum KeyCollision {
     None,
     /// One with the same name, such as a local function of another function. Their paths tell them apart.
-    OfName,
+    SameName,
     /// One with the same path too, such as one in another block. Only their places in this build tell them apart.
-    OfPath,
+    SamePath,
 }
 
-impl Twins {
+impl KeyCollision {
     fn of(task: &Task) -> Self {
         let version = |task: &Task| match task.caching.as_ref().map(|it| it.version) {
             None | Some(Version::Source) => Err(task.digest),
@@ -151,7 +151,7 @@ impl Twins {
                 && version(other) == version(task)
         };
         let kind =
-            |twin: &Task| if (twin.path)() == (task.path)() { Self::OfPath } else { Self::OfName };
+            |twin: &Task| if (twin.path)() == (task.path)() { Self::SamePath } else { Self::SameName };
         TASKS.iter().filter(is_twin).map(kind).max().unwrap_or(Self::None)
     }
 }

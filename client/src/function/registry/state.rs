@@ -11,7 +11,7 @@ use allhands_common::policy::Function;
 use allhands_executor as executor;
 
 use crate::function::entry::Entry;
-use crate::function::registry::{Cached, Task, task_of};
+use crate::function::registry::{CacheSettings, Task, task_of};
 use crate::payload::Codec;
 use crate::payload::released::shape::Shape;
 
@@ -20,19 +20,19 @@ use crate::payload::released::shape::Shape;
 pub(crate) struct FunctionState {
     task: Option<&'static Task>,
     /// The settings from `#[task(cache)]`.
-    cached: Option<Cached>,
+    cached: Option<CacheSettings>,
     codec: Codec,
     shape: OnceLock<Shape>,
-    place: OnceLock<&'static Location<'static>>,
+    call_site: OnceLock<&'static Location<'static>>,
 }
 
 impl FunctionState {
     fn new(entry: &'static Entry) -> Self {
         let task = entry.own_task().or_else(|| task_of(entry.type_id()));
-        entry.result.note_echo();
-        let (codec, shape, place) = (entry.codec(), OnceLock::new(), OnceLock::new());
-        let state = Self { task, cached: None, codec, shape, place };
-        Self { cached: Cached::of_task(&state, entry), ..state }
+        entry.result.register_echo();
+        let (codec, shape, call_site) = (entry.codec(), OnceLock::new(), OnceLock::new());
+        let state = Self { task, cached: None, codec, shape, call_site };
+        Self { cached: CacheSettings::for_task(&state, entry), ..state }
     }
 
     /// The `#[task]` on the function.
@@ -41,7 +41,7 @@ impl FunctionState {
     }
 
     /// The settings from `#[task(cache)]`.
-    pub(crate) const fn cached(&self) -> Option<&Cached> {
+    pub(crate) const fn cached(&self) -> Option<&CacheSettings> {
         self.cached.as_ref()
     }
 
@@ -63,36 +63,36 @@ impl FunctionState {
 
     /// Records the first place where `delayed` was called with the function.
     #[inline]
-    pub(crate) fn set_place(&self, place: &'static Location<'static>) {
-        if self.place.get().is_none() {
-            self.place.get_or_init(|| place);
+    pub(crate) fn set_call_site(&self, call_site: &'static Location<'static>) {
+        if self.call_site.get().is_none() {
+            self.call_site.get_or_init(|| call_site);
         }
     }
 
     /// Where `delayed` was first called with it.
-    pub(crate) fn place(&self) -> Option<&'static Location<'static>> {
-        self.place.get().copied()
+    pub(crate) fn call_site(&self) -> Option<&'static Location<'static>> {
+        self.call_site.get().copied()
     }
 }
 
 /// Describes a function for a batch's spec.
-pub(crate) fn described(entry: &'static Entry, name: FunctionName, label: String) -> Function {
+pub(crate) fn function_spec(entry: &'static Entry, name: FunctionName, label: String) -> Function {
     // Only bincode needs a shape to be read safely. No other program reads the results of a task's calls.
     let state = state_of(entry);
     let needs_shape = state.codec == Codec::Bincode && !executor::is_executor();
-    let shape = if needs_shape { state.shape(entry).digest.short() } else { 0 };
-    Function { name, label, returns: entry.returns().to_owned(), shape }
+    let shape = if needs_shape { state.shape(entry).digest.to_u64() } else { 0 };
+    Function { name, label, returns: entry.truncated_result_type_name().to_owned(), shape }
 }
 
 thread_local! {
     /// The function that this thread used last.
-    static LAST: Cell<Option<(&'static Entry, &'static FunctionState)>> = const { Cell::new(None) };
+    static LAST_USED: Cell<Option<(&'static Entry, &'static FunctionState)>> = const { Cell::new(None) };
 }
 
 /// This process's state for the function of `entry`.
 #[inline]
 pub(crate) fn state_of(entry: &'static Entry) -> &'static FunctionState {
-    match LAST.get() {
+    match LAST_USED.get() {
         Some((last, state)) if std::ptr::eq(last, entry) => state,
         _ => look_up(entry),
     }
@@ -101,17 +101,17 @@ pub(crate) fn state_of(entry: &'static Entry) -> &'static FunctionState {
 #[cold]
 fn look_up(entry: &'static Entry) -> &'static FunctionState {
     /// By address: one function may have an entry in several crates, each of which is complete.
-    static ALL: RwLock<Option<HashMap<usize, &'static FunctionState>>> = RwLock::new(None);
+    static STATES: RwLock<Option<HashMap<usize, &'static FunctionState>>> = RwLock::new(None);
     let address = (&raw const *entry).addr();
     let find =
         |all: &Option<HashMap<_, _>>| all.as_ref().and_then(|all| all.get(&address).copied());
 
-    let there = find(&ALL.read().unwrap_or_else(PoisonError::into_inner));
+    let there = find(&STATES.read().unwrap_or_else(PoisonError::into_inner));
     let state = there.unwrap_or_else(|| {
         let made = FunctionState::new(entry);
-        let mut all = ALL.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = STATES.write().unwrap_or_else(PoisonError::into_inner);
         all.get_or_insert_default().entry(address).or_insert_with(|| Box::leak(Box::new(made)))
     });
-    LAST.set(Some((entry, state)));
+    LAST_USED.set(Some((entry, state)));
     state
 }

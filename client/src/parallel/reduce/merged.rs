@@ -7,17 +7,17 @@ use std::sync::Arc;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::function::Arg;
-use crate::function::call::{Call, ParallelOptions, Source};
+use crate::function::call::{Call, ParallelOptions, CallSource};
 use crate::function::delayed::{self, Delayed};
 use crate::parallel::Options;
 use crate::parallel::run::Run;
 use crate::payload::Decoder;
 
 /// Submits a call, and returns the one that takes its place.
-pub(super) type PassOn = fn(Call, Option<&Cluster>) -> Result<Call>;
+pub(super) type ForwardFn = fn(Call, Option<&Cluster>) -> Result<Call>;
 
 /// The [`PassOn`] of calls that return `R`.
-pub(super) fn pass_on<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
+pub(super) fn forward<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
     let call = Delayed::<R> { call, decoder: Decoder::new() };
     let execution = match on {
         Some(cluster) => cluster.submit(call),
@@ -26,52 +26,52 @@ pub(super) fn pass_on<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> 
     Ok(delayed::call(|result: R| result, (execution?,)).call)
 }
 
-pub(super) struct Merged {
-    pass_on: PassOn,
+pub(super) struct MergeableCalls {
+    forward: ForwardFn,
     options: Options,
-    of_batches: BatchOptions,
+    batch_options: BatchOptions,
     /// The options of submitted calls, once there is one: it may take reading files.
-    base: Option<Arc<ParallelOptions>>,
+    base_options: Option<Arc<ParallelOptions>>,
     /// Why a call could not be submitted. The source has ended there.
-    pub(super) refused: Option<Error>,
+    pub(super) submit_error: Option<Error>,
 }
 
-impl Merged {
+impl MergeableCalls {
     /// The calls go to the cluster of `run`, and get its variables.
-    pub(super) fn new(pass_on: PassOn, run: &Run, options: &Options) -> Self {
+    pub(super) fn new(forward: ForwardFn, run: &Run, options: &Options) -> Self {
         let mut options = options.clone();
         options.cluster = run.backend.cluster().cloned();
         Self {
-            pass_on,
+            forward,
             options,
-            of_batches: run.defaults().options.clone(),
-            base: None,
-            refused: None,
+            batch_options: run.defaults().options.clone(),
+            base_options: None,
+            submit_error: None,
         }
     }
 
     fn submit(&mut self, mut call: Call) -> Result<Call> {
         let Options { call_options, call: number, cluster, .. } = &self.options;
-        if self.base.is_none() {
+        if self.base_options.is_none() {
             let base =
-                ParallelOptions::new(call_options.clone(), self.of_batches.clone(), number.clone());
-            let given = self.options.given()?;
-            self.base = Some(Arc::new(ParallelOptions { given, ..base }));
+                ParallelOptions::new(call_options.clone(), self.batch_options.clone(), number.clone());
+            let inputs = self.options.settings_digest()?;
+            self.base_options = Some(Arc::new(ParallelOptions { inputs, ..base }));
         }
-        call.patch_mut().base.clone_from(&self.base);
-        (self.pass_on)(call, cluster.as_ref())
+        call.patch_mut().base.clone_from(&self.base_options);
+        (self.forward)(call, cluster.as_ref())
     }
 }
 
-impl Source for (&mut Merged, &mut (dyn Source + '_)) {
+impl CallSource for (&mut MergeableCalls, &mut (dyn CallSource + '_)) {
     fn next(&mut self) -> Option<Call> {
         let (merged, source) = self;
-        let call = merged.refused.is_none().then(|| source.next())??;
+        let call = merged.submit_error.is_none().then(|| source.next())??;
         let of_task = call.entry.task().is_some_and(|task| task.options.equal_calls.is_some());
         if !of_task && call.patch().is_none_or(|patch| patch.options.equal_calls.is_none()) {
             return Some(call);
         }
-        merged.submit(call).map_err(|error| merged.refused = Some(error)).ok()
+        merged.submit(call).map_err(|error| merged.submit_error = Some(error)).ok()
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {

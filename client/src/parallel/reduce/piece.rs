@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result, TaskError, TaskErrorKind};
 use crate::function::Arg;
-use crate::payload::{Codec, DecodeError, decode_written};
+use crate::payload::{Codec, DecodeError, decode_checked};
 use crate::shared::Shared;
 
 /// A result on its way to the task that combines it.
@@ -24,13 +24,13 @@ pub(super) struct Long {
 impl Long {
     fn read<R: Arg>(&self) -> Result<Result<R, DecodeError>> {
         let codec = Codec::from_byte(self.codec).expect("it was a codec when the result came");
-        Ok(decode_written(codec, self.bytes.load()?))
+        Ok(decode_checked(codec, self.bytes.load()?))
     }
 }
 
 impl<R: Arg> Piece<R> {
     /// Panics if the result cannot be read, which fails the task.
-    pub(super) fn in_task(self) -> R {
+    pub(super) fn unwrap_in_task(self) -> R {
         self.into_value().unwrap_or_else(|error| panic!("{error}"))
     }
 

@@ -7,19 +7,19 @@ use std::time::Instant;
 
 use allhands_calls::writer::CALL_BYTES_MAX;
 
-use super::level_run::Flow;
-use super::merged::{PassOn, pass_on};
+use super::level_run::LevelRun;
+use super::merged::{ForwardFn, forward};
 use super::piece::Piece;
 use crate::error::Result;
 use crate::function::Arg;
-use crate::function::call::{Source, millis};
+use crate::function::call::{CallSource, millis};
 use crate::function::delayed::{Calls, Delayed};
 use crate::function::entry::Entry;
 use crate::parallel::run::MapContext;
-use crate::parallel::{FailFast, OnError, Options, Parallel, fail};
+use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
 
 /// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
-pub(super) const TOGETHER: usize = 16;
+pub(super) const FAN_IN: usize = 16;
 
 /// A round begins when complete groups have this many results: enough to make its round trip cheap, and few handles to keep.
 const ROUND_RESULTS: usize = 16 << 10;
@@ -30,8 +30,8 @@ const ROUND_BYTES: usize = 32 << 20;
 /// The results of one level of the tree that no task has taken yet.
 struct Level<R> {
     /// The groups from number `first` on. `None` stands for one that is complete.
-    open: VecDeque<Option<Group<R>>>,
-    first: usize,
+    open_groups: VecDeque<Option<Group<R>>>,
+    first_group: usize,
     /// Complete groups, each with its number.
     complete: Vec<(usize, Group<R>)>,
     /// What the complete groups weigh.
@@ -47,33 +47,33 @@ struct Group<R> {
 
 impl<R> Level<R> {
     const fn new() -> Self {
-        Self { open: VecDeque::new(), first: 0, complete: Vec::new(), bytes: 0, results: 0 }
+        Self { open_groups: VecDeque::new(), first_group: 0, complete: Vec::new(), bytes: 0, results: 0 }
     }
 
     /// Adds result number `index`. Returns whether a round is due.
     fn add(&mut self, index: usize, piece: Piece<R>, bytes: usize) -> bool {
-        let (number, place) = (index / TOGETHER, index % TOGETHER);
-        while self.first + self.open.len() <= number {
-            self.open.push_back(Some(Group { pieces: Vec::new(), bytes: 0 }));
+        let (number, place) = (index / FAN_IN, index % FAN_IN);
+        while self.first_group + self.open_groups.len() <= number {
+            self.open_groups.push_back(Some(Group { pieces: Vec::new(), bytes: 0 }));
         }
-        let open = &mut self.open[number - self.first];
+        let open = &mut self.open_groups[number - self.first_group];
         let group = open.as_mut().expect("each result comes once");
-        group.pieces.resize_with(TOGETHER, || None);
+        group.pieces.resize_with(FAN_IN, || None);
         (group.pieces[place], group.bytes) = (Some(piece), group.bytes + bytes);
         self.results += 1;
         if let Some(group) = open.take_if(|group| group.pieces.iter().rev().all(Option::is_some)) {
             self.bytes += group.bytes;
             self.complete.push((number, group));
-            while self.open.pop_front_if(|group| group.is_none()).is_some() {
-                self.first += 1;
+            while self.open_groups.pop_front_if(|group| group.is_none()).is_some() {
+                self.first_group += 1;
             }
         }
-        self.complete.len() * TOGETHER >= ROUND_RESULTS || self.bytes >= ROUND_BYTES
+        self.complete.len() * FAN_IN >= ROUND_RESULTS || self.bytes >= ROUND_BYTES
     }
 
     /// All results have come, so the last group is complete too.
-    fn end(&mut self) {
-        self.complete.extend(self.open.pop_front().flatten().map(|group| (self.first, group)));
+    fn close_last_group(&mut self) {
+        self.complete.extend(self.open_groups.pop_front().flatten().map(|group| (self.first_group, group)));
     }
 }
 
@@ -83,8 +83,8 @@ pub(crate) struct Tree {
     shared: MapContext,
     stop_after: Option<u32>,
     /// Whether the first failure is returned at once, while the other calls go on.
-    lets_run: bool,
-    begun: Instant,
+    keep_running: bool,
+    started_at: Instant,
 }
 
 /// Builds the call that combines a group.
@@ -96,11 +96,11 @@ impl Tree {
         shared: MapContext,
     ) -> Result<Self> {
         let (mut options, stop_after) = (parallel.options.clone(), parallel.mode.stop_after());
-        options.check(stop_after).map_err(fail)?;
+        options.check(stop_after).map_err(run_error)?;
         // The rounds count towards the same `n_jobs`.
         options.call = Some(Arc::default());
-        let lets_run = TypeId::of::<M>() == TypeId::of::<FailFast>();
-        Ok(Self { options, shared, stop_after, lets_run, begun: Instant::now() })
+        let keep_running = TypeId::of::<M>() == TypeId::of::<FailFast>();
+        Ok(Self { options, shared, stop_after, keep_running, started_at: Instant::now() })
     }
 
     /// Runs `calls`, and combines their results with the function `join`.
@@ -109,7 +109,7 @@ impl Tree {
         calls: impl Iterator<Item = Delayed<R>>,
         join: &'static Entry,
     ) -> Result<Option<R>> {
-        self.fold(calls, &joining(join), join)
+        self.fold(calls, &join_call_builder(join), join)
     }
 
     /// Runs `calls`. `lowest` combines their results, and the function `join` those of the higher levels.
@@ -125,22 +125,22 @@ impl Tree {
         if source.size_hint().1 == Some(0) {
             return Ok(None);
         }
-        let mut flow = self.open(source, pass_on::<R>)?;
+        let mut run = self.open(source, forward::<R>)?;
         let mut all = || {
-            while let Some((index, piece, bytes)) = flow.next(source, decoder)? {
+            while let Some((index, piece, bytes)) = run.next(source, decoder)? {
                 if leaves.add(index, piece, bytes) {
-                    self.climb(&mut leaves, lowest, &mut levels, 0, join)?;
+                    self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
                 }
             }
-            leaves.end();
-            self.climb(&mut leaves, lowest, &mut levels, 0, join)?;
+            leaves.close_last_group();
+            self.combine_upwards(&mut leaves, lowest, &mut levels, 0, join)?;
             self.finish(std::mem::take(&mut levels), join)
         };
-        all().inspect_err(|_| flow.fail(source, self.lets_run))
+        all().inspect_err(|_| run.fail(source, self.keep_running))
     }
 
     /// Runs a round on `level`. Its results go to `levels[to]`, and further up if that makes a round due.
-    fn climb<R: Arg, A: Arg>(
+    fn combine_upwards<R: Arg, A: Arg>(
         &self,
         level: &mut Level<R>,
         combine: Combine<'_, R, A>,
@@ -148,7 +148,7 @@ impl Tree {
         mut to: usize,
         join: &'static Entry,
     ) -> Result<()> {
-        let mut results = self.round(level, combine)?;
+        let mut results = self.run_round(level, combine)?;
         loop {
             if levels.len() == to {
                 levels.push(Level::new());
@@ -157,7 +157,7 @@ impl Tree {
             if !results.into_iter().fold(false, add) {
                 return Ok(());
             }
-            results = self.round(&mut levels[to], &joining(join))?;
+            results = self.run_round(&mut levels[to], &join_call_builder(join))?;
             to += 1;
         }
     }
@@ -166,18 +166,18 @@ impl Tree {
     fn finish<A: Arg>(&self, mut levels: Vec<Level<A>>, join: &'static Entry) -> Result<Option<A>> {
         while !levels.is_empty() {
             let mut level = levels.remove(0);
-            level.end();
+            level.close_last_group();
             if level.results <= 1 {
                 let root = level.complete.pop().and_then(|(_, mut it)| it.pieces.swap_remove(0));
                 return root.map(Piece::into_value).transpose();
             }
-            self.climb(&mut level, &joining(join), &mut levels, 0, join)?;
+            self.combine_upwards(&mut level, &join_call_builder(join), &mut levels, 0, join)?;
         }
         Ok(None)
     }
 
     /// Combines the complete groups of `level`. Returns each result with the number of its group, and its weight.
-    fn round<R, A: Arg>(
+    fn run_round<R, A: Arg>(
         &self,
         level: &mut Level<R>,
         combine: Combine<'_, R, A>,
@@ -190,38 +190,38 @@ impl Tree {
         let numbers: Vec<usize> = level.complete.iter().map(|(number, _)| *number).collect();
         let call = |(_, it): (_, Group<R>)| combine(it.pieces.into_iter().flatten().collect());
         let source = &mut Calls::new(level.complete.drain(..).map(call));
-        let (decoder, mut flow) = (source.decoder(), self.open_round(source, pass_on::<A>)?);
-        while let Some((index, piece, bytes)) = flow.next(source, decoder)? {
+        let (decoder, mut run) = (source.decoder(), self.open_round(source, forward::<A>)?);
+        while let Some((index, piece, bytes)) = run.next(source, decoder)? {
             results.push((numbers[index], piece, bytes));
         }
         Ok(results)
     }
 
     /// Opens the run of the calls, and leaves the options for the rounds.
-    fn open(&mut self, source: &mut dyn Source, pass_on: PassOn) -> Result<Flow> {
-        let flow =
-            Flow::open(&self.options, self.shared.clone(), self.stop_after, source, pass_on)?;
+    fn open(&mut self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
+        let run =
+            LevelRun::open(&self.options, self.shared.clone(), self.stop_after, source, forward)?;
         let options = &mut self.options;
         // A named run has its own session, which owns its large results.
-        options.cluster = flow.cluster().cloned();
+        options.cluster = run.cluster().cloned();
         options.resume = None;
         options.pre_dispatch = None;
         options.call_options.batch_size = None;
         (options.verbose, options.progress) = (0, None);
         // A group may be longer than a call is allowed to be.
         options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
-        Ok(flow)
+        Ok(run)
     }
 
-    fn open_round(&self, source: &mut dyn Source, pass_on: PassOn) -> Result<Flow> {
+    fn open_round(&self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
         let mut options = self.options.clone();
         if let Some(limit_ms) = &mut options.call_options.deadline_ms {
-            *limit_ms = limit_ms.saturating_sub(millis(self.begun.elapsed())).max(1);
+            *limit_ms = limit_ms.saturating_sub(millis(self.started_at.elapsed())).max(1);
         }
-        Flow::open(&options, self.shared.clone(), Some(1), source, pass_on)
+        LevelRun::open(&options, self.shared.clone(), Some(1), source, forward)
     }
 }
 
-fn joining<A: Arg>(join: &'static Entry) -> impl Fn(Vec<Piece<A>>) -> Delayed<A> {
+fn join_call_builder<A: Arg>(join: &'static Entry) -> impl Fn(Vec<Piece<A>>) -> Delayed<A> {
     move |pieces| Delayed::new(join, |writer| writer.put(&pieces))
 }

@@ -91,7 +91,7 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
             fake.respond(message).await;
         }
     });
-    let cluster = Cluster::of(running);
+    let cluster = Cluster::from_session(running);
     // Its thread reads and hashes this whole program first.
     cluster.session().wait_attached(Duration::from_secs(60)).unwrap();
     (cluster, told)

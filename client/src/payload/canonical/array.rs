@@ -16,20 +16,20 @@ use super::numbers::{Fill, filler};
 const THREADS_MAX: usize = 4;
 
 /// An array of more chunks is hashed by several threads.
-const ALONE_CHUNKS_MAX: usize = 4;
+const SINGLE_THREAD_CHUNKS_MAX: usize = 4;
 
 const CHUNK: usize = CHUNK_BYTES as usize;
 
 /// A number type, with a name that is the same on every platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Number {
+pub(crate) struct NumberType {
     name: &'static str,
     bytes: usize,
 }
 
-impl Number {
+impl NumberType {
     /// Parses the name of a number type, or of a reference to one.
-    pub(crate) fn of(type_name: &str) -> Option<Self> {
+    pub(crate) fn from_type_name(type_name: &str) -> Option<Self> {
         let (name, bytes) = match type_name.trim_start_matches('&') {
             "u8" => ("u8", 1),
             "u16" => ("u16", 2),
@@ -50,7 +50,7 @@ impl Number {
     }
 }
 
-impl Serialize for Number {
+impl Serialize for NumberType {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.name)
     }
@@ -59,15 +59,15 @@ impl Serialize for Number {
 /// The canonical form of an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Array {
-    pub(crate) of: Number,
+    pub(crate) from_type_name: NumberType,
     pub(crate) bytes: u64,
     pub(crate) blob: BlobId,
 }
 
 /// A blob's id, as bytes.
-pub(crate) struct Id<'a>(pub(crate) &'a BlobId);
+pub(crate) struct BlobIdBytes<'a>(pub(crate) &'a BlobId);
 
-impl Serialize for Id<'_> {
+impl Serialize for BlobIdBytes<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&self.0.0)
     }
@@ -76,32 +76,32 @@ impl Serialize for Id<'_> {
 impl Serialize for Array {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut parts = serializer.serialize_tuple_struct("array", 3)?;
-        parts.serialize_field(&self.of)?;
+        parts.serialize_field(&self.from_type_name)?;
         parts.serialize_field(&self.bytes)?;
-        parts.serialize_field(&Id(&self.blob))?;
+        parts.serialize_field(&BlobIdBytes(&self.blob))?;
         parts.end()
     }
 }
 
 /// Hashes an array that is given as an iterator.
-pub(super) fn of(
-    number: Number,
+pub(super) fn from_type_name(
+    number: NumberType,
     numbers: impl Iterator<Item: Serialize>,
 ) -> Result<Array, Refused> {
     let expected = numbers.size_hint().0.saturating_mul(number.bytes);
     let manifest = manifest(&mut filler(number.bytes, numbers), expected.max(number.bytes))?;
-    Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
+    Ok(Array { from_type_name: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
 /// Hashes an array that is given as little-endian bytes, in place. A large one is hashed by several threads.
-pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
+pub(super) fn hash_bytes(number: NumberType, bytes: &[u8]) -> Result<Array, Refused> {
     let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK)];
     let threads = match chunks.len() {
-        0..=ALONE_CHUNKS_MAX => 1,
+        0..=SINGLE_THREAD_CHUNKS_MAX => 1,
         _ => thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX),
     };
     let work = Mutex::new(bytes.chunks(CHUNK).zip(&mut chunks));
-    let help = || {
+    let hash_chunks = || {
         let next = || lock(&work).next();
         while let Some((chunk, id)) = next() {
             *id = ChunkId::of(chunk);
@@ -110,28 +110,28 @@ pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
     thread::scope(|scope| {
         for _ in 1..threads {
             // If a thread cannot start, the others do its work.
-            _ = thread::Builder::new().spawn_scoped(scope, help);
+            _ = thread::Builder::new().spawn_scoped(scope, hash_chunks);
         }
-        help();
+        hash_chunks();
     });
     let manifest = Manifest::new(bytes.len() as u64, chunks).map_err(Refused::custom)?;
-    Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
+    Ok(Array { from_type_name: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
 /// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only an iterator.
 fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
-    if expected <= ALONE_CHUNKS_MAX * CHUNK {
+    if expected <= SINGLE_THREAD_CHUNKS_MAX * CHUNK {
         let (mut bytes, mut chunks) = (0, Vec::new());
-        let mut room = vec![0; expected.min(CHUNK)];
+        let mut buffer = vec![0; expected.min(CHUNK)];
         loop {
-            let mut filled = fill(&mut room).map_err(Refused::custom)?;
-            if filled == room.len() && filled < CHUNK {
+            let mut filled = fill(&mut buffer).map_err(Refused::custom)?;
+            if filled == buffer.len() && filled < CHUNK {
                 // The iterator may be longer than its size hint.
-                room.resize(CHUNK, 0);
-                filled += fill(&mut room[filled..]).map_err(Refused::custom)?;
+                buffer.resize(CHUNK, 0);
+                filled += fill(&mut buffer[filled..]).map_err(Refused::custom)?;
             }
             if filled > 0 {
-                chunks.push(ChunkId::of(&room[..filled]));
+                chunks.push(ChunkId::of(&buffer[..filled]));
             }
             bytes += filled as u64;
             if filled < CHUNK {
@@ -139,25 +139,25 @@ fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
             }
         }
     }
-    by_several(fill)
+    hash_in_parallel(fill)
 }
 
 /// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too. Buffers are reused:
 /// allocating one takes longer than filling it.
-fn by_several(fill: Fill<'_>) -> Result<Manifest, Refused> {
+fn hash_in_parallel(fill: Fill<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(THREADS_MAX) - 1;
     let (hashed, spare) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
-    let hash = |(index, room): (usize, Vec<u8>)| {
-        let id = ChunkId::of(&room);
+    let hash = |(index, buffer): (usize, Vec<u8>)| {
+        let id = ChunkId::of(&buffer);
         lock(&hashed).push((index, id));
-        lock(&spare).push(room);
+        lock(&spare).push(buffer);
     };
     // Enough chunks to keep the others busy while this thread hashes one.
-    let (give, take) = sync_channel(2 * others);
-    let take = Mutex::new(take);
-    let help = || {
-        let next = || lock(&take).recv().ok();
+    let (sender, receiver) = sync_channel(2 * others);
+    let receiver = Mutex::new(receiver);
+    let hash_chunks = || {
+        let next = || lock(&receiver).recv().ok();
         while let Some(chunk) = next() {
             hash(chunk);
         }
@@ -165,19 +165,19 @@ fn by_several(fill: Fill<'_>) -> Result<Manifest, Refused> {
     let bytes = thread::scope(|scope| {
         for _ in 0..others {
             // If a thread cannot start, the others do its work.
-            _ = thread::Builder::new().spawn_scoped(scope, help);
+            _ = thread::Builder::new().spawn_scoped(scope, hash_chunks);
         }
         let mut bytes = 0;
-        let give = give;
+        let sender = sender;
         for index in 0.. {
-            let room = lock(&spare).pop();
-            let mut room = room.unwrap_or_else(|| vec![0; CHUNK]);
-            let filled = fill(&mut room).map_err(Refused::custom)?;
+            let buffer = lock(&spare).pop();
+            let mut buffer = buffer.unwrap_or_else(|| vec![0; CHUNK]);
+            let filled = fill(&mut buffer).map_err(Refused::custom)?;
             bytes += filled as u64;
-            room.truncate(filled);
+            buffer.truncate(filled);
             if filled > 0
                 && let Err(TrySendError::Full(chunk) | TrySendError::Disconnected(chunk)) =
-                    give.try_send((index, room))
+                    sender.try_send((index, buffer))
             {
                 hash(chunk);
             }
@@ -185,8 +185,8 @@ fn by_several(fill: Fill<'_>) -> Result<Manifest, Refused> {
                 break;
             }
         }
-        drop(give);
-        help();
+        drop(sender);
+        hash_chunks();
         Ok(bytes)
     })?;
     let mut hashed = hashed.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -195,6 +195,6 @@ fn by_several(fill: Fill<'_>) -> Result<Manifest, Refused> {
     Manifest::new(bytes, chunks).map_err(Refused::custom)
 }
 
-fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(from_type_name: &Mutex<T>) -> MutexGuard<'_, T> {
+    from_type_name.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,11 +4,11 @@ use std::any::type_name;
 
 use serde::ser::{Serialize, SerializeMap};
 
-use super::{Canonical, Kind, Refused, fold, inner};
+use super::{Canonical, Kind, Refused, hash_full_page, write_nested};
 
 /// Types whose order is arbitrary, or determined by their contents, and the crates in which these names mean that.
-const WITHOUT_ORDER: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
-const CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc", "imbl"];
+const UNORDERED_TYPES: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
+const COLLECTION_CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc", "imbl"];
 
 /// The size of serde_json's `Value` while its objects are sorted. With the feature `preserve_order` it is larger.
 const SORTED_JSON_BYTES: usize = 32;
@@ -18,8 +18,8 @@ const SORTED_JSON_BYTES: usize = 32;
 pub(super) fn has_no_order(type_name: &str) -> bool {
     let path = type_name.trim_start_matches('&').split('<').next().unwrap_or_default();
     let (mut from_front, mut from_back) = (path.split("::"), path.rsplit("::"));
-    from_front.next().is_some_and(|krate| CRATES.contains(&krate))
-        && from_back.next().is_some_and(|name| WITHOUT_ORDER.contains(&name))
+    from_front.next().is_some_and(|krate| COLLECTION_CRATES.contains(&krate))
+        && from_back.next().is_some_and(|name| UNORDERED_TYPES.contains(&name))
 }
 
 /// Collects the entries of a map or set.
@@ -37,18 +37,18 @@ impl<'a> Entries<'a> {
     }
 
     pub(super) fn add_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refused> {
-        inner(key, self.out)
+        write_nested(key, self.out)
     }
 
     /// Adds an element of a set, or the value that completes an entry of a map.
     pub(super) fn add<T: Serialize + ?Sized>(&mut self, element: &T) -> Result<(), Refused> {
-        inner(element, self.out)?;
+        write_nested(element, self.out)?;
         self.ends.push(self.out.len());
         Ok(())
     }
 
     /// Ends with the entries in the order of their bytes.
-    pub(super) fn sort(self) {
+    pub(super) fn finish_sorted(self) {
         self.finish(|entries| {
             entries.sort_unstable();
             None
@@ -71,7 +71,7 @@ impl<'a> Entries<'a> {
         let mut page = start;
         for entry in entries {
             out.extend_from_slice(entry);
-            page = fold(out, page);
+            page = hash_full_page(out, page);
         }
         Canonical(out).kind(Kind::End);
     }

@@ -14,14 +14,14 @@ pub(super) fn filler(
     numbers: impl Iterator<Item: Serialize>,
 ) -> impl FnMut(&mut [u8]) -> Result<usize, OtherNumber> {
     let mut left = Some(numbers);
-    move |room| {
+    move |buffer| {
         let Some(numbers) = left.take() else { return Err(OtherNumber) };
         let (filled, rest) = match bytes {
-            1 => fill::<1, _>(room, numbers),
-            2 => fill::<2, _>(room, numbers),
-            4 => fill::<4, _>(room, numbers),
-            8 => fill::<8, _>(room, numbers),
-            _ => fill::<16, _>(room, numbers),
+            1 => fill::<1, _>(buffer, numbers),
+            2 => fill::<2, _>(buffer, numbers),
+            4 => fill::<4, _>(buffer, numbers),
+            8 => fill::<8, _>(buffer, numbers),
+            _ => fill::<16, _>(buffer, numbers),
         }?;
         left = Some(rest);
         Ok(filled)
@@ -35,12 +35,12 @@ pub(super) fn filler(
 /// An element is not a number of that size.
 #[inline]
 fn fill<const BYTES: usize, I: Iterator<Item: Serialize>>(
-    room: &mut [u8],
+    buffer: &mut [u8],
     mut numbers: I,
 ) -> Result<(usize, I), OtherNumber> {
     let mut filled = 0;
-    for (place, number) in room.as_chunks_mut::<BYTES>().0.iter_mut().zip(&mut numbers) {
-        *place = number.serialize(Bytes)?;
+    for (place, number) in buffer.as_chunks_mut::<BYTES>().0.iter_mut().zip(&mut numbers) {
+        *place = number.serialize(NumberSerializer)?;
         filled += BYTES;
     }
     Ok((filled, numbers))
@@ -68,7 +68,7 @@ impl serde::ser::Error for OtherNumber {
 }
 
 /// Returns the bytes of a number, little-endian.
-struct Bytes<const BYTES: usize>;
+struct NumberSerializer<const BYTES: usize>;
 
 macro_rules! numbers {
     ($($method:ident: $type:ty,)*) => {$(
@@ -89,7 +89,7 @@ macro_rules! others {
 
 type Never<const BYTES: usize> = Impossible<[u8; BYTES], OtherNumber>;
 
-impl<const BYTES: usize> Serializer for Bytes<BYTES> {
+impl<const BYTES: usize> Serializer for NumberSerializer<BYTES> {
     type Ok = [u8; BYTES];
     type Error = OtherNumber;
     type SerializeSeq = Never<BYTES>;
@@ -159,14 +159,14 @@ mod tests {
 
     #[test]
     fn only_numeric_types_are_encoded_as_raw_bytes() {
-        let mut room = [0; 9];
+        let mut buffer = [0; 9];
         let numbers = [0x0102u16, 0x0304, 0x0506];
-        assert_eq!(fill::<2, _>(&mut room, numbers.iter()).unwrap().0, 6);
-        assert_eq!(room, [2, 1, 4, 3, 6, 5, 0, 0, 0]);
-        let (filled, mut rest) = fill::<4, _>(&mut room, [1.5f32, 2.5, 3.5].iter()).unwrap();
+        assert_eq!(fill::<2, _>(&mut buffer, numbers.iter()).unwrap().0, 6);
+        assert_eq!(buffer, [2, 1, 4, 3, 6, 5, 0, 0, 0]);
+        let (filled, mut rest) = fill::<4, _>(&mut buffer, [1.5f32, 2.5, 3.5].iter()).unwrap();
         assert_eq!((filled, rest.next()), (8, Some(&3.5)), "the rest has no room");
-        assert_eq!(room[..4], 1.5f32.to_le_bytes());
-        assert!(fill::<4, _>(&mut room, [1u64].iter()).is_err());
-        assert!(fill::<1, _>(&mut room, [true].iter()).is_err());
+        assert_eq!(buffer[..4], 1.5f32.to_le_bytes());
+        assert!(fill::<4, _>(&mut buffer, [1u64].iter()).is_err());
+        assert!(fill::<1, _>(&mut buffer, [true].iter()).is_err());
     }
 }

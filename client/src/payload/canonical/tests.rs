@@ -110,11 +110,11 @@ fn wrong_size_hint_does_not_change_the_hash() {
             (self.0, None)
         }
     }
-    let number = Number::of("u64").unwrap();
+    let number = NumberType::from_type_name("u64").unwrap();
     for there in [0, 3, 200_000, 600_000u64] {
-        let honest = array::of(number, 0..there).unwrap();
+        let honest = array::from_type_name(number, 0..there).unwrap();
         for says in [0, 3, 1_000_000] {
-            assert_eq!(array::of(number, Says(says, 0..there)).unwrap(), honest, "{says} {there}");
+            assert_eq!(array::from_type_name(number, Says(says, 0..there)).unwrap(), honest, "{says} {there}");
         }
     }
 }
@@ -269,11 +269,11 @@ fn serialization_error_gives_its_cause() {
     struct Stubborn;
     impl Serialize for Stubborn {
         fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-            assert!(is_written());
+            assert!(is_being_written());
             Err(S::Error::custom("will not"))
         }
     }
     let error = encode(&vec![Stubborn], &mut Vec::new()).unwrap_err();
     assert!(error.to_string().ends_with("Stubborn>`: will not"), "{error}");
-    assert!(!is_written());
+    assert!(!is_being_written());
 }

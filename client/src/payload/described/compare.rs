@@ -15,7 +15,7 @@ pub(crate) fn is_same(one: &[u8], other: &[u8]) -> bool {
 
 fn digest(bytes: &[u8]) -> Option<u64> {
     let mut found = None;
-    let read = depth::enough(&mut |levels| {
+    let read = depth::with_enough_stack(&mut |levels| {
         let mut parser = Parser::new(bytes, levels);
         let tag = parser.tag()?;
         found = Some(digest_of(&mut parser, tag)?);
@@ -42,7 +42,7 @@ fn digest_of(parser: &mut Parser<'_>, tag: Tag) -> Result<u64> {
         Part::Items(_) | Part::Some | Part::TwoForms => {}
     }
     let (mut entry, mut values, mut entries) = (DefaultHasher::new(), 0, 0u64);
-    parser.inside(&part, &mut |parser, tag| {
+    parser.read_children(&part, &mut |parser, tag| {
         entry.write_u64(digest_of(parser, tag)?);
         values += 1;
         if values == entry_size {

@@ -6,23 +6,23 @@ use super::error::{Error, Result};
 pub(super) const LEVELS_MAX: u32 = 32_768;
 
 /// The levels that the caller's own stack must hold: as many as serde_json asks of it.
-const SHALLOW: u32 = 128;
+const CALLER_STACK_LEVELS: u32 = 128;
 
 /// Several times what a debug build takes for a level of a tagged enum. Only the part that is used takes memory.
-const LEVEL_BYTES: usize = 32 << 10;
+const STACK_BYTES_PER_LEVEL: usize = 32 << 10;
 
 /// How many more levels a value may have.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Levels {
+pub(super) struct DepthBudget {
     left: u32,
     /// A type may swallow the error, or replace it by its own.
     is_exceeded: bool,
 }
 
-impl Levels {
-    pub(super) const SHALLOW: Self = Self::of(SHALLOW);
+impl DepthBudget {
+    pub(super) const SHALLOW: Self = Self::new(CALLER_STACK_LEVELS);
 
-    const fn of(left: u32) -> Self {
+    const fn new(left: u32) -> Self {
         Self { left, is_exceeded: false }
     }
 
@@ -49,9 +49,9 @@ impl Levels {
 
 /// Calls `attempt` with more levels, and a stack that holds them, until the value is not too deep.
 #[cold]
-pub(super) fn deeper(attempt: &mut dyn FnMut(Levels) -> Result<()>) -> Result<()> {
+pub(super) fn retry_on_larger_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<()>) -> Result<()> {
     let mut with =
-        |levels| stacker::grow(levels as usize * LEVEL_BYTES, || attempt(Levels::of(levels)));
+        |levels| stacker::grow(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)));
     // Few values need the address space of the second stack.
     match with(LEVELS_MAX / 16) {
         Err(error) if error.is_too_deep() => with(LEVELS_MAX),
@@ -60,9 +60,9 @@ pub(super) fn deeper(attempt: &mut dyn FnMut(Levels) -> Result<()>) -> Result<()
 }
 
 /// Calls `attempt` with as many levels as the value needs.
-pub(super) fn enough(attempt: &mut dyn FnMut(Levels) -> Result<()>) -> Result<()> {
-    match attempt(Levels::SHALLOW) {
-        Err(error) if error.is_too_deep() => deeper(attempt),
+pub(super) fn with_enough_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<()>) -> Result<()> {
+    match attempt(DepthBudget::SHALLOW) {
+        Err(error) if error.is_too_deep() => retry_on_larger_stack(attempt),
         done => done,
     }
 }
@@ -72,5 +72,5 @@ pub(super) fn enough(attempt: &mut dyn FnMut(Levels) -> Result<()>) -> Result<()
 /// # Errors
 /// The value is too deep.
 pub(crate) fn with_stack(attempt: &mut dyn FnMut(u32) -> bool) -> Result<()> {
-    enough(&mut |levels| if attempt(levels.left) { Ok(()) } else { Err(Error::too_deep()) })
+    with_enough_stack(&mut |levels| if attempt(levels.left) { Ok(()) } else { Err(Error::too_deep()) })
 }

@@ -23,14 +23,14 @@ impl Error {
     }
 
     #[cold]
-    pub(super) fn of(text: &dyn Display) -> Self {
+    pub(super) fn from_message(text: &dyn Display) -> Self {
         Self(Box::new(Cause::Other(text.to_string())))
     }
 
     /// The error for bytes that no writer of this release produces.
     #[cold]
     pub(super) fn damaged() -> Self {
-        Self::of(&"the bytes are of another type, damaged, or from a newer release of allhands")
+        Self::from_message(&"the bytes are of another type, damaged, or from a newer release of allhands")
     }
 
     pub(super) fn is_too_deep(&self) -> bool {
@@ -54,12 +54,12 @@ impl std::error::Error for Error {}
 
 impl serde::ser::Error for Error {
     fn custom<T: Display>(text: T) -> Self {
-        Self::of(&text)
+        Self::from_message(&text)
     }
 }
 
 impl serde::de::Error for Error {
     fn custom<T: Display>(text: T) -> Self {
-        Self::of(&text)
+        Self::from_message(&text)
     }
 }

@@ -14,17 +14,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::compare::is_same;
-use super::depth::{self, Levels};
+use super::depth::{self, DepthBudget};
 use super::error::{Error, Result};
 use super::parse::{Parser, Part};
-use super::positional::Positional;
-use super::read::{Doubt, Reader};
+use super::positional::PositionalReader;
+use super::read::{Ambiguity, Reader};
 use super::transcode::to_bincode;
 use super::write::encode;
 
 /// A way to read a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reading {
+pub enum ReadMode {
     /// By names. Of two forms, serde's buffers get the readable one, and all others the compact one.
     Usual,
     /// The same, but all get the compact form.
@@ -38,17 +38,17 @@ pub enum Reading {
 }
 
 /// Reads a value of some type, and encodes it again. `None` if either fails.
-pub(crate) type Echo = fn(&[u8], Option<Reading>) -> Option<Vec<u8>>;
+pub(crate) type Echo = fn(&[u8], Option<ReadMode>) -> Option<Vec<u8>>;
 
 /// The [`Echo`] of `T`. Without a `reading`, the value is read as [`decode`] does.
 pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
-    reading: Option<Reading>,
+    mode: Option<ReadMode>,
 ) -> Option<Vec<u8>> {
     let (mut value, mut again) = (None, Vec::new());
     let read = &mut |reader: Source<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
-    match reading {
-        Some(reading) => read_as(bytes, reading, read).map(drop),
+    match mode {
+        Some(mode) => read_as(bytes, mode, read).map(drop),
         None => decode_with(bytes, read, &|| Some(echo::<T>)),
     }
     .ok()?;
@@ -56,36 +56,36 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
 }
 
 /// Whether the compact form of a value of the type of `echo` lacks something, as that of a `SocketAddrV6` lacks its scope.
-pub(crate) fn has_more_than_its_compact_form(bytes: &[u8], echo: Echo) -> bool {
+pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
     let mut has_two_forms = false;
-    _ = depth::enough(&mut |levels| {
+    _ = depth::with_enough_stack(&mut |levels| {
         let mut parser = Parser::new(bytes, levels);
         let tag = parser.tag()?;
         parser.walk(tag, &mut |part| has_two_forms |= matches!(part, Part::TwoForms))
     });
     has_two_forms
-        && !echo(bytes, Some(Reading::Compact)).is_some_and(|again| is_same(bytes, &again))
+        && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same(bytes, &again))
 }
 
 /// The echoes of the result types of this process's functions. Those who read a result need not be able to write it.
 static ECHOES: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
 
 /// Makes the echo of the type `of` known to [`decode`].
-pub(crate) fn note_echo(of: TypeId, echo: Echo) {
-    ECHOES.lock().unwrap_or_else(PoisonError::into_inner).insert(of, echo);
+pub(crate) fn register_echo(type_id: TypeId, echo: Echo) {
+    ECHOES.lock().unwrap_or_else(PoisonError::into_inner).insert(type_id, echo);
 }
 
-fn noted_echo(of: TypeId) -> Option<Echo> {
-    ECHOES.lock().unwrap_or_else(PoisonError::into_inner).get(&of).copied()
+fn registered_echo(type_id: TypeId) -> Option<Echo> {
+    ECHOES.lock().unwrap_or_else(PoisonError::into_inner).get(&type_id).copied()
 }
 
 thread_local! {
-    static HAS_GIVEN_UP: Cell<bool> = const { Cell::new(false) };
+    static SKIP_FALLBACKS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Says that the value which this thread reads fails for a cause outside its bytes, so that no other reading is tried.
-pub(crate) fn give_up() {
-    HAS_GIVEN_UP.set(true);
+pub(crate) fn skip_fallbacks() {
+    SKIP_FALLBACKS.set(true);
 }
 
 /// Reads one value, which must take all of `bytes`. `echo` is that of `T`, if the caller has it.
@@ -93,14 +93,14 @@ pub(crate) fn give_up() {
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], echo: Option<Echo>) -> Result<T> {
     let mut value = None;
     let read = &mut |reader: Source<'_, '_>| reader.read::<T>().map(|read| value = Some(read));
-    decode_with(bytes, read, &|| echo.or_else(|| noted_echo(typeid::of::<T>())))?;
+    decode_with(bytes, read, &|| echo.or_else(|| registered_echo(typeid::of::<T>())))?;
     value.ok_or_else(Error::damaged)
 }
 
 /// What a value is read from.
 enum Source<'a, 'de> {
     Reader(&'a mut Reader<'de>),
-    Bincode(&'a mut Positional<'de>),
+    Bincode(&'a mut PositionalReader<'de>),
 }
 
 impl Source<'_, '_> {
@@ -118,67 +118,67 @@ type Read<'a> = &'a mut dyn FnMut(Source<'_, '_>) -> Result<()>;
 
 #[inline]
 fn decode_with(bytes: &[u8], read: Read<'_>, echo: &dyn Fn() -> Option<Echo>) -> Result<()> {
-    HAS_GIVEN_UP.set(false);
-    match attempt(bytes, Reading::Usual, Levels::SHALLOW, read) {
-        Ok(Doubt::None) => Ok(()),
+    SKIP_FALLBACKS.set(false);
+    match try_read(bytes, ReadMode::Usual, DepthBudget::SHALLOW, read) {
+        Ok(Ambiguity::None) => Ok(()),
         Err(error) if error.is_too_deep() => {
-            let usual = read_as(bytes, Reading::Usual, read);
-            settle(bytes, usual, read, echo)
+            let usual = read_as(bytes, ReadMode::Usual, read);
+            try_other_modes(bytes, usual, read, echo)
         }
-        usual => settle(bytes, usual, read, echo),
+        usual => try_other_modes(bytes, usual, read, echo),
     }
 }
 
 #[inline]
-fn attempt(bytes: &[u8], reading: Reading, levels: Levels, read: Read<'_>) -> Result<Doubt> {
-    if reading == Reading::Bincode {
+fn try_read(bytes: &[u8], mode: ReadMode, levels: DepthBudget, read: Read<'_>) -> Result<Ambiguity> {
+    if mode == ReadMode::Bincode {
         let in_bincode = to_bincode(bytes, levels)?;
-        let mut reader = Positional::new(&in_bincode, levels, bytes.len());
+        let mut reader = PositionalReader::new(&in_bincode, levels, bytes.len());
         let done = read(Source::Bincode(&mut reader));
-        return reader.finish(done).map(|()| Doubt::None);
+        return reader.finish(done).map(|()| Ambiguity::None);
     }
-    let mut reader = Reader::new(bytes, levels, reading);
+    let mut reader = Reader::new(bytes, levels, mode);
     let done = read(Source::Reader(&mut reader));
     reader.finish(done)
 }
 
 #[cold]
-fn read_as(bytes: &[u8], reading: Reading, read: Read<'_>) -> Result<Doubt> {
-    let mut doubt = Doubt::None;
-    depth::enough(&mut |levels| attempt(bytes, reading, levels, read).map(|met| doubt = met))?;
-    Ok(doubt)
+fn read_as(bytes: &[u8], mode: ReadMode, read: Read<'_>) -> Result<Ambiguity> {
+    let mut ambiguity = Ambiguity::None;
+    depth::with_enough_stack(&mut |levels| try_read(bytes, mode, levels, read).map(|met| ambiguity = met))?;
+    Ok(ambiguity)
 }
 
 /// Reads the value again, unless the `usual` reading was the right one.
 #[cold]
-fn settle(
+fn try_other_modes(
     bytes: &[u8],
-    usual: Result<Doubt>,
+    usual: Result<Ambiguity>,
     read: Read<'_>,
     echo: &dyn Fn() -> Option<Echo>,
 ) -> Result<()> {
-    let is_final = |error: &Error| error.is_too_deep() || HAS_GIVEN_UP.get();
-    if usual.as_ref().map_or_else(is_final, |doubt| *doubt == Doubt::None) {
+    let is_final = |error: &Error| error.is_too_deep() || SKIP_FALLBACKS.get();
+    if usual.as_ref().map_or_else(is_final, |ambiguity| *ambiguity == Ambiguity::None) {
         return usual.map(drop);
     }
     let echo = echo();
-    let is_right = |reading: &Reading| {
-        echo.and_then(|echo| echo(bytes, Some(*reading)))
+    let is_right = |mode: &ReadMode| {
+        echo.and_then(|echo| echo(bytes, Some(*mode)))
             .is_some_and(|again| is_same(bytes, &again))
     };
     let all =
-        [Reading::Usual, Reading::Readable, Reading::Compact, Reading::Json, Reading::Bincode];
-    let doubt = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
-        (Some(Reading::Usual), _) => return Ok(()),
+        [ReadMode::Usual, ReadMode::Readable, ReadMode::Compact, ReadMode::Json, ReadMode::Bincode];
+    let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
+        (Some(ReadMode::Usual), _) => return Ok(()),
         (Some(other), _) => return read_as(bytes, other, read).map(drop),
         // The type itself loses something, as with `skip_deserializing`. Names are the safe way then.
-        (None, Ok(doubt)) => doubt,
-        (None, Err(error)) => read_as(bytes, Reading::Compact, read)
-            .or_else(|_| read_as(bytes, Reading::Json, read))
+        (None, Ok(ambiguity)) => ambiguity,
+        (None, Err(error)) => read_as(bytes, ReadMode::Compact, read)
+            .or_else(|_| read_as(bytes, ReadMode::Json, read))
             .map_err(|_| error)?,
     };
-    match doubt {
-        Doubt::Renamed if echo.is_none() => Err(Error::of(
+    match ambiguity {
+        Ambiguity::Renamed if echo.is_none() => Err(Error::from_message(
             &"the value has a field or variant that the type does not know by that name, and the \
               type has one that may be meant: give them the same name",
         )),

@@ -12,7 +12,7 @@ use super::error::{Error, Result};
 use super::{NAME_BYTES_MAX, put_count};
 
 /// The largest tree that a thread keeps. Only a type that leaks its names has more than its program's source.
-const STEPS_MAX: usize = 1 << 16;
+const NODES_MAX: usize = 1 << 16;
 
 /// A place in the tree: the names of a struct so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -23,13 +23,13 @@ impl Path {
 }
 
 #[derive(Debug)]
-struct Step {
+struct Node {
     /// The path before this step, and the name that it adds.
-    from: (Path, &'static str),
+    parent: (Path, &'static str),
     /// The step that followed last time.
-    next: Option<(&'static str, Path)>,
+    last_child: Option<(&'static str, Path)>,
     /// The layout that ended here last time: its kind, its count or index, and its place in [`Names::layouts`].
-    end: Option<(u8, u32, u32)>,
+    last_layout: Option<(u8, u32, u32)>,
 }
 
 #[derive(Debug)]
@@ -37,40 +37,40 @@ struct Layout {
     /// Its entry in a table.
     bytes: Vec<u8>,
     /// The last value that had it, and its number in that value's table.
-    used: (u64, u32),
+    last_use: (u64, u32),
 }
 
 /// The layouts that a thread has written, and the table of the current value.
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    steps: Vec<Step>,
-    step_after: HashMap<(Path, &'static str), Path, FxBuildHasher>,
+    nodes: Vec<Node>,
+    children: HashMap<(Path, &'static str), Path, FxBuildHasher>,
     layouts: Vec<Layout>,
-    layout_at: HashMap<(Path, u8, u32), u32, FxBuildHasher>,
+    layout_index: HashMap<(Path, u8, u32), u32, FxBuildHasher>,
     /// Counts the values.
-    value: u64,
+    value_id: u64,
     table: Vec<u8>,
-    in_table: u32,
+    table_entries: u32,
 }
 
 thread_local! {
-    static KEPT: Cell<Option<Box<Names>>> = const { Cell::new(None) };
+    static THREAD_NAMES: Cell<Option<Box<Names>>> = const { Cell::new(None) };
 }
 
 impl Names {
     /// Those of this thread, with an empty table. A value that is written meanwhile gets new ones.
     #[inline]
     pub(super) fn take() -> Box<Self> {
-        let mut names = KEPT.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
+        let mut names = THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
         names.table.clear();
-        (names.value, names.in_table) = (names.value + 1, 0);
+        (names.value_id, names.table_entries) = (names.value_id + 1, 0);
         names
     }
 
     #[cold]
     fn with_root() -> Box<Self> {
-        let root = Step { from: (Path::EMPTY, ""), next: None, end: None };
-        Box::new(Self { steps: vec![root], ..Self::default() })
+        let root = Node { parent: (Path::EMPTY, ""), last_child: None, last_layout: None };
+        Box::new(Self { nodes: vec![root], ..Self::default() })
     }
 
     /// Appends the table, if there are layouts, and keeps the tree for the thread's next value.
@@ -84,67 +84,67 @@ impl Names {
             }
             out.push(u8::try_from(bytes).unwrap_or(u8::MAX));
         }
-        if self.steps.len() <= STEPS_MAX {
+        if self.nodes.len() <= NODES_MAX {
             // The thread may be ending.
-            _ = KEPT.try_with(|kept| kept.set(Some(self)));
+            _ = THREAD_NAMES.try_with(|kept| kept.set(Some(self)));
         }
     }
 
     /// `path` with one more name.
     #[inline]
-    pub(super) fn step(&mut self, path: Path, name: &'static str) -> Path {
-        match self.steps[path.0 as usize].next {
+    pub(super) fn child(&mut self, path: Path, name: &'static str) -> Path {
+        match self.nodes[path.0 as usize].last_child {
             Some((last, next)) if std::ptr::eq(last, name) => next,
-            _ => self.find_step(path, name),
+            _ => self.find_child(path, name),
         }
     }
 
     #[inline(never)]
-    fn find_step(&mut self, path: Path, name: &'static str) -> Path {
-        let next = *self.step_after.entry((path, name)).or_insert_with(|| {
-            self.steps.push(Step { from: (path, name), next: None, end: None });
-            Path(self.steps.len() as u32 - 1)
+    fn find_child(&mut self, path: Path, name: &'static str) -> Path {
+        let next = *self.children.entry((path, name)).or_insert_with(|| {
+            self.nodes.push(Node { parent: (path, name), last_child: None, last_layout: None });
+            Path(self.nodes.len() as u32 - 1)
         });
-        self.steps[path.0 as usize].next = Some((name, next));
+        self.nodes[path.0 as usize].last_child = Some((name, next));
         next
     }
 
     /// The number in the table of the layout with the names in `path`. `number` is their count, or the index of a variant.
     #[inline]
     pub(super) fn layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
-        let place = match self.steps[path.0 as usize].end {
+        let place = match self.nodes[path.0 as usize].last_layout {
             Some((of, with, place)) if (of, with) == (kind, number) => place,
             _ => self.find_layout(kind, number, path)?,
         };
         let layout = &mut self.layouts[place as usize];
-        if layout.used.0 != self.value {
-            layout.used = (self.value, self.in_table);
-            self.in_table += 1;
+        if layout.last_use.0 != self.value_id {
+            layout.last_use = (self.value_id, self.table_entries);
+            self.table_entries += 1;
             self.table.extend_from_slice(&layout.bytes);
         }
-        Ok(layout.used.1)
+        Ok(layout.last_use.1)
     }
 
     #[inline(never)]
     fn find_layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
-        let place = match self.layout_at.get(&(path, kind, number)) {
+        let place = match self.layout_index.get(&(path, kind, number)) {
             Some(place) => *place,
             None => {
-                let (place, bytes) = (self.layouts.len() as u32, self.entry(kind, number, path)?);
-                self.layouts.push(Layout { bytes, used: (0, 0) });
-                self.layout_at.insert((path, kind, number), place);
+                let (place, bytes) = (self.layouts.len() as u32, self.encode_entry(kind, number, path)?);
+                self.layouts.push(Layout { bytes, last_use: (0, 0) });
+                self.layout_index.insert((path, kind, number), place);
                 place
             }
         };
-        self.steps[path.0 as usize].end = Some((kind, number, place));
+        self.nodes[path.0 as usize].last_layout = Some((kind, number, place));
         Ok(place)
     }
 
     /// A layout's entry in a table.
-    fn entry(&self, kind: u8, number: u32, mut path: Path) -> Result<Vec<u8>> {
+    fn encode_entry(&self, kind: u8, number: u32, mut path: Path) -> Result<Vec<u8>> {
         let mut backwards = Vec::new();
         while path != Path::EMPTY {
-            let (before, name) = self.steps[path.0 as usize].from;
+            let (before, name) = self.nodes[path.0 as usize].parent;
             backwards.push(name);
             path = before;
         }
@@ -153,7 +153,7 @@ impl Names {
             if name.len() > NAME_BYTES_MAX {
                 let what =
                     format_args!("a field or variant has a name of over {NAME_BYTES_MAX} bytes");
-                return Err(Error::of(&what));
+                return Err(Error::from_message(&what));
             }
             put_count(&mut names, name.len());
             names.extend_from_slice(name.as_bytes());

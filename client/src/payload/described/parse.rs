@@ -2,7 +2,7 @@
 
 use smallvec::SmallVec;
 
-use super::depth::Levels;
+use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::{
     BYTES, CHAR, ERR, FALSE, FAR_LAYOUT, GAP, LAYOUT, MAP, NAME_BYTES_MAX, NONE, OK, ROW, SEQUENCE,
@@ -31,15 +31,15 @@ impl<'de> Cursor<'de> {
     }
 
     #[inline(always)]
-    fn number(&mut self) -> Result<usize> {
+    fn varint(&mut self) -> Result<usize> {
         match self.array()? {
             [small @ ..0x80] => Ok(small.into()),
-            [first] => self.large_number(first),
+            [first] => self.multibyte_varint(first),
         }
     }
 
     #[inline(never)]
-    fn large_number(&mut self, first: u8) -> Result<usize> {
+    fn multibyte_varint(&mut self, first: u8) -> Result<usize> {
         let mut number = usize::from(first & 0x7f);
         for shift in (7..56).step_by(7) {
             let [byte] = self.array()?;
@@ -54,14 +54,14 @@ impl<'de> Cursor<'de> {
     /// The count of things that follow, each of at least one byte.
     #[inline]
     pub(super) fn count(&mut self) -> Result<usize> {
-        let count = self.number()?;
+        let count = self.varint()?;
         if count <= self.0.len() { Ok(count) } else { Err(Error::damaged()) }
     }
 
     /// A count, and so many bytes.
     #[inline]
     pub(super) fn string(&mut self) -> Result<&'de [u8]> {
-        let count = self.number()?;
+        let count = self.varint()?;
         self.take(count)
     }
 
@@ -81,12 +81,12 @@ pub(super) struct Layout<'de> {
     pub(super) number: u32,
     pub(super) names: Cursor<'de>,
     /// A list of the reader's that was found to have just these names.
-    pub(super) same_as: Option<&'static [&'static str]>,
+    pub(super) matched_fields: Option<&'static [&'static str]>,
 }
 
 impl Layout<'_> {
     const fn variant(number: u32, name: &'static [u8]) -> Self {
-        Self { kind: VARIANT, number, names: Cursor(name), same_as: None }
+        Self { kind: VARIANT, number, names: Cursor(name), matched_fields: None }
     }
 
     #[inline]
@@ -100,7 +100,7 @@ impl Layout<'_> {
 pub(super) struct Items {
     pub(super) count: usize,
     /// In a row, the tag of all elements.
-    pub(super) of_row: Option<Tag>,
+    pub(super) row_tag: Option<Tag>,
     pub(super) is_tuple: bool,
 }
 
@@ -118,7 +118,7 @@ pub(super) enum Part<'de> {
 
 impl Part<'_> {
     /// How many values are directly inside.
-    pub(super) const fn inside(&self) -> usize {
+    pub(super) const fn child_count(&self) -> usize {
         match *self {
             Self::Leaf(..) | Self::Named(Layout { kind: UNIT_VARIANT, .. }) => 0,
             Self::Some | Self::Named(Layout { kind: VARIANT, .. }) => 1,
@@ -134,7 +134,7 @@ impl Part<'_> {
 pub(super) struct Parser<'de> {
     /// What is left of the value, and the table until that is read.
     pub(super) rest: Cursor<'de>,
-    pub(super) levels: Levels,
+    pub(super) levels: DepthBudget,
     /// The name of a field or variant that is being read as a value.
     pub(super) name: &'de [u8],
     table: SmallVec<[Layout<'de>; 4]>,
@@ -142,7 +142,7 @@ pub(super) struct Parser<'de> {
 
 impl<'de> Parser<'de> {
     #[inline]
-    pub(super) fn new(bytes: &'de [u8], levels: Levels) -> Self {
+    pub(super) fn new(bytes: &'de [u8], levels: DepthBudget) -> Self {
         Self { rest: Cursor(bytes), levels, name: &[], table: SmallVec::new() }
     }
 
@@ -157,14 +157,14 @@ impl<'de> Parser<'de> {
 
     #[cold]
     fn far_tag(&mut self) -> Result<Tag> {
-        let tag = Tag::try_from(self.rest.number()? + LAYOUT as usize);
+        let tag = Tag::try_from(self.rest.varint()? + LAYOUT as usize);
         tag.ok().filter(|tag| *tag != NAME).ok_or_else(Error::damaged)
     }
 
     /// The tag of the next value inside `part`.
     fn tag_in(&mut self, part: &Part<'_>) -> Result<Tag> {
         match part {
-            Part::Items(Items { of_row: Some(tag), .. }) => Ok(*tag),
+            Part::Items(Items { row_tag: Some(tag), .. }) => Ok(*tag),
             _ => self.tag(),
         }
     }
@@ -189,19 +189,19 @@ impl<'de> Parser<'de> {
         let mut table = Cursor(&rest[start..]);
         *rest = &rest[..start];
         while let Some(&kind) = table.0.split_off_first() {
-            let number = u32::try_from(table.number()?).map_err(|_| Error::damaged())?;
+            let number = u32::try_from(table.varint()?).map_err(|_| Error::damaged())?;
             let names = Cursor(table.string()?);
             if kind > VARIANT || kind <= STRUCT_WITH_GAPS && number as usize > names.0.len() {
                 return Err(Error::damaged());
             }
-            self.table.push(Layout { kind, number, names, same_as: None });
+            self.table.push(Layout { kind, number, names, matched_fields: None });
         }
         Ok(())
     }
 
     /// The layout of a struct or variant with this tag, if it is one.
     #[inline]
-    pub(super) fn named(&mut self, tag: Tag) -> Result<Option<Layout<'de>>> {
+    pub(super) fn layout_of(&mut self, tag: Tag) -> Result<Option<Layout<'de>>> {
         Ok(match tag {
             OK => Some(Layout::variant(0, b"\x02Ok")),
             ERR => Some(Layout::variant(1, b"\x03Err")),
@@ -213,19 +213,19 @@ impl<'de> Parser<'de> {
     /// The elements of a sequence, tuple or row with this tag, if it is one.
     #[inline]
     pub(super) fn items(&mut self, tag: Tag) -> Result<Option<Items>> {
-        let (of_row, is_tuple) = match tag {
+        let (row_tag, is_tuple) = match tag {
             SEQUENCE | TUPLE => (None, tag == TUPLE),
             _ if width(tag.wrapping_sub(ROW)).is_some() => (Some(tag - ROW), false),
             _ if width(tag.wrapping_sub(TUPLE_ROW)).is_some() => (Some(tag - TUPLE_ROW), true),
             _ => return Ok(None),
         };
-        Ok(Some(Items { count: self.rest.count()?, of_row, is_tuple }))
+        Ok(Some(Items { count: self.rest.count()?, row_tag, is_tuple }))
     }
 
     /// The bytes of all `items`, if they are a row.
     #[inline]
     pub(super) fn row(&mut self, items: Items) -> Result<Option<&'de [u8]>> {
-        items.of_row.and_then(width).map(|width| self.rest.take(items.count * width)).transpose()
+        items.row_tag.and_then(width).map(|width| self.rest.take(items.count * width)).transpose()
     }
 
     /// Reads the value with this tag, up to the values inside of it.
@@ -240,33 +240,33 @@ impl<'de> Parser<'de> {
             TWO_FORMS => Part::TwoForms,
             _ if let Some(width) = width(tag) => Part::Leaf(tag, self.rest.take(width)?),
             _ if let Some(items) = self.items(tag)? => Part::Items(items),
-            _ => Part::Named(self.named(tag)?.ok_or_else(Error::damaged)?),
+            _ => Part::Named(self.layout_of(tag)?.ok_or_else(Error::damaged)?),
         })
     }
 
     /// Reads the value with this tag, and shows `see` each of its parts but the numbers of rows.
-    pub(super) fn walk(&mut self, tag: Tag, see: &mut dyn FnMut(&Part<'de>)) -> Result<()> {
+    pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&Part<'de>)) -> Result<()> {
         let part = self.part(tag)?;
-        see(&part);
+        visit(&part);
         if let Part::Items(items) = part
             && self.row(items)?.is_some()
         {
             return Ok(());
         }
-        self.inside(&part, &mut |parser, tag| parser.walk(tag, see))
+        self.read_children(&part, &mut |parser, tag| parser.walk(tag, visit))
     }
 
     /// Lets `read` read each value inside `part`.
-    pub(super) fn inside(
+    pub(super) fn read_children(
         &mut self,
         part: &Part<'_>,
         read: &mut dyn FnMut(&mut Self, Tag) -> Result<()>,
     ) -> Result<()> {
-        if part.inside() == 0 {
+        if part.child_count() == 0 {
             return Ok(());
         }
         self.levels.enter()?;
-        for _ in 0..part.inside() {
+        for _ in 0..part.child_count() {
             let tag = self.tag_in(part)?;
             read(self, tag)?;
         }

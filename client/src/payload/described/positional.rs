@@ -9,15 +9,15 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use super::depth::{self, Levels};
+use super::depth::{self, DepthBudget};
 use super::error::{Error, Result};
 use super::parse::Cursor;
 
 /// Reads one value that bincode has written, which must take all of `bytes`.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let mut value = None;
-    depth::enough(&mut |levels| {
-        let mut reader = Positional::new(bytes, levels, u32::MAX as usize);
+    depth::with_enough_stack(&mut |levels| {
+        let mut reader = PositionalReader::new(bytes, levels, u32::MAX as usize);
         let done = T::deserialize(&mut reader).map(|read| value = Some(read));
         reader.finish(done)
     })?;
@@ -25,16 +25,16 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 }
 
 #[derive(Debug)]
-pub(super) struct Positional<'de> {
+pub(super) struct PositionalReader<'de> {
     rest: Cursor<'de>,
-    levels: Levels,
+    levels: DepthBudget,
     /// How many more elements all collections may have. An element may take no bytes.
-    elements: usize,
+    elements_left: usize,
 }
 
-impl<'de> Positional<'de> {
-    pub(super) const fn new(bytes: &'de [u8], levels: Levels, elements: usize) -> Self {
-        Self { rest: Cursor(bytes), levels, elements }
+impl<'de> PositionalReader<'de> {
+    pub(super) const fn new(bytes: &'de [u8], levels: DepthBudget, elements_left: usize) -> Self {
+        Self { rest: Cursor(bytes), levels, elements_left }
     }
 
     /// Ends the reading of all bytes, which has come to `done`.
@@ -51,7 +51,7 @@ impl<'de> Positional<'de> {
 
     fn count(&mut self) -> Result<usize> {
         let count = self.length()?;
-        self.elements = self.elements.checked_sub(count).ok_or_else(Error::damaged)?;
+        self.elements_left = self.elements_left.checked_sub(count).ok_or_else(Error::damaged)?;
         Ok(count)
     }
 
@@ -67,14 +67,14 @@ impl<'de> Positional<'de> {
         }
     }
 
-    fn letter(&mut self) -> Result<char> {
+    fn read_char(&mut self) -> Result<char> {
         let front = &self.rest.0[..self.rest.0.len().min(size_of::<char>())];
         let letter = front.utf8_chunks().next().and_then(|chunk| chunk.valid().chars().next());
         let letter = letter.ok_or_else(Error::damaged)?;
         self.rest.take(letter.len_utf8()).map(|_| letter)
     }
 
-    fn inner<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+    fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.levels.enter()?;
         let value = read(self)?;
         self.levels.leave();
@@ -91,7 +91,7 @@ macro_rules! numbers {
 }
 
 /// Methods whose further arguments say nothing about the bytes.
-macro_rules! alike {
+macro_rules! forward_methods {
     ($($method:ident($($unused:ty),*) => $other:ident;)*) => {$(
         fn $method<V: Visitor<'de>>(self, $(_: $unused,)* visitor: V) -> Result<V::Value> {
             self.$other(visitor)
@@ -101,7 +101,7 @@ macro_rules! alike {
 
 type Name = &'static str;
 
-impl<'de> Deserializer<'de> for &mut Positional<'de> {
+impl<'de> Deserializer<'de> for &mut PositionalReader<'de> {
     type Error = Error;
 
     numbers! {
@@ -113,7 +113,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
         deserialize_f32, visit_f32: f32; deserialize_f64, visit_f64: f64;
     }
 
-    alike! {
+    forward_methods! {
         deserialize_string() => deserialize_str;
         deserialize_byte_buf() => deserialize_bytes;
         deserialize_unit_struct(Name) => deserialize_unit;
@@ -122,7 +122,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value> {
-        Err(Error::of(&"the value is in bincode, and the type needs names"))
+        Err(Error::from_message(&"the value is in bincode, and the type needs names"))
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -130,7 +130,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
     }
 
     fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_char(self.letter()?)
+        visitor.visit_char(self.read_char()?)
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -143,7 +143,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.flag()? { self.inner(|it| visitor.visit_some(it)) } else { visitor.visit_none() }
+        if self.flag()? { self.nested(|it| visitor.visit_some(it)) } else { visitor.visit_none() }
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -151,7 +151,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: Name, visitor: V) -> Result<V::Value> {
-        self.inner(|it| visitor.visit_newtype_struct(it))
+        self.nested(|it| visitor.visit_newtype_struct(it))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -160,7 +160,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value> {
-        self.inner(|reader| visitor.visit_seq(Counted { reader, left }))
+        self.nested(|reader| visitor.visit_seq(CountedAccess { reader, left }))
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -174,7 +174,7 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let left = self.count()?;
-        self.inner(|reader| visitor.visit_map(Counted { reader, left }))
+        self.nested(|reader| visitor.visit_map(CountedAccess { reader, left }))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -201,12 +201,12 @@ impl<'de> Deserializer<'de> for &mut Positional<'de> {
 }
 
 /// The elements of a sequence, or the entries of a map.
-struct Counted<'a, 'de> {
-    reader: &'a mut Positional<'de>,
+struct CountedAccess<'a, 'de> {
+    reader: &'a mut PositionalReader<'de>,
     left: usize,
 }
 
-impl<'de> SeqAccess<'de> for Counted<'_, 'de> {
+impl<'de> SeqAccess<'de> for CountedAccess<'_, 'de> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
@@ -220,7 +220,7 @@ impl<'de> SeqAccess<'de> for Counted<'_, 'de> {
     }
 }
 
-impl<'de> MapAccess<'de> for Counted<'_, 'de> {
+impl<'de> MapAccess<'de> for CountedAccess<'_, 'de> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
@@ -232,7 +232,7 @@ impl<'de> MapAccess<'de> for Counted<'_, 'de> {
     }
 }
 
-impl<'de> EnumAccess<'de> for &mut Positional<'de> {
+impl<'de> EnumAccess<'de> for &mut PositionalReader<'de> {
     type Error = Error;
     type Variant = Self;
 
@@ -242,7 +242,7 @@ impl<'de> EnumAccess<'de> for &mut Positional<'de> {
     }
 }
 
-impl<'de> VariantAccess<'de> for &mut Positional<'de> {
+impl<'de> VariantAccess<'de> for &mut PositionalReader<'de> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<()> {
@@ -250,7 +250,7 @@ impl<'de> VariantAccess<'de> for &mut Positional<'de> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
-        self.inner(|it| seed.deserialize(it))
+        self.nested(|it| seed.deserialize(it))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, count: usize, visitor: V) -> Result<V::Value> {

@@ -11,10 +11,10 @@ use std::cell::{Cell, RefCell};
 use serde::de::{DeserializeSeed, Deserializer, Expected, Visitor};
 
 use self::access::{Elements, Entries, Variant};
-use super::depth::Levels;
+use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::parse::{Cursor, Items, Layout, NAME, Parser};
-use super::fallback::Reading;
+use super::fallback::ReadMode;
 use super::{
     BYTES, CHAR, F32, F64, FALSE, I8, I16, I32, I64, I128, LAYOUT, MAP, NONE, SOME, STRUCT, TEXT,
     TRUE, TWO_FORMS, Tag, U8, U16, U32, U64, U128, UNIT, rows, width,
@@ -22,10 +22,10 @@ use super::{
 
 /// Why a value that was read without an error may still not be the one that was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Doubt {
+pub(super) enum Ambiguity {
     None,
     /// A part had two forms.
-    Form,
+    TwoForms,
     /// The type does not know a field or variant, and has another name in its place.
     Renamed,
 }
@@ -41,47 +41,47 @@ pub(super) struct Reader<'de> {
     is_compact: bool,
     /// Whether the key of a map is being read. serde_json has only texts there, so a text may be a number and a number a text.
     is_key: bool,
-    doubt: Doubt,
+    ambiguity: Ambiguity,
 }
 
 impl<'de> Reader<'de> {
     #[inline]
-    pub(super) fn new(bytes: &'de [u8], levels: Levels, reading: Reading) -> Self {
-        let (as_json, is_compact) = (reading == Reading::Json, reading == Reading::Compact);
-        let is_readable = as_json || reading == Reading::Readable;
+    pub(super) fn new(bytes: &'de [u8], levels: DepthBudget, mode: ReadMode) -> Self {
+        let (as_json, is_compact) = (mode == ReadMode::Json, mode == ReadMode::Compact);
+        let is_readable = as_json || mode == ReadMode::Readable;
         Self {
             parser: Parser::new(bytes, levels),
             as_json,
             is_readable,
             is_compact,
             is_key: false,
-            doubt: Doubt::None,
+            ambiguity: Ambiguity::None,
         }
     }
 
     /// Ends the reading of a whole encoding, which has come to `done`.
     #[inline]
-    pub(super) fn finish(&mut self, done: Result<()>) -> Result<Doubt> {
+    pub(super) fn finish(&mut self, done: Result<()>) -> Result<Ambiguity> {
         if self.parser.levels.is_exceeded() {
             return Err(Error::too_deep());
         }
         done?;
-        self.parser.finish().map(|()| self.doubt)
+        self.parser.finish().map(|()| self.ambiguity)
     }
 
     /// Reads the next value.
     #[inline]
     pub(super) fn value<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
         let tag = self.parser.tag()?;
-        self.tagged(tag, seed)
+        self.value_with_tag(tag, seed)
     }
 
     /// Reads the value whose tag was taken already.
     #[inline(always)]
-    fn tagged<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
+    fn value_with_tag<S: DeserializeSeed<'de>>(&mut self, tag: Tag, seed: S) -> Result<S::Value> {
         let end = self.end_of_forms(tag)?;
         let value = seed.deserialize(Value::new(self, tag));
-        self.go_to(end);
+        self.skip_to(end);
         value
     }
 
@@ -93,7 +93,7 @@ impl<'de> Reader<'de> {
 
     #[cold]
     fn scan_past_forms(&mut self) -> Result<Cursor<'de>> {
-        self.doubt = self.doubt.max(Doubt::Form);
+        self.ambiguity = self.ambiguity.max(Ambiguity::TwoForms);
         let start = self.parser.rest;
         self.parser.walk(TWO_FORMS, &mut |_| ())?;
         let end = self.parser.rest;
@@ -102,7 +102,7 @@ impl<'de> Reader<'de> {
     }
 
     #[inline]
-    fn go_to(&mut self, end: Option<Cursor<'de>>) {
+    fn skip_to(&mut self, end: Option<Cursor<'de>>) {
         if let Some(end) = end {
             self.parser.rest = end;
         }
@@ -110,7 +110,7 @@ impl<'de> Reader<'de> {
 
     /// The tag of the `readable` or the compact one of two forms.
     #[cold]
-    fn form(&mut self, mut tag: Tag, readable: bool) -> Result<Tag> {
+    fn select_form(&mut self, mut tag: Tag, readable: bool) -> Result<Tag> {
         while tag == TWO_FORMS {
             if readable {
                 self.parser.skip()?;
@@ -126,7 +126,7 @@ impl<'de> Reader<'de> {
         if !(LAYOUT..NAME).contains(&tag) {
             return Ok(false);
         }
-        match self.parser.layout(tag)?.same_as {
+        match self.parser.layout(tag)?.matched_fields {
             Some(known) if std::ptr::eq(known, fields) => Ok(true),
             _ => self.compare_fields(tag, fields),
         }
@@ -138,15 +138,15 @@ impl<'de> Reader<'de> {
         if kind != STRUCT || number as usize > fields.len() {
             return Ok(false);
         }
-        if number as usize == fields.len() && are_names_of(names, fields) {
-            layout.same_as = Some(fields).filter(|_| !self.as_json);
+        if number as usize == fields.len() && names_match(names, fields) {
+            layout.matched_fields = Some(fields).filter(|_| !self.as_json);
             return Ok(!self.as_json);
         }
         let mut written = names;
         for _ in 0..number {
             let name = written.name()?;
             if !fields.iter().any(|field| field.as_bytes() == name) {
-                self.doubt = Doubt::Renamed;
+                self.ambiguity = Ambiguity::Renamed;
             }
         }
         Ok(false)
@@ -154,20 +154,20 @@ impl<'de> Reader<'de> {
 }
 
 /// A list of fields, with the names of a layout that were found to be the same.
-type Match = (&'static [&'static str], Vec<u8>);
+type FieldMatch = (&'static [&'static str], Vec<u8>);
 
 thread_local! {
     /// This thread's latest matches. A million small values have the same few.
-    static MATCHES: RefCell<[Match; 16]> = const { RefCell::new([const { (&[], Vec::new()) }; 16]) };
+    static FIELD_MATCHES: RefCell<[FieldMatch; 16]> = const { RefCell::new([const { (&[], Vec::new()) }; 16]) };
 }
 
 /// Whether `names` are just `fields`, in their order.
-fn are_names_of(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
+fn names_match(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
     let compare = || {
         let mut rest = names;
         fields.iter().all(|field| rest.name().is_ok_and(|name| name == field.as_bytes()))
     };
-    let compare_cached = |matches: &RefCell<[Match; 16]>| {
+    let compare_cached = |matches: &RefCell<[FieldMatch; 16]>| {
         let place = fields.as_ptr().addr() / size_of::<&str>() % 16;
         let (known, bytes) = &mut matches.borrow_mut()[place];
         if std::ptr::eq(*known, fields) && bytes == names.0 {
@@ -181,7 +181,7 @@ fn are_names_of(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
         is_same
     };
     // The thread may be ending.
-    MATCHES.try_with(compare_cached).unwrap_or_else(|_| compare())
+    FIELD_MATCHES.try_with(compare_cached).unwrap_or_else(|_| compare())
 }
 
 /// The deserializer of one value.
@@ -189,20 +189,20 @@ struct Value<'a, 'de> {
     reader: &'a mut Reader<'de>,
     tag: Tag,
     /// Whether the type has asked `is_human_readable`.
-    was_asked: Cell<bool>,
+    queried_readable: Cell<bool>,
 }
 
 impl<'a, 'de> Value<'a, 'de> {
     #[inline]
     const fn new(reader: &'a mut Reader<'de>, tag: Tag) -> Self {
-        Self { reader, tag, was_asked: Cell::new(false) }
+        Self { reader, tag, queried_readable: Cell::new(false) }
     }
 
     /// Goes to what a type means that asks for something other than an option.
     #[inline]
     fn peel(&mut self) -> Result<Tag> {
         if matches!(self.tag, SOME | TWO_FORMS) {
-            self.tag = peeled(self.reader, self.tag)?;
+            self.tag = skip_wrappers(self.reader, self.tag)?;
         }
         Ok(self.tag)
     }
@@ -225,7 +225,7 @@ impl<'a, 'de> Value<'a, 'de> {
         let parser = &mut self.reader.parser;
         match tag {
             BYTES => {
-                Ok(Some(Items { count: parser.rest.count()?, of_row: Some(U8), is_tuple: false }))
+                Ok(Some(Items { count: parser.rest.count()?, row_tag: Some(U8), is_tuple: false }))
             }
             _ => parser.items(tag),
         }
@@ -240,12 +240,12 @@ impl<'a, 'de> Value<'a, 'de> {
 
 /// serde_json writes `Some(x)` as `x`, so a type may write the one and read the other.
 #[cold]
-fn peeled(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
+fn skip_wrappers(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
     while matches!(tag, SOME | TWO_FORMS) {
         tag = if tag == SOME {
             reader.parser.tag()?
         } else {
-            reader.form(tag, reader.is_readable)?
+            reader.select_form(tag, reader.is_readable)?
         };
     }
     Ok(tag)
@@ -308,7 +308,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     #[inline]
     fn deserialize_char<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         match self.peel()? {
-            CHAR => visitor.visit_char(any::letter(self.reader.parser.rest.array()?)?),
+            CHAR => visitor.visit_char(any::decode_char(self.reader.parser.rest.array()?)?),
             _ => self.deserialize_str(visitor),
         }
     }
@@ -355,7 +355,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         if self.tag == TWO_FORMS {
-            self.tag = self.reader.form(self.tag, self.reader.is_readable)?;
+            self.tag = self.reader.select_form(self.tag, self.reader.is_readable)?;
         }
         let tag = match self.tag {
             NONE | UNIT => return visitor.visit_none(),
@@ -365,7 +365,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         self.reader.parser.levels.enter()?;
         let end = self.reader.end_of_forms(tag)?;
         let value = visitor.visit_some(Value::new(self.reader, tag));
-        self.reader.go_to(end);
+        self.reader.skip_to(end);
         self.reader.parser.levels.leave();
         value
     }
@@ -398,7 +398,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
             return self.deserialize_map(visitor);
         }
         self.reader.parser.levels.enter()?;
-        let inner = Value { reader: self.reader, tag: self.tag, was_asked: self.was_asked };
+        let inner = Value { reader: self.reader, tag: self.tag, queried_readable: self.queried_readable };
         let value = visitor.visit_newtype_struct(inner);
         self.reader.parser.levels.leave();
         value
@@ -408,7 +408,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let Some(mut items) = self.items()? else { return Err(self.unexpected(&visitor)) };
         let mut row = None;
-        if items.of_row.is_some_and(rows::collects::<V, V::Value>) {
+        if items.row_tag.is_some_and(rows::is_plain_vec_visitor::<V, V::Value>) {
             // The visitor builds an empty vector, which then gets the numbers.
             row = self.reader.parser.row(items)?;
             items.count = 0;
@@ -443,7 +443,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         let tag = self.peel()?;
         let (count, names) = match tag {
             MAP => (self.reader.parser.rest.count()?, None),
-            _ => match self.reader.parser.named(tag)?.and_then(Entries::of) {
+            _ => match self.reader.parser.layout_of(tag)?.and_then(Entries::keys_of) {
                 Some((count, names)) => (count, Some(names)),
                 None => return Err(self.unexpected(&visitor)),
             },
@@ -460,7 +460,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
     ) -> Result<V::Value> {
         let tag = self.peel()?;
         let items = match self.reader.has_fields(tag, fields)? {
-            true => Some(Items { count: fields.len(), of_row: None, is_tuple: true }),
+            true => Some(Items { count: fields.len(), row_tag: None, is_tuple: true }),
             false => self.items()?,
         };
         match items {
@@ -477,7 +477,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value> {
         let tag = self.peel()?;
-        match Variant::of(self.reader, tag, variants)? {
+        match Variant::parse(self.reader, tag, variants)? {
             Some(variant) => visitor.visit_enum(variant),
             None => Err(self.unexpected(&visitor)),
         }
@@ -490,7 +490,7 @@ impl<'de> Deserializer<'de> for Value<'_, 'de> {
 
     #[inline]
     fn is_human_readable(&self) -> bool {
-        self.was_asked.set(true);
+        self.queried_readable.set(true);
         self.reader.is_readable
     }
 }

@@ -40,19 +40,19 @@ impl<'a> Row<'a> {
     #[inline]
     pub(super) fn of<C>(collection: &'a C) -> Option<Self> {
         // SAFETY: the address and the id are those of the `C` that is borrowed for `'a`.
-        unsafe { Self::at(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
+        unsafe { Self::from_raw(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
     }
 
     /// The same for a value whose type is erased.
     pub(crate) fn of_any(value: &'a dyn Any) -> Option<Self> {
         // SAFETY: the address and the id are those of the value that is borrowed for `'a`.
-        unsafe { Self::at(std::ptr::from_ref(value).cast(), value.type_id()) }
+        unsafe { Self::from_raw(std::ptr::from_ref(value).cast(), value.type_id()) }
     }
 
     /// # Safety
     /// `value` is borrowed for `'a`, and has the type `kind` but for its lifetimes.
     #[inline]
-    unsafe fn at(value: *const (), kind: TypeId) -> Option<Self> {
+    unsafe fn from_raw(value: *const (), kind: TypeId) -> Option<Self> {
         macro_rules! find {
             ($number:ident, $tag:ident) => {
                 find!($number, $tag: &Vec<$number>, &[$number], Vec<$number>)
@@ -122,8 +122,8 @@ pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
 
 /// Whether `V` is serde's own visitor for a vector `T` of the numbers with this tag. Another visitor may do more than collect.
 #[inline]
-pub(super) fn collects<V, T>(tag: Tag) -> bool {
-    is_vector(typeid::of::<T>(), tag) && is_of_serde(type_name::<V>())
+pub(super) fn is_plain_vec_visitor<V, T>(tag: Tag) -> bool {
+    is_vector(typeid::of::<T>(), tag) && is_serde_visitor(type_name::<V>())
 }
 
 #[inline]
@@ -140,7 +140,7 @@ fn is_vector(kind: TypeId, tag: Tag) -> bool {
 }
 
 #[inline]
-fn is_of_serde(visitor: &str) -> bool {
+fn is_serde_visitor(visitor: &str) -> bool {
     visitor.starts_with("serde_core::") || visitor.starts_with("serde::")
 }
 

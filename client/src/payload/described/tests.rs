@@ -105,8 +105,8 @@ fn type_with_two_forms_arrives_in_the_one_that_loses_nothing() {
     arrives(vec![Some(scoped)]);
     arrives(Tagged::Only { inner: scoped });
     arrives(Tagged::Only { inner: size });
-    assert!(has_more_than_its_compact_form(&bytes(&scoped), echo::<SocketAddr>));
-    assert!(!has_more_than_its_compact_form(&bytes(&size), echo::<ByteSize>));
+    assert!(compact_form_is_lossy(&bytes(&scoped), echo::<SocketAddr>));
+    assert!(!compact_form_is_lossy(&bytes(&size), echo::<ByteSize>));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn tagged_enums_need_no_second_reading() {
     }
     let only = |inner| Adjacent::Struct { inner: Tagged::Only { inner: Some(inner) } };
     let written = bytes(&[Adjacent::Unit, only(None), only(Some([10, 0, 0, 1].into()))]);
-    assert_eq!(echo::<[Adjacent; 3]>(&written, Some(fallback::Reading::Usual)), Some(written));
+    assert_eq!(echo::<[Adjacent; 3]>(&written, Some(fallback::ReadMode::Usual)), Some(written));
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Turns an encoding into the bytes that bincode would have written for the same value.
 
-use super::depth::Levels;
+use super::depth::DepthBudget;
 use super::error::{Error, Result};
 use super::parse::{Cursor, Parser, Part};
 use super::{BYTES, CHAR, FALSE, GAP, NONE, TEXT, TRUE, Tag};
 
 /// The value in bincode, if bincode can hold it.
-pub(super) fn to_bincode(bytes: &[u8], levels: Levels) -> Result<Vec<u8>> {
+pub(super) fn to_bincode(bytes: &[u8], levels: DepthBudget) -> Result<Vec<u8>> {
     let (mut parser, mut out) = (Parser::new(bytes, levels), Vec::new());
     let tag = parser.tag()?;
     transcode(&mut parser, tag, &mut out)?;
@@ -17,7 +17,7 @@ fn transcode(parser: &mut Parser<'_>, tag: Tag, out: &mut Vec<u8>) -> Result<()>
     let part = parser.part(tag)?;
     let length = |count: usize| (count as u64).to_le_bytes();
     match part {
-        Part::Leaf(GAP, _) => return Err(Error::of(&"bincode cannot leave out a field")),
+        Part::Leaf(GAP, _) => return Err(Error::from_message(&"bincode cannot leave out a field")),
         Part::Leaf(FALSE | NONE, _) => out.push(0),
         Part::Leaf(TRUE, _) | Part::Some => out.push(1),
         Part::Leaf(CHAR, bytes) => {
@@ -32,8 +32,8 @@ fn transcode(parser: &mut Parser<'_>, tag: Tag, out: &mut Vec<u8>) -> Result<()>
         Part::Items(_) | Part::Named(_) | Part::TwoForms => {}
     }
     // Of two forms, the first is the compact one.
-    let mut left = if matches!(part, Part::TwoForms) { 1 } else { part.inside() };
-    parser.inside(&part, &mut |parser, tag| match left.checked_sub(1) {
+    let mut left = if matches!(part, Part::TwoForms) { 1 } else { part.child_count() };
+    parser.read_children(&part, &mut |parser, tag| match left.checked_sub(1) {
         Some(fewer) => {
             left = fewer;
             transcode(parser, tag, out)

@@ -8,7 +8,7 @@ use serde::ser::{
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
-use super::depth::{self, Levels};
+use super::depth::{self, DepthBudget};
 use super::error::{Error, Result};
 use super::names::{Names, Path};
 use super::rows::Row;
@@ -20,7 +20,7 @@ use super::{
 use crate::payload::locks;
 
 /// Fewer elements keep their tags: most short tuples mix types.
-const ROW_MIN: usize = 8;
+const ROW_ELEMENTS_MIN: usize = 8;
 
 /// Appends `value` to `out`. After an error, `out` ends in garbage.
 #[inline]
@@ -33,19 +33,19 @@ type Write<'a> = &'a dyn Fn(&mut Writer<'_>) -> Result<()>;
 #[inline]
 fn encode_with(write: Write<'_>, out: &mut Vec<u8>) -> Result<()> {
     let start = out.len();
-    match attempt(write, out, Levels::SHALLOW) {
-        Err(error) if error.is_too_deep() => depth::deeper(&mut |levels| {
+    match try_encode(write, out, DepthBudget::SHALLOW) {
+        Err(error) if error.is_too_deep() => depth::retry_on_larger_stack(&mut |levels| {
             out.truncate(start);
-            attempt(write, out, levels)
+            try_encode(write, out, levels)
         }),
         written => written,
     }
 }
 
 #[inline]
-fn attempt(write: Write<'_>, out: &mut Vec<u8>, levels: Levels) -> Result<()> {
-    let (names, was_asked) = (Names::take(), Cell::new(false));
-    let mut writer = Writer { out, names, levels, is_readable: false, was_asked };
+fn try_encode(write: Write<'_>, out: &mut Vec<u8>, levels: DepthBudget) -> Result<()> {
+    let (names, queried_readable) = (Names::take(), Cell::new(false));
+    let mut writer = Writer { out, names, levels, is_readable: false, queried_readable };
     let written = write(&mut writer);
     if writer.levels.is_exceeded() {
         return Err(Error::too_deep());
@@ -58,11 +58,11 @@ fn attempt(write: Write<'_>, out: &mut Vec<u8>, levels: Levels) -> Result<()> {
 struct Writer<'a> {
     out: &'a mut Vec<u8>,
     names: Box<Names>,
-    levels: Levels,
+    levels: DepthBudget,
     /// The value that `is_human_readable` returns.
     is_readable: bool,
     /// Whether the `Serialize` that runs has asked, and was told `false`.
-    was_asked: Cell<bool>,
+    queried_readable: Cell<bool>,
 }
 
 impl<'w> Writer<'w> {
@@ -70,9 +70,9 @@ impl<'w> Writer<'w> {
     fn value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         locks::check_type(type_name::<T>());
         let (start, levels) = (self.out.len(), self.levels);
-        let outer = self.was_asked.replace(false);
+        let outer = self.queried_readable.replace(false);
         let written = value.serialize(&mut *self);
-        match self.was_asked.replace(outer) {
+        match self.queried_readable.replace(outer) {
             false => written,
             true => self.add_readable((start, levels), written, &|writer| value.serialize(writer)),
         }
@@ -83,7 +83,7 @@ impl<'w> Writer<'w> {
     #[cold]
     fn add_readable(
         &mut self,
-        (start, levels): (usize, Levels),
+        (start, levels): (usize, DepthBudget),
         written: Result<()>,
         write: Write<'_>,
     ) -> Result<()> {
@@ -113,7 +113,7 @@ impl<'w> Writer<'w> {
     }
 
     #[inline]
-    fn inner<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+    fn nested<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         self.levels.enter()?;
         self.value(value)?;
         self.levels.leave();
@@ -158,7 +158,7 @@ impl<'w> Writer<'w> {
     }
 
     fn variant(&mut self, kind: u8, index: u32, name: &'static str) -> Result<()> {
-        let path = self.names.step(Path::EMPTY, name);
+        let path = self.names.child(Path::EMPTY, name);
         let layout = self.names.layout(kind, index, path)?;
         self.tag(LAYOUT);
         self.set_layout(self.out.len() - 1, layout);
@@ -167,16 +167,16 @@ impl<'w> Writer<'w> {
 
     /// Begins a sequence, tuple or map. A type's word for its length is not trusted.
     #[inline]
-    fn elements(&mut self, tag: Tag, claimed: usize) -> Result<Elements<'_, 'w>> {
+    fn begin_elements(&mut self, tag: Tag, claimed_count: usize) -> Result<Elements<'_, 'w>> {
         self.levels.enter()?;
         let start = self.out.len();
         self.tag(tag);
-        put_count(self.out, claimed);
-        Ok(Elements { first: self.out.len(), writer: self, start, claimed, count: 0 })
+        put_count(self.out, claimed_count);
+        Ok(Elements { first_element: self.out.len(), writer: self, start, claimed_count, count: 0 })
     }
 
     #[inline]
-    fn fields(&mut self) -> Result<Fields<'_, 'w>> {
+    fn begin_fields(&mut self) -> Result<Fields<'_, 'w>> {
         self.levels.enter()?;
         let start = self.out.len();
         self.tag(LAYOUT);
@@ -247,7 +247,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
         self.tag(SOME);
-        self.inner(value)
+        self.nested(value)
     }
 
     #[inline]
@@ -272,7 +272,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         _: &'static str,
         value: &T,
     ) -> Result<()> {
-        self.inner(value)
+        self.nested(value)
     }
 
     #[inline]
@@ -288,22 +288,22 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
             (1, "Err") => self.tag(ERR),
             _ => self.variant(VARIANT, index, name)?,
         }
-        self.inner(value)
+        self.nested(value)
     }
 
     #[inline]
     fn serialize_seq(self, count: Option<usize>) -> Result<Elements<'a, 'w>> {
-        self.elements(SEQUENCE, count.unwrap_or(0))
+        self.begin_elements(SEQUENCE, count.unwrap_or(0))
     }
 
     #[inline]
     fn serialize_tuple(self, count: usize) -> Result<Elements<'a, 'w>> {
-        self.elements(TUPLE, count)
+        self.begin_elements(TUPLE, count)
     }
 
     #[inline]
     fn serialize_tuple_struct(self, _: &'static str, count: usize) -> Result<Elements<'a, 'w>> {
-        self.elements(TUPLE, count)
+        self.begin_elements(TUPLE, count)
     }
 
     #[inline]
@@ -315,17 +315,17 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         count: usize,
     ) -> Result<Elements<'a, 'w>> {
         self.variant(VARIANT, index, name)?;
-        self.elements(TUPLE, count)
+        self.begin_elements(TUPLE, count)
     }
 
     #[inline]
     fn serialize_map(self, count: Option<usize>) -> Result<Elements<'a, 'w>> {
-        self.elements(MAP, count.unwrap_or(0))
+        self.begin_elements(MAP, count.unwrap_or(0))
     }
 
     #[inline]
     fn serialize_struct(self, _: &'static str, _: usize) -> Result<Fields<'a, 'w>> {
-        self.fields()
+        self.begin_fields()
     }
 
     #[inline]
@@ -337,7 +337,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
         _: usize,
     ) -> Result<Fields<'a, 'w>> {
         self.variant(VARIANT, index, name)?;
-        self.fields()
+        self.begin_fields()
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, collection: I) -> Result<()> {
@@ -346,7 +346,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
             return Ok(());
         }
         let all = collection.into_iter();
-        let mut elements = self.elements(SEQUENCE, all.size_hint().0)?;
+        let mut elements = self.begin_elements(SEQUENCE, all.size_hint().0)?;
         for element in all {
             elements.add(&element)?;
         }
@@ -356,7 +356,7 @@ impl<'a, 'w> Serializer for &'a mut Writer<'w> {
     #[inline]
     fn is_human_readable(&self) -> bool {
         if !self.is_readable {
-            self.was_asked.set(true);
+            self.queried_readable.set(true);
         }
         self.is_readable
     }
@@ -367,8 +367,8 @@ struct Elements<'a, 'w> {
     writer: &'a mut Writer<'w>,
     /// The offsets of the tag and of the first element.
     start: usize,
-    first: usize,
-    claimed: usize,
+    first_element: usize,
+    claimed_count: usize,
     count: usize,
 }
 
@@ -381,8 +381,8 @@ impl Elements<'_, '_> {
 
     #[inline]
     fn finish(self) -> Result<()> {
-        if self.count != self.claimed {
-            self.writer.replace_count(self.start + 1..self.first, self.count);
+        if self.count != self.claimed_count {
+            self.writer.replace_count(self.start + 1..self.first_element, self.count);
         }
         self.writer.levels.leave();
         Ok(())
@@ -390,8 +390,8 @@ impl Elements<'_, '_> {
 
     #[inline]
     fn finish_as_row(self) -> Result<()> {
-        if self.count >= ROW_MIN {
-            make_row(self.writer.out, self.start, self.first, self.count);
+        if self.count >= ROW_ELEMENTS_MIN {
+            make_row(self.writer.out, self.start, self.first_element, self.count);
         }
         self.finish()
     }
@@ -483,7 +483,7 @@ struct Fields<'a, 'w> {
 impl Fields<'_, '_> {
     #[inline]
     fn name(&mut self, name: &'static str) {
-        self.path = self.writer.names.step(self.path, name);
+        self.path = self.writer.names.child(self.path, name);
         self.count += 1;
     }
 

@@ -42,12 +42,12 @@ pub(crate) fn of<T: DeserializeOwned>() -> Shape {
 }
 
 fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
-    let mut seen = Seen::default();
+    let mut seen = Observations::default();
     let (mut walks, mut walk, mut is_accepted) = (1, 0, true);
-    let _quiet = Quiet::begin();
+    let _quiet = PanicSilencer::begin();
     while walk < walks {
         let mut state =
-            Walk { variant: walk, steps: 0, variants: 1, is_error: false, seen: &mut seen };
+            Walk { variant: walk, steps: 0, max_variants: 1, is_error: false, seen: &mut seen };
         let probe = Probe { walk: &mut state, depth: 0, part: None };
         match catch_unwind(AssertUnwindSafe(|| deserialize(probe))) {
             Ok(None) => {}
@@ -56,9 +56,9 @@ fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
                 let is_sound = !seen.has_null_in_option;
                 return Shape { digest: Digest(seen.digest), is_sound, is_exact: false };
             }
-            Ok(Some(Stop::GivenUp)) | Err(_) => is_accepted &= state.is_error,
+            Ok(Some(Stop::Aborted)) | Err(_) => is_accepted &= state.is_error,
         }
-        walks = walks.max(state.variants).min(WALKS_MAX);
+        walks = walks.max(state.max_variants).min(WALKS_MAX);
         walk += 1;
     }
     let is_sound = seen.parts.is_subset(&seen.reached);
@@ -68,31 +68,31 @@ fn probe_shape(deserialize: &dyn Fn(Probe<'_, '_>) -> Option<Stop>) -> Shape {
 }
 
 thread_local! {
-    static IS_QUIET: Cell<bool> = const { Cell::new(false) };
+    static SILENCE_PANICS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Keeps panics over made-up values from the program's panic hook.
-struct Quiet(bool);
+struct PanicSilencer(bool);
 
-impl Quiet {
+impl PanicSilencer {
     fn begin() -> Self {
         // The program may have set another hook since the last time. A thread that unwinds must not. If a panic ends the
         // program, its message is needed.
         if cfg!(panic = "unwind") && !std::thread::panicking() {
             let before = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
-                if !IS_QUIET.get() {
+                if !SILENCE_PANICS.get() {
                     before(info);
                 }
             }));
         }
-        Self(IS_QUIET.replace(true))
+        Self(SILENCE_PANICS.replace(true))
     }
 }
 
-impl Drop for Quiet {
+impl Drop for PanicSilencer {
     fn drop(&mut self) {
-        IS_QUIET.set(self.0);
+        SILENCE_PANICS.set(self.0);
     }
 }
 
@@ -101,7 +101,7 @@ type Part = (&'static str, usize);
 
 /// What all walks have seen.
 #[derive(Default)]
-struct Seen {
+struct Observations {
     digest: u128,
     /// The parts that the type has, and those that are in the digest.
     parts: BTreeSet<Part>,
@@ -117,10 +117,10 @@ struct Walk<'a> {
     variant: u32,
     steps: u32,
     /// The largest number of variants in an enum so far.
-    variants: u32,
+    max_variants: u32,
     /// Whether this walk is in the `Err` of a whole result, which is never cached.
     is_error: bool,
-    seen: &'a mut Seen,
+    seen: &'a mut Observations,
 }
 
 /// Why a walk ended early.
@@ -128,7 +128,7 @@ struct Walk<'a> {
 enum Stop {
     NeedsNames,
     /// The walk has exceeded `DEPTH_MAX` or `STEPS_MAX`, or the type rejects the dummy values.
-    GivenUp,
+    Aborted,
 }
 
 impl fmt::Display for Stop {
@@ -144,7 +144,7 @@ impl std::error::Error for Stop {}
 
 impl serde::de::Error for Stop {
     fn custom<T: fmt::Display>(_: T) -> Self {
-        Self::GivenUp
+        Self::Aborted
     }
 }
 
@@ -165,7 +165,7 @@ impl<'a, 'w> Probe<'a, 'w> {
     }
 
     /// Notes that the value of the visitor `of` has `count` parts.
-    fn has_parts(&mut self, of: &'static str, count: usize) {
+    fn record_parts(&mut self, of: &'static str, count: usize) {
         // The handle of a shared array is a released format, and does not change.
         let is_ours =
             ["allhands_common::", "allhands::shared::handle::"].map(|it| of.starts_with(it));
@@ -175,14 +175,14 @@ impl<'a, 'w> Probe<'a, 'w> {
     }
 
     /// Notes that this value may be written as CBOR's null.
-    fn may_be_null(&mut self) {
+    fn record_nullable(&mut self) {
         let is_in_option = self.part.is_some_and(|(of, _)| of.contains("OptionVisitor<"));
         self.walk.seen.has_null_in_option |= is_in_option && !self.walk.is_error;
     }
 
     /// Goes to the only part of the value of the visitor `of`.
     fn enter(mut self, of: &'static str) -> Self {
-        self.has_parts(of, 1);
+        self.record_parts(of, 1);
         Self { depth: self.depth + 1, part: Some((of, 0)), ..self }
     }
 
@@ -193,7 +193,7 @@ impl<'a, 'w> Probe<'a, 'w> {
         parts: usize,
         count: usize,
     ) -> Result<Elements<'a, 'w>, Stop> {
-        self.has_parts(of, parts);
+        self.record_parts(of, parts);
         self.step()?;
         self.saw("parts", "", &vec![""; count.min(usize::from(u8::MAX))]);
         Ok(Elements { walk: self.walk, depth: self.depth + 1, left: count, next: (of, 0) })
@@ -202,7 +202,7 @@ impl<'a, 'w> Probe<'a, 'w> {
     fn step(&mut self) -> Result<(), Stop> {
         self.walk.steps += 1;
         if self.walk.steps > STEPS_MAX || self.depth > DEPTH_MAX {
-            return Err(Stop::GivenUp);
+            return Err(Stop::Aborted);
         }
         Ok(())
     }
@@ -249,7 +249,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
 
     fn deserialize_any<V: Visitor<'de>>(mut self, _: V) -> Result<V::Value, Stop> {
         if self.part.is_some_and(|(of, _)| of.contains("serde_json::value::Value>")) {
-            self.may_be_null();
+            self.record_nullable();
         }
         Err(Stop::NeedsNames)
     }
@@ -265,7 +265,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
         self.step()?;
         self.saw("option", "", &[]);
-        self.may_be_null();
+        self.record_nullable();
         let is_deep = self.is_deep();
         let inner = self.enter(type_name::<V>());
         if is_deep { visitor.visit_none() } else { visitor.visit_some(inner) }
@@ -273,7 +273,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
 
     fn deserialize_unit<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Stop> {
         self.saw("unit", "", &[]);
-        self.may_be_null();
+        self.record_nullable();
         visitor.visit_unit()
     }
 
@@ -283,7 +283,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         visitor: V,
     ) -> Result<V::Value, Stop> {
         self.saw("unit struct", name, &[]);
-        self.may_be_null();
+        self.record_nullable();
         visitor.visit_unit()
     }
 
@@ -326,7 +326,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         self.step()?;
         self.saw("map", "", &[]);
         let (of, left) = (type_name::<V>(), usize::from(!self.is_deep()));
-        self.has_parts(of, 2);
+        self.record_parts(of, 2);
         visitor.visit_map(Elements { walk: self.walk, depth: self.depth + 1, left, next: (of, 0) })
     }
 
@@ -348,10 +348,10 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     ) -> Result<V::Value, Stop> {
         self.step()?;
         self.saw("enum", name, variants);
-        self.has_parts(type_name::<V>(), variants.len());
+        self.record_parts(type_name::<V>(), variants.len());
         self.walk.seen.has_enum |= name != "Result" && !self.walk.is_error;
         let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
-        self.walk.variants = self.walk.variants.max(count);
+        self.walk.max_variants = self.walk.max_variants.max(count);
         // All enums use the same index, so the number of walks is that of the largest enum.
         let variant = self.walk.variant % count.max(1);
         let part = Some((type_name::<V>(), variant as usize));
@@ -359,7 +359,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
             self.walk.is_error = true;
             self.walk.seen.reached.extend(part);
         }
-        visitor.visit_enum(Choice { probe: Self { depth: self.depth + 1, part, ..self }, variant })
+        visitor.visit_enum(VariantChoice { probe: Self { depth: self.depth + 1, part, ..self }, variant })
     }
 
     fn is_human_readable(&self) -> bool {
@@ -414,12 +414,12 @@ impl<'de> MapAccess<'de> for Elements<'_, '_> {
     }
 }
 
-struct Choice<'a, 'w> {
+struct VariantChoice<'a, 'w> {
     probe: Probe<'a, 'w>,
     variant: u32,
 }
 
-impl<'de, 'a, 'w> EnumAccess<'de> for Choice<'a, 'w> {
+impl<'de, 'a, 'w> EnumAccess<'de> for VariantChoice<'a, 'w> {
     type Error = Stop;
     type Variant = Probe<'a, 'w>;
 

@@ -7,14 +7,14 @@ use serde::de::{
     Visitor,
 };
 
-use super::{Doubt, Reader, Value};
+use super::{Ambiguity, Reader, Value};
 use crate::payload::described::error::{Error, Result};
 use crate::payload::described::parse::{Cursor, Items, Layout, NAME};
 use crate::payload::described::{GAP, MAP, TEXT, Tag, UNIT, UNIT_VARIANT, VARIANT};
 
 #[cold]
-fn left_over(count: usize) -> Error {
-    Error::of(&format_args!("the value has {count} more elements or fields than the type reads"))
+fn unread_elements_error(count: usize) -> Error {
+    Error::from_message(&format_args!("the value has {count} more elements or fields than the type reads"))
 }
 
 pub(super) struct Elements<'a, 'de> {
@@ -35,7 +35,7 @@ impl<'a, 'de> Elements<'a, 'de> {
         elements.reader.parser.levels.leave();
         match elements.items.count {
             0 => Ok(value),
-            left => Err(left_over(left)),
+            left => Err(unread_elements_error(left)),
         }
     }
 }
@@ -53,11 +53,11 @@ impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         let Some(left) = self.items.count.checked_sub(1) else { return Ok(None) };
         self.items.count = left;
-        let tag = match self.items.of_row {
+        let tag = match self.items.row_tag {
             Some(tag) => tag,
             None => self.reader.parser.tag()?,
         };
-        self.reader.tagged(tag, seed).map(Some)
+        self.reader.value_with_tag(tag, seed).map(Some)
     }
 
     #[inline]
@@ -75,7 +75,7 @@ pub(super) struct Entries<'a, 'de> {
 
 impl<'a, 'de> Entries<'a, 'de> {
     /// The count and names of a struct's fields. A variant with content is a map of one entry, as in serde_json.
-    pub(super) const fn of(layout: Layout<'de>) -> Option<(usize, Cursor<'de>)> {
+    pub(super) const fn keys_of(layout: Layout<'de>) -> Option<(usize, Cursor<'de>)> {
         match layout.kind {
             UNIT_VARIANT => None,
             VARIANT => Some((1, layout.names)),
@@ -97,7 +97,7 @@ impl<'a, 'de> Entries<'a, 'de> {
     }
 
     /// The tag of the next key.
-    fn key(&mut self) -> Result<Option<Tag>> {
+    fn next_key_tag(&mut self) -> Result<Option<Tag>> {
         let parser = &mut self.reader.parser;
         while let Some(left) = self.left.checked_sub(1) {
             self.left = left;
@@ -113,7 +113,7 @@ impl<'a, 'de> Entries<'a, 'de> {
 
     fn finish(&mut self) -> Result<()> {
         self.reader.parser.levels.leave();
-        self.key()?.map_or(Ok(()), |_| Err(left_over(self.left + 1)))
+        self.next_key_tag()?.map_or(Ok(()), |_| Err(unread_elements_error(self.left + 1)))
     }
 }
 
@@ -122,9 +122,9 @@ impl<'de> MapAccess<'de> for &mut Entries<'_, 'de> {
 
     #[inline]
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
-        let Some(tag) = self.key()? else { return Ok(None) };
+        let Some(tag) = self.next_key_tag()? else { return Ok(None) };
         self.reader.is_key = true;
-        let key = self.reader.tagged(tag, seed);
+        let key = self.reader.value_with_tag(tag, seed);
         self.reader.is_key = false;
         key.map(Some)
     }
@@ -147,20 +147,20 @@ pub(super) struct Variant<'a, 'de> {
 
 impl<'a, 'de> Variant<'a, 'de> {
     /// The variant with this tag, if it is one. As in serde_json, a text or a map of one entry will do.
-    pub(super) fn of(
+    pub(super) fn parse(
         reader: &'a mut Reader<'de>,
         tag: Tag,
         variants: &[&str],
     ) -> Result<Option<Self>> {
         let parser = &mut reader.parser;
-        let (name, has_content) = match (tag, parser.named(tag)?) {
+        let (name, has_content) = match (tag, parser.layout_of(tag)?) {
             (_, Some(mut layout)) if !layout.is_struct() || layout.number == 1 => {
                 let name = layout.names.name()?;
                 // `#[serde(other)]` would take an unknown name without a word.
-                let is_it = |known: &&str| known.as_bytes() == name;
-                let in_its_place = variants.get(layout.number as usize);
-                if in_its_place.is_some_and(|known| !is_it(known)) && !variants.iter().any(is_it) {
-                    reader.doubt = Doubt::Renamed;
+                let matches_name = |known: &&str| known.as_bytes() == name;
+                let at_same_index = variants.get(layout.number as usize);
+                if at_same_index.is_some_and(|known| !matches_name(known)) && !variants.iter().any(matches_name) {
+                    reader.ambiguity = Ambiguity::Renamed;
                 }
                 (name, layout.kind != UNIT_VARIANT)
             }
@@ -188,7 +188,7 @@ impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
-        Ok((self.reader.tagged(NAME, seed)?, self))
+        Ok((self.reader.value_with_tag(NAME, seed)?, self))
     }
 }
 
@@ -204,7 +204,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(mut self, seed: S) -> Result<S::Value> {
         let tag = self.content_tag()?;
         self.reader.parser.levels.enter()?;
-        let value = self.reader.tagged(tag, seed);
+        let value = self.reader.value_with_tag(tag, seed);
         self.reader.parser.levels.leave();
         value
     }

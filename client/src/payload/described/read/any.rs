@@ -24,7 +24,7 @@ enum Number {
 }
 
 impl Number {
-    fn of(tag: Tag, bytes: &[u8]) -> Option<Self> {
+    fn from_bytes(tag: Tag, bytes: &[u8]) -> Option<Self> {
         let is_negative = (I8..=I128).contains(&tag) && *bytes.last()? >= 0x80;
         let mut wide = [if is_negative { 0xff } else { 0 }; 16];
         wide.get_mut(..bytes.len())?.copy_from_slice(bytes);
@@ -52,13 +52,13 @@ fn number(reader: &mut Reader<'_>, tag: Tag, expected: &dyn Expected) -> Result<
     let part = reader.parser.part(tag)?;
     let number = match part {
         Part::Leaf(TEXT, text) if reader.as_json && reader.is_key => Number::parse(text),
-        Part::Leaf(tag, bytes) => Number::of(tag, bytes),
+        Part::Leaf(tag, bytes) => Number::from_bytes(tag, bytes),
         _ => None,
     };
-    number.ok_or_else(|| wrong(&part, expected))
+    number.ok_or_else(|| type_mismatch(&part, expected))
 }
 
-pub(super) fn letter(bytes: [u8; 4]) -> Result<char> {
+pub(super) fn decode_char(bytes: [u8; 4]) -> Result<char> {
     char::from_u32(u32::from_le_bytes(bytes)).ok_or_else(Error::damaged)
 }
 
@@ -67,26 +67,26 @@ pub(super) fn letter(bytes: [u8; 4]) -> Result<char> {
 pub(super) fn as_text(reader: &mut Reader<'_>, tag: Tag) -> Result<String> {
     let part = reader.parser.part(tag)?;
     let text = match part {
-        Part::Leaf(CHAR, bytes) => Some(letter(Cursor(bytes).array()?)?.to_string()),
+        Part::Leaf(CHAR, bytes) => Some(decode_char(Cursor(bytes).array()?)?.to_string()),
         Part::Named(mut layout) if layout.kind == UNIT_VARIANT => {
             Some(utf8(layout.names.name()?)?.to_owned())
         }
-        Part::Leaf(tag, bytes) if reader.as_json && reader.is_key => match Number::of(tag, bytes) {
+        Part::Leaf(tag, bytes) if reader.as_json && reader.is_key => match Number::from_bytes(tag, bytes) {
             Some(Number::Unsigned(number)) => Some(number.to_string()),
             Some(Number::Negative(number)) => Some(number.to_string()),
             _ => matches!(tag, FALSE | TRUE).then(|| (tag == TRUE).to_string()),
         },
         _ => None,
     };
-    text.ok_or_else(|| wrong(&part, &"a string"))
+    text.ok_or_else(|| type_mismatch(&part, &"a string"))
 }
 
 /// The error for the value with this tag, where a type has `expected` something else.
 pub(super) fn unexpected(parser: &mut Parser<'_>, tag: Tag, expected: &dyn Expected) -> Error {
-    parser.part(tag).map_or_else(|error| error, |part| wrong(&part, expected))
+    parser.part(tag).map_or_else(|error| error, |part| type_mismatch(&part, expected))
 }
 
-fn wrong(part: &Part<'_>, expected: &dyn Expected) -> Error {
+fn type_mismatch(part: &Part<'_>, expected: &dyn Expected) -> Error {
     let found = match *part {
         Part::Leaf(TEXT | CHAR, _) => "a string",
         Part::Leaf(BYTES, _) => "bytes",
@@ -118,11 +118,11 @@ impl<'de> Value<'_, 'de> {
     pub(super) fn any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value> {
         let as_json = self.reader.as_json;
         // Who has not asked is serde's buffer, which tells its readers that it is readable.
-        let is_compact = self.was_asked.get() || self.reader.is_compact;
+        let is_compact = self.queried_readable.get() || self.reader.is_compact;
         if as_json {
             self.peel()?;
         } else if self.tag == TWO_FORMS {
-            self.tag = self.reader.form(self.tag, self.reader.is_readable || !is_compact)?;
+            self.tag = self.reader.select_form(self.tag, self.reader.is_readable || !is_compact)?;
         }
         match self.tag {
             UNIT => visitor.visit_unit(),
@@ -135,7 +135,7 @@ impl<'de> Value<'_, 'de> {
             BYTES if is_compact => self.deserialize_bytes(visitor),
             MAP => self.deserialize_map(visitor),
             tag if width(tag).is_some() => self.number(visitor),
-            tag => match self.reader.parser.named(tag)? {
+            tag => match self.reader.parser.layout_of(tag)? {
                 Some(layout) if layout.kind == UNIT_VARIANT => self.deserialize_str(visitor),
                 Some(_) => self.deserialize_map(visitor),
                 None => self.deserialize_tuple(0, visitor),

@@ -132,7 +132,7 @@ impl TestCluster {
         let coordinators = running.collect::<Option<Vec<_>>>()?;
         // A late founder copies the log before it votes. Until then the cluster cannot lose its leader.
         for (coordinator, _) in &coordinators {
-            asking("a coordinator is admitted", async || Some(coordinator.admitted().await))
+            poll_until("a coordinator is admitted", async || Some(coordinator.admitted().await))
                 .unwrap();
         }
         let places = members.into_iter().map(|(_, place)| place).collect();
@@ -142,7 +142,7 @@ impl TestCluster {
     /// The process of the leader is gone: no word of farewell.
     pub(super) fn kill_leader(&mut self) {
         let leads = |running: &Coordinator| running.leadership().borrow().am_leader;
-        let leader = asking("a leader", async || {
+        let leader = poll_until("a leader", async || {
             self.coordinators.iter().position(|(running, _)| leads(running))
         });
         let (coordinator, runtime) = self.coordinators.remove(leader);
@@ -152,7 +152,7 @@ impl TestCluster {
 
     /// Waits until the leader knows that so many workers want the blob.
     pub(super) fn until_wanted(&self, blob: BlobId, by: u32) {
-        asking("the leader's answer", async || {
+        poll_until("the leader's answer", async || {
             let view = self.blobs().await?.blobs.into_iter().find(|view| view.blob == blob)?;
             (view.wanted_by == by).then_some(())
         });
@@ -160,7 +160,7 @@ impl TestCluster {
 
     /// Waits until the leader knows of so many workers that have all of the blob.
     pub(super) fn until_held(&self, blob: BlobId, by: usize) {
-        asking("the leader's answer", async || {
+        poll_until("the leader's answer", async || {
             let view = self.blobs().await?.blobs.into_iter().find(|view| view.blob == blob)?;
             (view.workers.iter().filter(|(_, whole)| *whole).count() == by).then_some(())
         });
@@ -168,7 +168,7 @@ impl TestCluster {
 
     /// Waits until so many workers take tasks.
     pub(super) fn until_workers(&self, many: usize) {
-        asking("the leader's answer", async || {
+        poll_until("the leader's answer", async || {
             let AdminResponse::Status(status) = self.ask(AdminRequest::Status).await? else { return None };
             (status.workers.len() == many).then_some(())
         });
@@ -269,12 +269,12 @@ impl TestCluster {
             Source::Remote { identity, places: self.places.clone(), job: JobSpec::ATTACHED };
         let running = start(source, Absence { leader_timeout: DEADLINE, lease: None }).unwrap();
         running.session.wait_attached(DEADLINE).unwrap();
-        Cluster::of(running)
+        Cluster::from_session(running)
     }
 }
 
 /// Polls `check` until it returns a value.
-fn asking<T>(what: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
+fn poll_until<T>(what: &str, check: impl AsyncFnMut() -> Option<T>) -> T {
     Builder::new_current_thread()
         .enable_all()
         .build()
