@@ -61,36 +61,36 @@ pub(crate) enum Wait {
 
 impl TaskAttribute {
     pub(crate) fn parse(tokens: Tokens) -> syn::Result<Self> {
-        let mut read = Self::default();
+        let mut parsed = Self::default();
         let mut seen = Vec::new();
-        syn::meta::parser(|meta| read.argument(&meta, &mut seen)).parse2(tokens)?;
-        if read.memo && read.defer {
+        syn::meta::parser(|meta| parsed.parse_argument(&meta, &mut seen)).parse2(tokens)?;
+        if parsed.memo && parsed.defer {
             return Err(syn::Error::new(
                 proc_macro2::Span::call_site(),
                 "cannot combine `memo` and `defer`: of several identical calls, `memo` runs only \
                  the first and `defer` only the last; remove one of the two options",
             ));
         }
-        if read.speculate == Some(true) && read.idempotent == Some(false) {
+        if parsed.speculate == Some(true) && parsed.idempotent == Some(false) {
             return Err(syn::Error::new(
                 proc_macro2::Span::call_site(),
                 "`speculate` starts a slow call a second time, which `idempotent = false` forbids: \
                  remove one of the two options",
             ));
         }
-        if let Some(when) = &read.when
-            && read.retries.unwrap_or(0) == 0
+        if let Some(when) = &parsed.when
+            && parsed.retries.unwrap_or(0) == 0
         {
-            let says = "`when` selects which failures are retried, so it needs `retries = n`";
-            return Err(syn::Error::new_spanned(when, says));
+            let message = "`when` selects which failures are retried, so it needs `retries = n`";
+            return Err(syn::Error::new_spanned(when, message));
         }
-        if let Some(cache) = &read.cache {
-            cache.check(&read)?;
+        if let Some(cache) = &parsed.cache {
+            cache.check(&parsed)?;
         }
-        Ok(read)
+        Ok(parsed)
     }
 
-    fn argument(&mut self, meta: &ParseNestedMeta<'_>, seen: &mut Vec<String>) -> syn::Result<()> {
+    fn parse_argument(&mut self, meta: &ParseNestedMeta<'_>, seen: &mut Vec<String>) -> syn::Result<()> {
         let key = meta.path.get_ident().map(ToString::to_string).unwrap_or_default();
         if seen.contains(&key) {
             return Err(meta.error(format!("`{key}` is given twice")));
@@ -110,7 +110,7 @@ impl TaskAttribute {
             "queue_timeout" => {
                 self.queue_timeout_ms = Some(units::millis(&meta.value()?.parse()?)?)
             }
-            "priority" => self.priority = Some(signed(meta)?),
+            "priority" => self.priority = Some(parse_priority(meta)?),
             "resources" => self.resources = Some(resources(meta)?),
             "idempotent" => self.idempotent = Some(flag(meta)?),
             "speculate" => self.speculate = Some(flag(meta)?),
@@ -138,7 +138,7 @@ impl TaskAttribute {
 }
 
 /// The path of the crate `allhands` in an attribute that takes only `crate = path`.
-pub(crate) fn only_crate(tokens: Tokens, attribute: &str) -> syn::Result<Path> {
+pub(crate) fn parse_crate_path(tokens: Tokens, attribute: &str) -> syn::Result<Path> {
     let mut krate = parse_quote!(::allhands);
     let parser = syn::meta::parser(|meta| {
         if !meta.path.is_ident("crate") {
@@ -190,7 +190,7 @@ pub(crate) fn number(meta: &ParseNestedMeta<'_>) -> syn::Result<u32> {
     meta.value()?.parse::<LitInt>()?.base10_parse()
 }
 
-fn signed(meta: &ParseNestedMeta<'_>) -> syn::Result<i16> {
+fn parse_priority(meta: &ParseNestedMeta<'_>) -> syn::Result<i16> {
     let value = meta.value()?;
     let minus: Option<Token![-]> = value.parse()?;
     let number: LitInt = value.parse()?;
@@ -259,27 +259,27 @@ fn backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
 }
 
 fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
-    let mut read = Resources { cpus: 1, memory_bytes: 0, custom: Vec::new() };
+    let mut parsed = Resources { cpus: 1, memory_bytes: 0, custom: Vec::new() };
     meta.parse_nested_meta(|part| {
         let name = part.path.require_ident().map(Ident::unraw)?.to_string();
         match name.as_str() {
             "cpus" => {
-                read.cpus = number(&part)?;
-                if read.cpus == 0 {
+                parsed.cpus = number(&part)?;
+                if parsed.cpus == 0 {
                     return Err(
                         part.error("a task needs at least one cpu: set `cpus` to 1 or more")
                     );
                 }
             }
-            "memory" => read.memory_bytes = units::bytes(&part.value()?.parse()?)?,
-            _ if read.custom.iter().any(|(there, _)| *there == name) => {
+            "memory" => parsed.memory_bytes = units::bytes(&part.value()?.parse()?)?,
+            _ if parsed.custom.iter().any(|(there, _)| *there == name) => {
                 return Err(part.error(format!("`{name}` is given twice")));
             }
-            _ => read.custom.push((name, number(&part)?)),
+            _ => parsed.custom.push((name, number(&part)?)),
         }
         Ok(())
     })?;
-    Ok(read)
+    Ok(parsed)
 }
 
 impl TaskAttribute {
@@ -287,33 +287,33 @@ impl TaskAttribute {
     /// out of the key.
     pub(crate) fn caching(&self, private: &Tokens, ignored: u8) -> Tokens {
         let depends_on = self.digest_with(&quote!(#private::Digest(0)), private);
-        let depends_on = option((!self.depends_on.is_empty()).then_some(depends_on));
-        option(self.cache.as_ref().map(|cache| cache.constant(private, ignored, &depends_on)))
+        let depends_on = quote_option((!self.depends_on.is_empty()).then_some(depends_on));
+        quote_option(self.cache.as_ref().map(|cache| cache.constant(private, ignored, &depends_on)))
     }
 
     /// The expression for the `CallOptions` of a function that returns `output`.
     pub(crate) fn options(&self, private: &Tokens, output: &Type) -> Tokens {
-        let retry_when = option(self.when.as_ref().map(|when| {
+        let retry_when = quote_option(self.when.as_ref().map(|when| {
             quote_spanned!(when.span()=> #private::judge_of_output::<#output, _, _, _>(&#when))
         }));
-        let equal_calls = option(match (self.memo, self.defer) {
+        let equal_calls = quote_option(match (self.memo, self.defer) {
             (true, _) => Some(quote!(#private::EqualCalls::Memo)),
             (_, true) => {
                 Some(quote!(#private::EqualCalls::Defer { key: ::core::option::Option::None }))
             }
             _ => None,
         });
-        let group = option(self.group.as_ref().map(|name| quote!(#private::Cow::Borrowed(#name))));
-        let delay_ms = option(self.delay_ms.map(|n| quote!(#n)));
-        let deadline_ms = option(self.deadline_ms.map(|n| quote!(#n)));
-        let retries = option(self.retries.map(|n| quote!(#n)));
-        let backoff = option(self.backoff.map(
+        let group = quote_option(self.group.as_ref().map(|name| quote!(#private::Cow::Borrowed(#name))));
+        let delay_ms = quote_option(self.delay_ms.map(|n| quote!(#n)));
+        let deadline_ms = quote_option(self.deadline_ms.map(|n| quote!(#n)));
+        let retries = quote_option(self.retries.map(|n| quote!(#n)));
+        let backoff = quote_option(self.backoff.map(
             |(first_ms, max_ms)| quote!(#private::Backoff { first_ms: #first_ms, max_ms: #max_ms }),
         ));
-        let timeout_ms = option(self.timeout_ms.map(|n| quote!(#n)));
-        let queue_timeout_ms = option(self.queue_timeout_ms.map(|n| quote!(#n)));
-        let priority = option(self.priority.map(|n| quote!(#n)));
-        let resources = option(self.resources.as_ref().map(|resources| {
+        let timeout_ms = quote_option(self.timeout_ms.map(|n| quote!(#n)));
+        let queue_timeout_ms = quote_option(self.queue_timeout_ms.map(|n| quote!(#n)));
+        let priority = quote_option(self.priority.map(|n| quote!(#n)));
+        let resources = quote_option(self.resources.as_ref().map(|resources| {
             let Resources { cpus, memory_bytes, custom } = resources;
             let custom = custom.iter().map(|(name, count)| quote!((#name, #count)));
             quote!(#private::CallResources::Constant(#private::TaskResources {
@@ -322,8 +322,8 @@ impl TaskAttribute {
                 custom: &[#(#custom),*],
             }))
         }));
-        let idempotent = option(self.idempotent.map(|flag| quote!(#flag)));
-        let speculate = option(self.speculate.map(|flag| quote!(#flag)));
+        let idempotent = quote_option(self.idempotent.map(|flag| quote!(#flag)));
+        let speculate = quote_option(self.speculate.map(|flag| quote!(#flag)));
         quote!(#private::CallOptions {
             retries: #retries,
             backoff: #backoff,
@@ -351,22 +351,22 @@ impl TaskAttribute {
     }
 
     /// A bit for each argument whose executions must end before the task starts.
-    pub(crate) fn waits(&self, parameters: &[Parameter]) -> syn::Result<u8> {
+    pub(crate) fn wait_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         match &self.wait {
             None => Ok(0),
             Some(Wait::All) => Ok(u8::MAX),
-            Some(Wait::Only(names)) => places(names, parameters),
+            Some(Wait::Only(names)) => parameter_mask(names, parameters),
         }
     }
 
     /// A bit for each argument that is left out of the cache key.
-    pub(crate) fn ignored(&self, parameters: &[Parameter]) -> syn::Result<u8> {
-        self.cache.as_ref().map_or(Ok(0), |cache| places(&cache.ignore, parameters))
+    pub(crate) fn ignored_mask(&self, parameters: &[Parameter]) -> syn::Result<u8> {
+        self.cache.as_ref().map_or(Ok(0), |cache| parameter_mask(&cache.ignore, parameters))
     }
 }
 
 /// A mask with a bit for each parameter in `names`.
-fn places(names: &[Ident], parameters: &[Parameter]) -> syn::Result<u8> {
+fn parameter_mask(names: &[Ident], parameters: &[Parameter]) -> syn::Result<u8> {
     let bit = |name: &Ident| {
         let place = parameters.iter().position(|parameter| parameter.name == *name);
         place.map(|place| 1u8 << place).ok_or_else(|| {
@@ -376,7 +376,7 @@ fn places(names: &[Ident], parameters: &[Parameter]) -> syn::Result<u8> {
     names.iter().try_fold(0, |bits, name| Ok(bits | bit(name)?))
 }
 
-pub(crate) fn option(value: Option<Tokens>) -> Tokens {
+pub(crate) fn quote_option(value: Option<Tokens>) -> Tokens {
     match value {
         Some(value) => quote!(::core::option::Option::Some(#value)),
         None => quote!(::core::option::Option::None),
@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn all_task_attribute_options_parse_together() {
-        let read = TaskAttribute::parse(quote!(
+        let parsed = TaskAttribute::parse(quote!(
             name = "a.b",
             retries = 3,
             backoff(first = "10ms", max = "1s"),
@@ -410,24 +410,24 @@ mod tests {
             crate = crate::inner
         ))
         .unwrap();
-        assert_eq!(read.name.as_ref().unwrap().value(), "a.b");
-        assert_eq!((read.retries, read.backoff), (Some(3), Some((10, 1000))));
-        assert!(read.when.is_some() && read.recurrent);
-        assert_eq!((read.delay_ms, read.deadline_ms), (Some(2000), Some(3_600_000)));
-        assert_eq!((read.timeout_ms, read.queue_timeout_ms), (Some(30_000), Some(300_000)));
-        assert_eq!((read.priority, read.idempotent), (Some(-4), Some(false)));
-        let resources = read.resources.as_ref().unwrap();
+        assert_eq!(parsed.name.as_ref().unwrap().value(), "a.b");
+        assert_eq!((parsed.retries, parsed.backoff), (Some(3), Some((10, 1000))));
+        assert!(parsed.when.is_some() && parsed.recurrent);
+        assert_eq!((parsed.delay_ms, parsed.deadline_ms), (Some(2000), Some(3_600_000)));
+        assert_eq!((parsed.timeout_ms, parsed.queue_timeout_ms), (Some(30_000), Some(300_000)));
+        assert_eq!((parsed.priority, parsed.idempotent), (Some(-4), Some(false)));
+        let resources = parsed.resources.as_ref().unwrap();
         assert_eq!((resources.cpus, resources.memory_bytes), (2, 2 << 30));
         assert_eq!(resources.custom, [("gpu".to_owned(), 1)]);
-        assert_eq!(read.codec.as_deref(), Some("cbor"));
-        let krate = read.krate();
+        assert_eq!(parsed.codec.as_deref(), Some("cbor"));
+        let krate = parsed.krate();
         assert_eq!(quote!(#krate).to_string(), "crate :: inner");
     }
 
     #[test]
     fn omitted_task_attribute_options_stay_unset() {
-        let read = TaskAttribute::parse(Tokens::new()).unwrap();
-        assert!(read.retries.is_none() && read.resources.is_none() && read.idempotent.is_none());
+        let parsed = TaskAttribute::parse(Tokens::new()).unwrap();
+        assert!(parsed.retries.is_none() && parsed.resources.is_none() && parsed.idempotent.is_none());
     }
 
     #[test]
@@ -436,7 +436,7 @@ mod tests {
             fn f(user: u8, product: &str, _: u8) {}
         );
         let parameters = crate::signature::parameters(&function).unwrap();
-        let waits = |tokens| TaskAttribute::parse(tokens).unwrap().waits(&parameters);
+        let waits = |tokens| TaskAttribute::parse(tokens).unwrap().wait_mask(&parameters);
         assert_eq!(waits(Tokens::new()).unwrap(), 0);
         assert_eq!(waits(quote!(wait)).unwrap(), u8::MAX);
         assert_eq!(waits(quote!(wait(product))).unwrap(), 0b10);
@@ -444,7 +444,7 @@ mod tests {
         let error = waits(quote!(wait(produce))).unwrap_err().to_string();
         assert_eq!(error, "`produce` is not a parameter of the task");
         assert!(self::error(quote!(wait())).starts_with("`wait()` needs parameter names"));
-        let ignored = |tokens| TaskAttribute::parse(tokens).unwrap().ignored(&parameters);
+        let ignored = |tokens| TaskAttribute::parse(tokens).unwrap().ignored_mask(&parameters);
         assert_eq!(ignored(quote!(cache)).unwrap(), 0);
         assert_eq!(ignored(quote!(cache(ignore(product), max_age = "1h"))).unwrap(), 0b10);
         ignored(quote!(cache(ignore(produce)))).unwrap_err();

@@ -22,25 +22,25 @@ const OPERATORS: [&str; 25] = [
 ];
 
 /// The offset basis and prime of 128-bit FNV-1a. `allhands::__private::Digest` continues the same hash.
-const START: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+const OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
 const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 
 /// The expression for the `Digest` of the function `item`. The name of its `codec` is hashed too.
 pub(crate) fn constant(item: Tokens, codec: &str, private: &Tokens) -> Tokens {
-    let mut walker = Walker { state: START, decided_later: Vec::new() };
+    let mut walker = TokenHasher { state: OFFSET_BASIS, decided_later: Vec::new() };
     walker.token(b'C', codec);
     walker.tokens(item);
-    let Walker { state, decided_later } = walker;
+    let TokenHasher { state, decided_later } = walker;
     quote!(#private::Digest(#state).crate_of(::core::module_path!()) #(#decided_later)*)
 }
 
-struct Walker {
+struct TokenHasher {
     state: u128,
     /// Method calls on the `Digest` that mix in values which only the compiler knows.
     decided_later: Vec<Tokens>,
 }
 
-impl Walker {
+impl TokenHasher {
     fn byte(&mut self, byte: u8) {
         self.state = (self.state ^ u128::from(byte)).wrapping_mul(PRIME);
     }

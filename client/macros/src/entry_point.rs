@@ -6,12 +6,12 @@ use proc_macro2::TokenStream as Tokens;
 use quote::quote;
 use syn::{Attribute, Error, ItemFn, ReturnType, Type};
 
-use crate::attribute::only_crate;
+use crate::attribute::parse_crate_path;
 
 /// Generates `fn main() { enter; <the original, renamed>; }`, with attributes such as `#[tokio::main]` on the inner
 /// function. The guard outlives that function, and shuts down afterwards.
 pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
-    let krate = only_crate(attribute, "allhands::main")?;
+    let krate = parse_crate_path(attribute, "allhands::main")?;
     let function = function(item, "#[allhands::main] goes on `fn main()`")?;
     if function.sig.asyncness.is_some() && !function.attrs.iter().any(is_runtime) {
         return Err(Error::new_spanned(
@@ -23,7 +23,7 @@ pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let enter = quote!(let _entered = #private::enter_main(););
     let never_returns =
         matches!(&function.sig.output, ReturnType::Type(_, to) if matches!(**to, Type::Never(_)));
-    Ok(around(&function, &quote!(), &function.attrs, &enter, |call| match never_returns {
+    Ok(wrap_function(&function, &quote!(), &function.attrs, &enter, |call| match never_returns {
         true => call,
         false => quote! {
             let __output = #call;
@@ -38,7 +38,7 @@ pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
 
 /// `#[test] fn name() { enter_test("path::of::name"); ... }`
 pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
-    let krate = only_crate(attribute, "allhands::test")?;
+    let krate = parse_crate_path(attribute, "allhands::test")?;
     let function = function(item, "#[allhands::test] goes on a function without parameters")?;
     if let Some(second) = function.attrs.iter().find(|attribute| ends_with(attribute, "test")) {
         return Err(Error::new_spanned(
@@ -65,21 +65,21 @@ pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
         #private::enter_test(__ALLHANDS_TEST);
     };
     let outer = quote!(#[::core::prelude::v1::test] #(#outer)*);
-    Ok(around(&function, &outer, &inner, &enter, |call| call))
+    Ok(wrap_function(&function, &outer, &inner, &enter, |call| call))
 }
 
-fn function(item: Tokens, says: &str) -> syn::Result<ItemFn> {
+fn function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
     let function: ItemFn =
-        syn::parse2(item).map_err(|error| Error::new(error.span(), format!("{says}: {error}")))?;
+        syn::parse2(item).map_err(|error| Error::new(error.span(), format!("{message}: {error}")))?;
     match function.sig.inputs.first() {
-        Some(parameter) => Err(Error::new_spanned(parameter, says)),
+        Some(parameter) => Err(Error::new_spanned(parameter, message)),
         None => Ok(function),
     }
 }
 
 /// Generates a function with the same name and return type, which runs `first` and then what `last` makes of a call of the
 /// original.
-fn around(
+fn wrap_function(
     function: &ItemFn,
     outer: &Tokens,
     inner: &[Attribute],

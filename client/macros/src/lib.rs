@@ -123,9 +123,9 @@ use quote::quote;
 #[proc_macro_attribute]
 pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let item = Tokens::from(item);
-    let made = task::expand(attribute.into(), item.clone());
+    let expanded = task::expand(attribute.into(), item.clone());
     // The function itself is always emitted unchanged, even after an error.
-    let rest = made.unwrap_or_else(|error| error.to_compile_error());
+    let rest = expanded.unwrap_or_else(|error| error.to_compile_error());
     quote!(#item #rest).into()
 }
 
@@ -137,7 +137,7 @@ pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// Works above and below `#[tokio::main]`. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
-    entered(entry_point::main, attribute.into(), item.into())
+    expand_entry_point(entry_point::main, attribute.into(), item.into())
 }
 
 /// Replaces `#[test]` for tests that use allhands. Workers run the tasks in copies of the test
@@ -149,17 +149,17 @@ pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
 /// `#[tokio::main(flavor = "current_thread")]` below it. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn test(attribute: TokenStream, item: TokenStream) -> TokenStream {
-    entered(entry_point::test, attribute.into(), item.into())
+    expand_entry_point(entry_point::test, attribute.into(), item.into())
 }
 
-fn entered(
+fn expand_entry_point(
     expand: fn(Tokens, Tokens) -> syn::Result<Tokens>,
     attribute: Tokens,
     item: Tokens,
 ) -> TokenStream {
-    let made = expand(attribute, item.clone()).unwrap_or_else(|error| {
+    let expanded = expand(attribute, item.clone()).unwrap_or_else(|error| {
         let error = error.to_compile_error();
         quote!(#item #error)
     });
-    made.into()
+    expanded.into()
 }

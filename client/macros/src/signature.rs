@@ -20,14 +20,14 @@ pub(crate) struct Parameter {
     /// The parameter's type, without its outer reference.
     pub(crate) ty: Type,
     /// Whether the function takes a reference to it.
-    pub(crate) lent: bool,
+    pub(crate) is_reference: bool,
 }
 
 /// The parameters of a function that can be a task.
 pub(crate) fn parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
     let signature = &function.sig;
     let mut errors = Errors::default();
-    refuse_kinds(signature, &mut errors);
+    reject_unsupported(signature, &mut errors);
     let mut parameters = Vec::new();
     for (place, input) in signature.inputs.iter().enumerate() {
         match input {
@@ -37,11 +37,11 @@ pub(crate) fn parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
                     Some(_) => format!("`delayed(|value: T| value.{method}())`"),
                     None => format!("`delayed(T::{method})`"),
                 };
-                let says = "#[task] goes on free functions. For a method of `T` write";
-                errors.add(receiver.span(), &format!("{says} {call}"));
+                let message = "#[task] goes on free functions. For a method of `T` write";
+                errors.add(receiver.span(), &format!("{message} {call}"));
             }
             FnArg::Typed(typed) => {
-                refuse_impl_trait(&typed.ty, "parameter", &mut errors);
+                reject_impl_trait(&typed.ty, "parameter", &mut errors);
                 parameters.push(parameter(place, &typed.pat, &typed.ty, &mut errors));
             }
         }
@@ -55,7 +55,7 @@ pub(crate) fn parameters(function: &ItemFn) -> syn::Result<Vec<Parameter>> {
     Ok(parameters)
 }
 
-fn refuse_kinds(signature: &Signature, errors: &mut Errors) {
+fn reject_unsupported(signature: &Signature, errors: &mut Errors) {
     if signature.ident.to_string().starts_with("r#") {
         errors.add(
             signature.ident.span(),
@@ -63,8 +63,8 @@ fn refuse_kinds(signature: &Signature, errors: &mut Errors) {
         );
     }
     if let Some(unsafety) = &signature.unsafety {
-        let says = "a task cannot be `unsafe`: put the unsafe call into a safe function";
-        errors.add(unsafety.span(), says);
+        let message = "a task cannot be `unsafe`: put the unsafe call into a safe function";
+        errors.add(unsafety.span(), message);
     }
     if let Some(abi) = &signature.abi {
         errors.add(abi.span(), "a task cannot be `extern`: call it from an ordinary function");
@@ -78,7 +78,7 @@ fn refuse_kinds(signature: &Signature, errors: &mut Errors) {
     let ReturnType::Type(_, output) = &signature.output else {
         return;
     };
-    refuse_impl_trait(output, "result", errors);
+    reject_impl_trait(output, "result", errors);
     if let Type::Reference(reference) = output.as_ref() {
         errors.add(
             reference.span(),
@@ -93,7 +93,7 @@ fn parameter(place: usize, pattern: &Pat, ty: &Type, errors: &mut Errors) -> Par
         Pat::Ident(ident) if ident.subpat.is_none() => ident.ident.clone(),
         _ => format_ident!("arg{place}", span = pattern.span()),
     };
-    let (mut ty, lent) = match ty {
+    let (mut ty, is_reference) = match ty {
         Type::Reference(TypeReference { mutability: Some(mutability), .. }) => {
             errors.add(
                 mutability.span(),
@@ -106,24 +106,24 @@ fn parameter(place: usize, pattern: &Pat, ty: &Type, errors: &mut Errors) -> Par
         owned => (owned.clone(), false),
     };
     StaticLifetimes.visit_type_mut(&mut ty);
-    Parameter { name, ty, lent }
+    Parameter { name, ty, is_reference }
 }
 
-fn refuse_impl_trait(ty: &Type, what: &str, errors: &mut Errors) {
-    struct Find<'a>(&'a mut Errors, &'a str);
+fn reject_impl_trait(ty: &Type, what: &str, errors: &mut Errors) {
+    struct ImplTraitFinder<'a>(&'a mut Errors, &'a str);
 
-    impl Visit<'_> for Find<'_> {
+    impl Visit<'_> for ImplTraitFinder<'_> {
         fn visit_type_impl_trait(&mut self, found: &TypeImplTrait) {
             let what = self.1;
-            let says = format!(
+            let message = format!(
                 "a task's {what} cannot be `impl Trait`: write a generic `T` (or the type) in \
                  place of `impl`"
             );
-            self.0.add(found.span(), &says);
+            self.0.add(found.span(), &message);
         }
     }
 
-    Find(errors, what).visit_type(ty);
+    ImplTraitFinder(errors, what).visit_type(ty);
 }
 
 /// Replaces all lifetimes by `'static`, because values that are sent cannot borrow.
@@ -176,8 +176,8 @@ pub(crate) fn generics(signature: &Signature) -> Generics {
 struct Errors(Option<Error>);
 
 impl Errors {
-    fn add(&mut self, span: Span, says: &str) {
-        let error = Error::new(span, says);
+    fn add(&mut self, span: Span, message: &str) {
+        let error = Error::new(span, message);
         match &mut self.0 {
             Some(all) => all.combine(error),
             None => self.0 = Some(error),

@@ -21,14 +21,14 @@ pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     if let Some(when) = &attribute.when
         && !signature::generics(&function.sig).params.is_empty()
     {
-        let says = "`when` is not supported on a generic task: use `.retry_when(predicate)` on \
+        let message = "`when` is not supported on a generic task: use `.retry_when(predicate)` on \
              each call instead";
-        return Err(syn::Error::new_spanned(when, says));
+        return Err(syn::Error::new_spanned(when, message));
     }
     let krate = attribute.krate();
     let task = Task {
-        wait: attribute.waits(&parameters)?,
-        ignored: attribute.ignored(&parameters)?,
+        wait: attribute.wait_mask(&parameters)?,
+        ignored: attribute.ignored_mask(&parameters)?,
         private: quote!(#krate::__private),
         krate: quote!(#krate),
         name: &function.sig.ident,
@@ -119,8 +119,8 @@ impl Task<'_> {
         if function.sig.asyncness.is_none() || self.is_generic() {
             return quote!(::core::option::Option::None);
         }
-        let called = self.called();
-        let types = self.parameters.iter().map(|parameter| self.owned(parameter));
+        let called = self.callee();
+        let types = self.parameters.iter().map(|parameter| self.owned_type(parameter));
         quote_spanned! {name.span()=> {
             fn begin() -> ::core::option::Option<#private::BeginFn> {
                 #[allow(unused_imports)]
@@ -145,7 +145,7 @@ impl Task<'_> {
 
     /// For a function with reference parameters: a wrapper that takes owned values and lends them.
     fn wrapper(&self) -> Tokens {
-        if !self.lends() {
+        if !self.takes_references() {
             return Tokens::new();
         }
         let Self { krate, name, output, generics, .. } = self;
@@ -154,10 +154,10 @@ impl Task<'_> {
         let turbofish = self.turbofish();
         let bounds = &generics.where_clause;
         let names = self.parameters.iter().map(|parameter| &parameter.name);
-        let types = self.parameters.iter().map(|parameter| self.owned(parameter));
+        let types = self.parameters.iter().map(|parameter| self.owned_type(parameter));
         let arguments = self.parameters.iter().map(|parameter| {
-            let Parameter { name, ty, lent } = parameter;
-            match lent {
+            let Parameter { name, ty, is_reference } = parameter;
+            match is_reference {
                 true => quote_spanned!(ty.span()=> <#ty as #krate::TaskRef>::lend(&#name)),
                 false => quote!(#name),
             }
@@ -174,10 +174,10 @@ impl Task<'_> {
         let Self { krate, private, name, output, .. } = self;
         let vis = &self.function.vis;
         let turbofish = self.turbofish();
-        let called = self.called();
+        let called = self.callee();
         let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
         let types: Vec<Tokens> =
-            self.parameters.iter().map(|parameter| self.owned(parameter)).collect();
+            self.parameters.iter().map(|parameter| self.owned_type(parameter)).collect();
         // Inference finds the kind of result. A generic function is called with a turbofish, though, which leaves no
         // room for an extra parameter. So its kind is always `Value`.
         let mut generics = self.generics.clone();
@@ -262,7 +262,7 @@ impl Task<'_> {
         let Self { krate, output, generics, .. } = self;
         let bounds = &generics.where_clause;
         let parameters = self.parameters.iter().map(|parameter| {
-            let ty = self.owned(parameter);
+            let ty = self.owned_type(parameter);
             quote_spanned!(parameter.ty.span()=> argument::<#ty>();)
         });
         let kind = if self.is_generic() { quote!(#krate::Value) } else { quote!(_) };
@@ -301,22 +301,22 @@ impl Task<'_> {
     }
 
     /// The owned type that is sent for a parameter.
-    fn owned(&self, parameter: &Parameter) -> Tokens {
+    fn owned_type(&self, parameter: &Parameter) -> Tokens {
         let (krate, ty) = (&self.krate, &parameter.ty);
-        match parameter.lent {
+        match parameter.is_reference {
             true => quote_spanned!(ty.span()=> <#ty as #krate::TaskRef>::Owned),
             false => quote!(#ty),
         }
     }
 
     /// The function that takes the owned values: the wrapper, or the user's own.
-    fn called(&self) -> Tokens {
+    fn callee(&self) -> Tokens {
         let name = self.name;
-        if self.lends() { quote!(__allhands_lend) } else { quote!(#name) }
+        if self.takes_references() { quote!(__allhands_lend) } else { quote!(#name) }
     }
 
-    fn lends(&self) -> bool {
-        self.parameters.iter().any(|parameter| parameter.lent)
+    fn takes_references(&self) -> bool {
+        self.parameters.iter().any(|parameter| parameter.is_reference)
     }
 
     fn is_generic(&self) -> bool {

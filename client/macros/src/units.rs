@@ -9,9 +9,9 @@ use syn::LitStr;
 pub(crate) fn millis(text: &LitStr) -> syn::Result<u64> {
     let time = humantime::parse_duration(&text.value()).ok().and_then(whole_millis);
     time.ok_or_else(|| {
-        let says =
+        let message =
             "a time is a number with a unit, as in \"250ms\", \"30s\", \"1.5h\" or \"2days\"";
-        syn::Error::new(text.span(), says)
+        syn::Error::new(text.span(), message)
     })
 }
 
@@ -20,9 +20,9 @@ pub(crate) fn bytes(text: &LitStr) -> syn::Result<u64> {
     // The parser saturates, so `u64::MAX` means overflow.
     let size = text.value().parse::<ByteSize>().ok().filter(|size| *size != ByteSize(u64::MAX));
     size.map(|size| size.0).ok_or_else(|| {
-        let says =
+        let message =
             "a size is a number with a unit, as in \"2GiB\" (2^31 bytes) or \"2GB\" (2 * 10^9)";
-        syn::Error::new(text.span(), says)
+        syn::Error::new(text.span(), message)
     })
 }
 

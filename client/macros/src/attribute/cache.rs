@@ -7,7 +7,7 @@ use syn::meta::ParseNestedMeta;
 use syn::spanned::Spanned;
 use syn::{Ident, LitStr, Token};
 
-use super::{TaskAttribute, name, number, option};
+use super::{TaskAttribute, name, number, quote_option};
 use crate::units;
 
 /// How the results of a task are cached.
@@ -16,7 +16,7 @@ pub(crate) struct Cache {
     span: Span,
     version: Option<u32>,
     /// `key = "program"`
-    of_program: bool,
+    is_keyed_by_program: bool,
     namespace: Option<LitStr>,
     max_age_ms: Option<u64>,
     /// Parameters that are left out of the key.
@@ -29,7 +29,7 @@ impl Cache {
         let mut read = Self {
             span,
             version: None,
-            of_program: false,
+            is_keyed_by_program: false,
             namespace: None,
             max_age_ms: None,
             ignore: Vec::new(),
@@ -45,7 +45,7 @@ impl Cache {
             }
             match key.as_str() {
                 "version" => read.version = Some(number(&part)?),
-                "key" => read.of_program = of_program(&part)?,
+                "key" => read.is_keyed_by_program = parse_key(&part)?,
                 "namespace" => read.namespace = Some(name(&part, "a namespace")?),
                 "max_age" => read.max_age_ms = Some(units::millis(&part.value()?.parse()?)?),
                 "ignore" => read.ignore = ignore(&part)?,
@@ -58,29 +58,29 @@ impl Cache {
             seen.push(key);
             Ok(())
         })?;
-        if read.of_program && read.version.is_some() {
-            let says = "`version` and `key = \"program\"` both decide when cached results become \
+        if read.is_keyed_by_program && read.version.is_some() {
+            let message = "`version` and `key = \"program\"` both decide when cached results become \
                  outdated: use only one of them";
-            return Err(syn::Error::new(span, says));
+            return Err(syn::Error::new(span, message));
         }
         Ok(read)
     }
 
     /// Rejects `cache` together with options that contradict it.
-    pub(crate) fn check(&self, beside: &TaskAttribute) -> syn::Result<()> {
-        let says = if beside.recurrent {
+    pub(crate) fn check(&self, attribute: &TaskAttribute) -> syn::Result<()> {
+        let message = if attribute.recurrent {
             "a recurrent task cannot be cached, because its result changes between runs: cache a \
              function that it calls"
-        } else if beside.defer {
+        } else if attribute.defer {
             "a task with `defer` cannot be cached: it runs for its side effects, which a cache \
              hit would skip"
-        } else if beside.idempotent == Some(false) {
+        } else if attribute.idempotent == Some(false) {
             "a task with `idempotent = false` cannot be cached: it runs for its side effects, \
              which a cache hit would skip"
         } else {
             return Ok(());
         };
-        Err(syn::Error::new(self.span, says))
+        Err(syn::Error::new(self.span, message))
     }
 
     /// The expression for the `TaskCaching`. `ignored` has a bit for each parameter that is left out of the key.
@@ -90,11 +90,11 @@ impl Cache {
             Some(number) => {
                 quote!(#private::Version::Number { number: #number, depends_on: #depends_on })
             }
-            None if self.of_program => quote!(#private::Version::Program),
+            None if self.is_keyed_by_program => quote!(#private::Version::Program),
             None => quote!(#private::Version::Source),
         };
         let namespace = self.namespace.as_ref().map_or_else(String::new, LitStr::value);
-        let max_age_ms = option(self.max_age_ms.map(|n| quote!(#n)));
+        let max_age_ms = quote_option(self.max_age_ms.map(|n| quote!(#n)));
         quote!(#private::TaskCaching {
             version: #version,
             namespace: #namespace,
@@ -104,7 +104,7 @@ impl Cache {
     }
 }
 
-fn of_program(part: &ParseNestedMeta<'_>) -> syn::Result<bool> {
+fn parse_key(part: &ParseNestedMeta<'_>) -> syn::Result<bool> {
     let what: LitStr = part.value()?.parse()?;
     match what.value().as_str() {
         "program" => Ok(true),
