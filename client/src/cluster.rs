@@ -27,7 +27,7 @@ pub use allhands_common::net::host_port::{
     ADDRESSES_FILE, CLIENT as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
 };
 use allhands_common::wire::note::Note;
-use allhands_protocol::Purpose;
+use allhands_protocol::JobKind;
 use allhands_session::Session;
 use allhands_session::blobs::Data;
 use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
@@ -156,26 +156,26 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster is embedded, and so has only one session. Or the session cannot be started.
-    pub(crate) fn open_session(&self, name: Option<String>, purpose: Purpose) -> Result<Self> {
+    pub(crate) fn open_session(&self, name: Option<String>, purpose: JobKind) -> Result<Self> {
         let Some(data_plane) = self.data().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
         let (identity, places) = data_plane.place();
         let job = JobSpec { name, purpose };
-        let timeouts = if purpose == Purpose::Runs { self.0.absence } else { Absence::default() };
+        let timeouts = if purpose == JobKind::NamedRuns { self.0.absence } else { Absence::default() };
         Ok(Self::from_session(start(Source::Remote { identity, places, job }, timeouts)?))
     }
 
     /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
-        if self.data().data_plane().is_none() || self.session().purpose() != Purpose::Own {
+        if self.data().data_plane().is_none() || self.session().purpose() != JobKind::Ordinary {
             return Ok(self);
         }
         let mut runs = self.0.runs();
         if let Some(existing) = &*runs {
             return Ok(Self(Arc::clone(existing)));
         }
-        let (new, own) = (self.open_session(None, Purpose::Runs)?, Arc::clone(self.session()));
+        let (new, own) = (self.open_session(None, JobKind::NamedRuns)?, Arc::clone(self.session()));
         // Workers are asked by way of the job whether they need the program's files.
         new.session().wait_job(self.0.absence.leader_timeout).map_err(unknown)?;
         new.listen(move |note| own.listeners.tell(vec![note]))?;

@@ -12,7 +12,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, SAME};
 use allhands_common::wire;
-use allhands_protocol::{AttachedJob, Purpose};
+use allhands_protocol::{AttachedJob, JobKind};
 use allhands_session::detached::Unplaced;
 use allhands_session::notice::notice;
 use allhands_session::thread::LEADER_TIMEOUT;
@@ -319,7 +319,7 @@ impl Cluster {
     /// The cluster is embedded, and so ends with this process. Or no leader accepts the job.
     pub fn detached(&self, name: impl Into<String>, retention: Duration) -> Result<Detached> {
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        let purpose = Purpose::Detached { retention_ms };
+        let purpose = JobKind::Detached { retention_ms };
         let (cluster, opened) = self.open_job_session(Some(name.into()), purpose)?;
         Ok(Detached { cluster, job: opened.job, left: false })
     }
@@ -333,7 +333,7 @@ impl Cluster {
     /// The cluster is embedded, this identity has no such job, the job's retention has passed,
     /// another process is attached, or no leader has answered.
     pub fn job(&self, id: JobId) -> Result<Job> {
-        let (cluster, job) = self.open_job_session(None, Purpose::Attach(id))?;
+        let (cluster, job) = self.open_job_session(None, JobKind::Attach(id))?;
         let named = job.batches.iter();
         let returned = |named: &wire::client::JobBatch| Returned {
             name: named.returns.as_str().into(),
@@ -344,7 +344,7 @@ impl Cluster {
     }
 
     /// Another session with this cluster, for a job.
-    fn open_job_session(&self, name: Option<String>, purpose: Purpose) -> Result<(Self, AttachedJob)> {
+    fn open_job_session(&self, name: Option<String>, purpose: JobKind) -> Result<(Self, AttachedJob)> {
         let cluster = self.open_session(name, purpose)?;
         let job = cluster.session().wait_job(LEADER_TIMEOUT).map_err(unknown)?;
         Ok((cluster, job))

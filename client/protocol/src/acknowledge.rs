@@ -17,7 +17,7 @@ const WAITING_MAX: usize = 64;
 const WAITING_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
 
 /// Batches of one message: 16 bytes and a number each, in a command of the log.
-const ACKNOWLEDGED_MAX: usize = 1024;
+const BATCHES_PER_MESSAGE_MAX: usize = 1024;
 
 /// Acknowledgements that are not sent, or may not be committed.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Acknowledgements {
     /// Outcome bytes that those would acknowledge.
     pub(crate) bytes: usize,
     /// Last acknowledgements of batches, with the time at which they were sent.
-    pub(crate) last: VecDeque<(Instant, BatchId, u32)>,
+    pub(crate) recent_final: VecDeque<(Instant, BatchId, u32)>,
 }
 
 impl Acknowledgements {
@@ -38,20 +38,20 @@ impl Acknowledgements {
 
     /// Forgets those that the leader is assumed to have committed.
     pub(crate) fn forget_old(&mut self, now: Instant) {
-        while self.last.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
-            self.last.pop_front();
+        while self.recent_final.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
+            self.recent_final.pop_front();
         }
     }
 
     /// Repeats the recent last acknowledgements for a new leader.
     pub(crate) fn resend(&mut self, now: Instant, peer: Peer, out: &mut Vec<Action>) {
-        let mut again = Vec::with_capacity(self.last.len());
-        for (sent, batch, segments) in &mut self.last {
+        let mut again = Vec::with_capacity(self.recent_final.len());
+        for (sent, batch, segments) in &mut self.recent_final {
             *sent = now;
             again.push((*batch, *segments));
         }
-        for some in again.chunks(ACKNOWLEDGED_MAX) {
-            out.push(Action::Send { peer, message: FromClient::Acknowledge(some.to_vec()) });
+        for chunk in again.chunks(BATCHES_PER_MESSAGE_MAX) {
+            out.push(Action::Send { peer, message: FromClient::Acknowledge(chunk.to_vec()) });
         }
     }
 }
@@ -68,7 +68,7 @@ impl Client {
                 acknowledged.extend(self.acknowledge_attached(id).map(|segments| (id, segments)));
                 continue;
             };
-            batch.inbox.acknowledging = false;
+            batch.inbox.is_ack_queued = false;
             let segments = match batch.is_done() {
                 true => DONE_WITH_BATCH,
                 false => batch.inbox.consumed,
@@ -76,11 +76,11 @@ impl Client {
             acknowledged.push((id, segments));
             if batch.is_done() {
                 self.batches.remove(&id);
-                self.acknowledgements.last.push_back((self.now, id, segments));
+                self.acknowledgements.recent_final.push_back((self.now, id, segments));
             }
         }
-        for some in acknowledged.chunks(ACKNOWLEDGED_MAX) {
-            self.send(peer, FromClient::Acknowledge(some.to_vec()), out);
+        for chunk in acknowledged.chunks(BATCHES_PER_MESSAGE_MAX) {
+            self.send(peer, FromClient::Acknowledge(chunk.to_vec()), out);
         }
         !acknowledged.is_empty()
     }

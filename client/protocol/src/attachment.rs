@@ -18,21 +18,21 @@ use super::{Action, Client, Config, JobState, Peer};
 
 /// The kind of job that a session has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum JobKind {
     /// An ordinary job. It opens with the first batch and ends with the session.
-    Own,
+    Ordinary,
     /// A job that outlives the session. Its outcomes stay for `retention_ms` after it is over.
     Detached { retention_ms: u64 },
     /// A detached job that another session has opened.
     Attach(JobId),
     /// A detached job for named runs. Their results are in the cache, so it keeps none once it is over.
-    Runs,
+    NamedRuns,
 }
 
-impl Purpose {
+impl JobKind {
     /// Whether the session opens a job that outlives it.
     pub const fn opens_detached(self) -> bool {
-        matches!(self, Self::Detached { .. } | Self::Runs)
+        matches!(self, Self::Detached { .. } | Self::NamedRuns)
     }
 }
 
@@ -49,9 +49,9 @@ pub struct AttachedJob {
 #[derive(Debug, Default)]
 pub(crate) struct Attachment {
     /// Batches listed so far by the leader's response, which may span several messages.
-    named: Vec<JobBatch>,
+    listed_batches: Vec<JobBatch>,
     /// Whether the caller was told that the session is attached.
-    begun: bool,
+    is_announced: bool,
     /// Batches waiting to be read, in order.
     waiting: VecDeque<BatchId>,
     /// Batches being read.
@@ -59,28 +59,28 @@ pub(crate) struct Attachment {
     /// Whether the caller waits for the job's summary.
     wants_summary: bool,
     /// Why the job was refused or lost.
-    refused: Option<String>,
+    refusal: Option<String>,
     /// Coordinators that have the program.
-    held_by: SortedSet<Peer>,
+    program_holders: SortedSet<Peer>,
 }
 
 impl Client {
     /// Asks the leader to open or attach to the job, unless that was done already.
-    pub(crate) fn ask_for_job(&mut self, peer: Peer, out: &mut Vec<Action>) {
+    pub(crate) fn request_job(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.job != JobState::Idle {
             return;
         }
-        self.job = JobState::Asked;
-        let request = self.request;
-        let Config { program, name, purpose, .. } = &self.config;
+        self.job = JobState::Requested;
+        let request = self.job_request;
+        let Config { program, name, job_kind, .. } = &self.config;
         let (program, name) = (program.clone(), name.clone());
-        let message = match *purpose {
-            Purpose::Own => FromClient::OpenJob { request, program, name, detached: None },
-            Purpose::Detached { retention_ms } => {
+        let message = match *job_kind {
+            JobKind::Ordinary => FromClient::OpenJob { request, program, name, detached: None },
+            JobKind::Detached { retention_ms } => {
                 FromClient::OpenJob { request, program, name, detached: Some(retention_ms) }
             }
-            Purpose::Runs => FromClient::OpenJob { request, program, name, detached: Some(0) },
-            Purpose::Attach(job) => FromClient::AttachJob { request, job },
+            JobKind::NamedRuns => FromClient::OpenJob { request, program, name, detached: Some(0) },
+            JobKind::Attach(job) => FromClient::AttachJob { request, job },
         };
         self.send(peer, message, out);
     }
@@ -89,24 +89,24 @@ impl Client {
     /// the other coordinators, which fetch it from the leader. So it is uploaded once.
     pub(crate) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let leads = self.leader == Some(peer);
-        let is_wanted = match self.config.purpose {
-            Purpose::Own => leads,
-            Purpose::Detached { .. } | Purpose::Runs => {
-                leads || !self.attachment.held_by.is_empty()
+        let is_wanted = match self.config.job_kind {
+            JobKind::Ordinary => leads,
+            JobKind::Detached { .. } | JobKind::NamedRuns => {
+                leads || !self.attachment.program_holders.is_empty()
             }
-            Purpose::Attach(_) => false,
+            JobKind::Attach(_) => false,
         };
-        if is_wanted && !self.attachment.held_by.contains(&peer) {
+        if is_wanted && !self.attachment.program_holders.contains(&peer) {
             let message = FromClient::Program(self.config.program.clone());
             out.push(Action::Send { peer, message });
         }
     }
 
     /// A coordinator has the program.
-    pub(crate) fn program_held(&mut self, peer: Peer, program: ProgramId, out: &mut Vec<Action>) {
-        if program == self.config.program.id && self.attachment.held_by.insert(peer) {
-            out.push(Action::ProgramHeld(self.attachment.held_by.len()));
-            if self.attachment.held_by.len() == 1 {
+    pub(crate) fn on_program_stored(&mut self, peer: Peer, program: ProgramId, out: &mut Vec<Action>) {
+        if program == self.config.program.id && self.attachment.program_holders.insert(peer) {
+            out.push(Action::ProgramStored(self.attachment.program_holders.len()));
+            if self.attachment.program_holders.len() == 1 {
                 let peers: Vec<Peer> = self.peers.keys().copied().collect();
                 peers.into_iter().for_each(|peer| self.offer_program(peer, out));
             }
@@ -114,42 +114,42 @@ impl Client {
     }
 
     /// Whether `request` is the unanswered request for the job.
-    pub(crate) fn has_asked(&self, request: RequestId) -> bool {
-        request == self.request && self.job == JobState::Asked
+    pub(crate) fn is_pending_job_request(&self, request: RequestId) -> bool {
+        request == self.job_request && self.job == JobState::Requested
     }
 
     const fn finish_job_request(&mut self) {
-        self.request.0 += 1;
-        self.low = self.request;
+        self.job_request.0 += 1;
+        self.first_pending_request = self.job_request;
     }
 
-    pub(crate) fn job_opened(&mut self, request: RequestId, job: JobId, out: &mut Vec<Action>) {
-        if !self.has_asked(request) {
+    pub(crate) fn on_job_opened(&mut self, request: RequestId, job: JobId, out: &mut Vec<Action>) {
+        if !self.is_pending_job_request(request) {
             return;
         }
         self.job = JobState::Open(job);
         self.finish_job_request();
         self.send_job_cancel(out);
         self.send_summary_request(out);
-        if self.config.purpose.opens_detached() {
+        if self.config.job_kind.opens_detached() {
             let name = self.config.name.clone();
             out.push(Action::JobOpen(AttachedJob { job, name, batches: Vec::new() }));
         }
     }
 
     /// Handles the refusal of the job: ends all its batches.
-    pub(crate) fn job_refused(
+    pub(crate) fn on_job_refused(
         &mut self,
         request: RequestId,
         reason: String,
         out: &mut Vec<Action>,
     ) {
-        if !self.has_asked(request) {
+        if !self.is_pending_job_request(request) {
             return;
         }
         self.finish_job_request();
         self.job = JobState::Idle;
-        if self.config.purpose == Purpose::Own {
+        if self.config.job_kind == JobKind::Ordinary {
             return self.end_all(&End::ProgramRefused(reason), out);
         }
         self.lose_job(reason, out);
@@ -158,15 +158,15 @@ impl Client {
     /// Marks the job as refused or lost, for good.
     fn lose_job(&mut self, reason: String, out: &mut Vec<Action>) {
         self.job = JobState::Refused;
-        self.attachment.refused = Some(reason.clone());
+        self.attachment.refusal = Some(reason.clone());
         out.push(Action::JobRefused(reason));
-        self.end_refused(out);
+        self.end_batches_if_refused(out);
     }
 
     /// If the job is refused, ends all batches, including those submitted since.
-    pub(crate) fn end_refused(&mut self, out: &mut Vec<Action>) {
-        if let Some(reason) = self.attachment.refused.clone() {
-            self.queue.turns.clear();
+    pub(crate) fn end_batches_if_refused(&mut self, out: &mut Vec<Action>) {
+        if let Some(reason) = self.attachment.refusal.clone() {
+            self.queue.entries.clear();
             self.end_all(&End::Refused(reason.clone()), out);
             self.end_attachment(&End::Refused(reason), out);
         }
@@ -176,24 +176,24 @@ impl Client {
     fn end_attachment(&mut self, end: &End, out: &mut Vec<Action>) {
         self.attachment.wants_summary = false;
         let reading = core::mem::take(&mut self.attachment.reading).into_iter();
-        let open = reading.filter(|(_, inbox)| !inbox.over).map(|(batch, _)| batch);
+        let open = reading.filter(|(_, inbox)| !inbox.has_ended).map(|(batch, _)| batch);
         for batch in open.chain(core::mem::take(&mut self.attachment.waiting)) {
             out.push(Action::End { batch, end: end.clone() });
         }
     }
 
     /// When the session stops waiting for a leader's response about a detached job.
-    pub(crate) fn attachment_gives_up_at(&self) -> Option<Instant> {
+    pub(crate) fn attachment_deadline(&self) -> Option<Instant> {
         let waits = self.attachment.wants_summary
             || !self.attachment.reading.is_empty()
-            || self.job == JobState::Asked;
-        let attaches = self.config.purpose != Purpose::Own && self.attachment.refused.is_none();
+            || self.job == JobState::Requested;
+        let attaches = self.config.job_kind != JobKind::Ordinary && self.attachment.refusal.is_none();
         (attaches && waits).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
     /// Ends the reading if no leader has appeared in time.
     pub(crate) fn give_up_attachment(&mut self, out: &mut Vec<Action>) {
-        if self.attachment_gives_up_at().is_some_and(|until| until <= self.now) {
+        if self.attachment_deadline().is_some_and(|until| until <= self.now) {
             self.end_attachment(
                 &End::Leaderless {
                     waited: self.now - self.leaderless_since,
@@ -206,7 +206,7 @@ impl Client {
     }
 
     /// Ends one batch that is being read.
-    pub(crate) fn give_up_attached(&mut self, batch: BatchId, end: End, out: &mut Vec<Action>) {
+    pub(crate) fn end_attached_batch(&mut self, batch: BatchId, end: End, out: &mut Vec<Action>) {
         self.attachment.reading.remove(&batch);
         out.push(Action::End { batch, end });
         self.read_more(out);
@@ -214,10 +214,10 @@ impl Client {
 
     /// Handles an expired lease. A session that was attached to another's job attaches again and reads on. A session that
     /// opened a detached job loses it, unless that is for named runs: those get another.
-    pub(crate) fn job_expired(&mut self, out: &mut Vec<Action>) {
-        match (self.config.purpose, self.job) {
+    pub(crate) fn on_lease_expired(&mut self, out: &mut Vec<Action>) {
+        match (self.config.job_kind, self.job) {
             (_, JobState::Refused) => {}
-            (Purpose::Detached { .. }, JobState::Open(job)) => {
+            (JobKind::Detached { .. }, JobState::Open(job)) => {
                 let reason = format!(
                     "job {job} accepts no more calls, because this program was disconnected from \
                      the cluster for too long. The calls already submitted continue: get their \
@@ -225,14 +225,14 @@ impl Client {
                 );
                 self.lose_job(reason, out);
             }
-            (Purpose::Own | Purpose::Runs | Purpose::Detached { .. } | Purpose::Attach(_), _) => {
+            (JobKind::Ordinary | JobKind::NamedRuns | JobKind::Detached { .. } | JobKind::Attach(_), _) => {
                 self.job = JobState::Idle
             }
         }
     }
 
     /// Handles the response to `AttachJob`. If `more` is set, further batches follow in another message.
-    pub(crate) fn job_attached(
+    pub(crate) fn on_job_attached(
         &mut self,
         request: RequestId,
         response: AttachedJob,
@@ -240,31 +240,31 @@ impl Client {
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
-        if !self.has_asked(request) {
+        if !self.is_pending_job_request(request) {
             return;
         }
         let AttachedJob { job, name, batches } = response;
-        self.attachment.named.extend(batches);
+        self.attachment.listed_batches.extend(batches);
         if more {
             return;
         }
         self.job = JobState::Open(job);
         self.finish_job_request();
-        let batches = core::mem::take(&mut self.attachment.named);
-        if !core::mem::replace(&mut self.attachment.begun, true) {
+        let batches = core::mem::take(&mut self.attachment.listed_batches);
+        if !core::mem::replace(&mut self.attachment.is_announced, true) {
             out.push(Action::JobOpen(AttachedJob { job, name, batches }));
         }
-        self.attach_again(peer, out);
+        self.resume_attachment(peer, out);
     }
 
     /// Repeats the job's cancel, the reads and the summary request, for a new leader or session.
-    pub(crate) fn attach_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        self.attachment.named.clear();
+    pub(crate) fn resume_attachment(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        self.attachment.listed_batches.clear();
         if !matches!(self.job, JobState::Open(_)) {
             return;
         }
         self.send_job_cancel(out);
-        let open = self.attachment.reading.iter().filter(|(_, inbox)| !inbox.over);
+        let open = self.attachment.reading.iter().filter(|(_, inbox)| !inbox.has_ended);
         let open: Vec<_> = open.map(|(id, inbox)| (*id, inbox.received)).collect();
         if !open.is_empty() {
             self.send(peer, FromClient::Read(open), out);
@@ -285,9 +285,9 @@ impl Client {
 
     fn read_more(&mut self, out: &mut Vec<Action>) {
         let room = READING_MAX - self.attachment.reading.len().min(READING_MAX);
-        let some = room.min(self.attachment.waiting.len());
+        let count = room.min(self.attachment.waiting.len());
         let more: Vec<(BatchId, u32)> =
-            self.attachment.waiting.drain(..some).map(|id| (id, 0)).collect();
+            self.attachment.waiting.drain(..count).map(|id| (id, 0)).collect();
         if more.is_empty() {
             return;
         }
@@ -298,15 +298,15 @@ impl Client {
     }
 
     /// The inbox of a batch that is being read.
-    pub(crate) fn attached_batch(&mut self, id: BatchId) -> Option<&mut Inbox> {
+    pub(crate) fn attached_inbox(&mut self, id: BatchId) -> Option<&mut Inbox> {
         self.attachment.reading.get_mut(&id)
     }
 
     /// Reports the end of a batch that is being read, once all its segments have arrived.
-    pub(crate) fn settle_attached(&mut self, id: BatchId, out: &mut Vec<Action>) {
-        if let Some(rest) = self.attached_batch(id).and_then(Inbox::ends_now) {
+    pub(crate) fn end_attached_if_complete(&mut self, id: BatchId, out: &mut Vec<Action>) {
+        if let Some(rest) = self.attached_inbox(id).and_then(Inbox::take_end) {
             out.push(Action::End { batch: id, end: End::Complete { rest } });
-            self.leave_attached(id, out);
+            self.advance_reading(id, out);
         }
     }
 
@@ -315,22 +315,22 @@ impl Client {
         let Some(inbox) = self.attachment.reading.get_mut(&id) else { return };
         let Some(bytes) = inbox.consume(segments) else { return };
         self.acknowledgements.bytes += bytes;
-        if !inbox.acknowledging {
-            inbox.acknowledging = true;
+        if !inbox.is_ack_queued {
+            inbox.is_ack_queued = true;
             self.acknowledgements.waiting.push(id);
         }
-        self.leave_attached(id, out);
+        self.advance_reading(id, out);
     }
 
     /// The number of consumed segments to acknowledge for a batch that is being read.
     pub(crate) fn acknowledge_attached(&mut self, id: BatchId) -> Option<u32> {
         let inbox = self.attachment.reading.get_mut(&id)?;
-        inbox.acknowledging = false;
+        inbox.is_ack_queued = false;
         Some(inbox.consumed)
     }
 
     /// If a batch has been read completely, starts on the next.
-    fn leave_attached(&mut self, id: BatchId, out: &mut Vec<Action>) {
+    fn advance_reading(&mut self, id: BatchId, out: &mut Vec<Action>) {
         if self.attachment.reading.get(&id).is_some_and(Inbox::is_finished) {
             self.attachment.reading.remove(&id);
             self.read_more(out);
@@ -359,7 +359,7 @@ impl Client {
     /// Sends the job's cancel, if the caller has cancelled it.
     pub(crate) fn send_job_cancel(&mut self, out: &mut Vec<Action>) {
         if let (Some(peer), JobState::Open(job)) = (self.leader, self.job)
-            && let Some(reason) = self.ended_job.clone()
+            && let Some(reason) = self.job_cancel_reason.clone()
         {
             self.send(peer, FromClient::CancelJob { job, reason }, out);
         }

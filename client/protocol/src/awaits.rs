@@ -12,67 +12,67 @@ use allhands_common::wire::client::FromClient;
 use super::{Action, Client, Peer};
 
 #[derive(Debug, Default)]
-pub(crate) struct Awaits {
+pub(crate) struct AwaitedOutcomes {
     /// Outcomes that the leader was asked for.
-    asked: SortedSet<Awaited>,
+    requested: SortedSet<Awaited>,
     /// Outcomes that the leader was not asked for yet.
-    to_ask: SortedSet<Awaited>,
+    to_request: SortedSet<Awaited>,
 }
 
 impl Client {
     pub(crate) fn await_outcomes(&mut self, more: Vec<Awaited>, out: &mut Vec<Action>) {
-        self.awaits.to_ask.extend(more.into_iter().filter(|one| !self.awaits.asked.contains(one)));
-        self.ask_more(out);
+        self.awaited.to_request.extend(more.into_iter().filter(|one| !self.awaited.requested.contains(one)));
+        self.request_more_awaited(out);
     }
 
-    pub(crate) fn unawait(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
-        gone.retain(|one| !self.awaits.to_ask.remove(one) && self.awaits.asked.remove(one));
+    pub(crate) fn stop_awaiting(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
+        gone.retain(|one| !self.awaited.to_request.remove(one) && self.awaited.requested.remove(one));
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
             self.send(peer, FromClient::Unawait(gone), out);
         }
     }
 
-    pub(crate) fn given(&mut self, mut given: Vec<Given>, out: &mut Vec<Action>) {
-        given.retain(|one| self.awaits.asked.remove(&one.of));
+    pub(crate) fn on_awaited_outcomes(&mut self, mut given: Vec<Given>, out: &mut Vec<Action>) {
+        given.retain(|one| self.awaited.requested.remove(&one.of));
         if !given.is_empty() {
-            out.push(Action::Given(given));
+            out.push(Action::AwaitedOutcomes(given));
         }
-        self.ask_more(out);
+        self.request_more_awaited(out);
     }
 
     /// Asks for awaited outcomes of a batch, after more of its tasks were committed.
-    pub(crate) fn ask_of(&mut self, batch: BatchId, out: &mut Vec<Action>) {
-        if self.awaits.to_ask.iter().any(|one| one.task.batch == batch) {
-            self.ask_more(out);
+    pub(crate) fn request_awaited_in(&mut self, batch: BatchId, out: &mut Vec<Action>) {
+        if self.awaited.to_request.iter().any(|one| one.task.batch == batch) {
+            self.request_more_awaited(out);
         }
     }
 
     /// Repeats all requests for a new leader.
-    pub(crate) fn ask_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        if !self.awaits.asked.is_empty() {
-            let all = self.awaits.asked.iter().copied().collect();
+    pub(crate) fn resend_awaited(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        if !self.awaited.requested.is_empty() {
+            let all = self.awaited.requested.iter().copied().collect();
             self.send(peer, FromClient::Await(all), out);
         }
-        self.ask_more(out);
+        self.request_more_awaited(out);
     }
 
     /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
-    fn ask_more(&mut self, out: &mut Vec<Action>) {
-        let Some(peer) = self.leader.filter(|_| !self.awaits.to_ask.is_empty()) else { return };
+    fn request_more_awaited(&mut self, out: &mut Vec<Action>) {
+        let Some(peer) = self.leader.filter(|_| !self.awaited.to_request.is_empty()) else { return };
         let is_known = |one: &&Awaited| {
             let own = self.batches.get(&one.task.batch);
             // If the batch is over, all its tasks are committed, even if no confirmation came.
-            own.is_none_or(|own| own.inbox.over || own.outbox.committed > one.task.index)
+            own.is_none_or(|own| own.inbox.has_ended || own.outbox.committed > one.task.index)
         };
-        let room = AWAITED_MAX - self.awaits.asked.len();
+        let room = AWAITED_MAX - self.awaited.requested.len();
         let ask: Vec<Awaited> =
-            self.awaits.to_ask.iter().filter(is_known).take(room).copied().collect();
+            self.awaited.to_request.iter().filter(is_known).take(room).copied().collect();
         if ask.is_empty() {
             return;
         }
         for one in &ask {
-            self.awaits.to_ask.remove(one);
-            self.awaits.asked.insert(*one);
+            self.awaited.to_request.remove(one);
+            self.awaited.requested.insert(*one);
         }
         self.send(peer, FromClient::Await(ask), out);
     }

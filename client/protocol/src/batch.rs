@@ -27,15 +27,15 @@ pub(crate) struct Batch {
     pub(crate) call: u32,
     pub(crate) spec: Arc<BatchSpec>,
     pub(crate) context: Bytes,
-    pub(crate) since: Instant,
+    pub(crate) opened_at: Instant,
     pub(crate) outbox: Outbox,
     pub(crate) inbox: Inbox,
     /// Whether its tasks are executions, whose outcomes stay in the cluster.
-    pub(crate) kept: bool,
+    pub(crate) is_kept: bool,
     /// Whether this process may still hold one of those executions.
-    pub(crate) held: bool,
+    pub(crate) has_handles: bool,
     /// The reason, if it was cancelled. Outcomes that still arrive are dropped.
-    pub(crate) cancelled: Option<String>,
+    pub(crate) cancel_reason: Option<String>,
     /// Since when the leader has not known the batch, although it was committed.
     pub(crate) unknown_since: Option<Instant>,
     /// The tasks whose large values the program has dropped.
@@ -46,24 +46,24 @@ pub(crate) struct Batch {
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     /// Segments that are not known to be committed, in order.
-    pub(crate) held: VecDeque<PendingSegment>,
+    pub(crate) uncommitted: VecDeque<PendingSegment>,
     /// How many of them were sent to the current leader.
     pub(crate) sent: usize,
     /// Tasks given by the caller.
-    pub(crate) given: u32,
+    pub(crate) appended: u32,
     /// Tasks that are committed.
     pub(crate) committed: u32,
     /// The `order` of the last committed segment, plus one.
     pub(crate) committed_to: u64,
-    pub(crate) opening: SendState,
+    pub(crate) open_state: SendState,
     /// Whether any leader may know the batch. If so, a cancel must be sent.
     pub(crate) was_sent: bool,
-    pub(crate) sealing: SendState,
-    pub(crate) cancelling: SendState,
+    pub(crate) seal_state: SendState,
+    pub(crate) cancel_state: SendState,
     /// Cancelled tasks that have no outcome.
-    pub(crate) unwanted: RangeSet,
+    pub(crate) cancelled_tasks: RangeSet,
     /// The part of `unwanted` that the current leader was not told of.
-    pub(crate) unwanted_due: RangeSet,
+    pub(crate) unsent_cancels: RangeSet,
     /// Whether the batch is in the send queue.
     pub(crate) queued: bool,
 }
@@ -84,7 +84,7 @@ pub(crate) enum SendState {
 
 impl SendState {
     /// Makes an uncommitted message due again, for a new leader.
-    pub(crate) fn again(&mut self) {
+    pub(crate) fn reset_for_resend(&mut self) {
         if *self == Self::Sent {
             *self = Self::Due;
         }
@@ -105,14 +105,14 @@ pub(crate) struct PendingSegment {
 }
 
 /// The leader's approximate memory for one run of a segment's `needs`.
-const RUN_BYTES: usize = 128;
+const NEEDS_RUN_BYTES: usize = 128;
 
 /// The leader's approximate memory per segment besides its bytes: the message, and the command that waits for its entry.
 const SEGMENT_OVERHEAD_BYTES: usize = 512;
 
 impl PendingSegment {
     /// The `Needs` message that precedes the segment, if any.
-    pub(crate) fn needs_of(&self, batch: BatchId) -> Option<FromClient> {
+    pub(crate) fn needs_message(&self, batch: BatchId) -> Option<FromClient> {
         let needs = (**self.needs.as_ref()?).clone();
         Some(FromClient::Needs { batch, first: self.first, needs })
     }
@@ -121,7 +121,7 @@ impl PendingSegment {
     pub(crate) fn cost(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
         let dependencies = self.dependencies.len() * size_of::<Dependency>();
-        SEGMENT_OVERHEAD_BYTES + RUN_BYTES * runs + dependencies + self.segment.len()
+        SEGMENT_OVERHEAD_BYTES + NEEDS_RUN_BYTES * runs + dependencies + self.segment.len()
     }
 }
 
@@ -131,54 +131,54 @@ pub(crate) struct Inbox {
     /// The number of segments delivered to the caller.
     pub(crate) received: u32,
     /// Segments that came before their predecessors.
-    early: SortedMap<u32, (TaskRange, Bytes)>,
+    out_of_order: SortedMap<u32, (TaskRange, Bytes)>,
     /// The number of segments that the caller has consumed.
     pub(crate) consumed: u32,
     /// Sizes of the segments that are delivered and not consumed.
     sizes: VecDeque<usize>,
     /// Whether the batch is in `Acknowledgements::waiting`.
-    pub(crate) acknowledging: bool,
+    pub(crate) is_ack_queued: bool,
     /// The total number of segments, and the failure of the tasks that have no outcome.
     pub(crate) end: Option<(u32, Option<Failed>)>,
     /// The caller was told of the end.
-    pub(crate) over: bool,
+    pub(crate) has_ended: bool,
 }
 
 impl Batch {
     /// Whether the caller still waits for its end.
     pub(crate) const fn is_wanted(&self) -> bool {
-        self.cancelled.is_none() && !self.inbox.over
+        self.cancel_reason.is_none() && !self.inbox.has_ended
     }
 
     /// When the user's deadline passes, if there is one.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.spec.policy.deadline_ms.map(|limit| self.since + Duration::from_millis(limit))
+        self.spec.policy.deadline_ms.map(|limit| self.opened_at + Duration::from_millis(limit))
     }
 
     /// Whether all outcomes are consumed and the process holds none of its executions.
     pub(crate) fn is_done(&self) -> bool {
-        !self.held && self.inbox.is_finished()
+        !self.has_handles && self.inbox.is_finished()
     }
 
     /// Whether a leader may know it, and it is not over.
     pub(crate) const fn is_open(&self) -> bool {
-        self.outbox.was_sent && !self.inbox.over
+        self.outbox.was_sent && !self.inbox.has_ended
     }
 }
 
 impl Outbox {
     /// Adds the caller's next tasks.
-    pub(crate) fn give(&mut self, held: PendingSegment) {
-        let (first, tasks) = (self.given, held.tasks);
-        self.held.push_back(PendingSegment { first, ..held });
-        self.given += tasks;
+    pub(crate) fn append(&mut self, segment: PendingSegment) {
+        let (first, tasks) = (self.appended, segment.tasks);
+        self.uncommitted.push_back(PendingSegment { first, ..segment });
+        self.appended += tasks;
     }
 
     /// Notes that the first `tasks` tasks are committed. Returns the bytes of send credit that this frees.
     pub(crate) fn commit(&mut self, tasks: u32) -> usize {
-        self.committed = self.committed.max(tasks.min(self.given));
+        self.committed = self.committed.max(tasks.min(self.appended));
         let mut freed = 0;
-        while let Some(first) = self.held.front()
+        while let Some(first) = self.uncommitted.front()
             && first.first + first.tasks <= self.committed
         {
             self.committed_to = first.order + 1;
@@ -186,53 +186,53 @@ impl Outbox {
                 self.sent -= 1;
                 freed += first.cost();
             }
-            self.held.pop_front();
+            self.uncommitted.pop_front();
         }
         freed
     }
 
     /// Whether the caller has neither added tasks nor sealed the batch.
     pub(crate) fn is_untouched(&self) -> bool {
-        self.given == 0 && self.sealing == SendState::Idle
+        self.appended == 0 && self.seal_state == SendState::Idle
     }
 
     /// Whether a task is committed, or was sent to the current leader.
     pub(crate) fn has_sent(&self, task: u32) -> bool {
-        task < self.held.get(self.sent).map_or(self.given, |next| next.first)
+        task < self.uncommitted.get(self.sent).map_or(self.appended, |next| next.first)
     }
 
     /// Bytes sent and not known to be committed.
     pub(crate) fn sent_bytes(&self) -> usize {
-        self.held.iter().take(self.sent).map(PendingSegment::cost).sum()
+        self.uncommitted.iter().take(self.sent).map(PendingSegment::cost).sum()
     }
 
     /// Makes everything uncommitted due again, for a new leader.
-    pub(crate) fn again(&mut self) {
+    pub(crate) fn reset_for_resend(&mut self) {
         self.sent = 0;
-        self.opening.again();
-        self.sealing.again();
-        self.cancelling.again();
-        self.unwanted_due = self.unwanted.clone();
+        self.open_state.reset_for_resend();
+        self.seal_state.reset_for_resend();
+        self.cancel_state.reset_for_resend();
+        self.unsent_cancels = self.cancelled_tasks.clone();
     }
 }
 
 impl Inbox {
     /// Accepts a segment, and passes all segments that are now in order to `hand_on`. Drops duplicates.
-    pub(crate) fn take_in(
+    pub(crate) fn receive(
         &mut self,
         sequence: u32,
         range: TaskRange,
         segment: Bytes,
-        mut hand_on: impl FnMut(TaskRange, Bytes),
+        mut deliver: impl FnMut(TaskRange, Bytes),
     ) {
-        if sequence < self.received || self.over {
+        if sequence < self.received || self.has_ended {
             return;
         }
-        self.early.insert(sequence, (range, segment));
-        while let Some((range, segment)) = self.early.remove(&self.received) {
+        self.out_of_order.insert(sequence, (range, segment));
+        while let Some((range, segment)) = self.out_of_order.remove(&self.received) {
             self.received += 1;
             self.sizes.push_back(Stub::real_bytes(&segment));
-            hand_on(range, segment);
+            deliver(range, segment);
         }
     }
 
@@ -247,10 +247,10 @@ impl Inbox {
 
     /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds the failure of the tasks
     /// without an outcome.
-    pub(crate) fn ends_now(&mut self) -> Option<Option<Failed>> {
+    pub(crate) fn take_end(&mut self) -> Option<Option<Failed>> {
         match &mut self.end {
-            Some((segments, rest)) if !self.over && *segments <= self.received => {
-                self.over = true;
+            Some((segments, rest)) if !self.has_ended && *segments <= self.received => {
+                self.has_ended = true;
                 Some(rest.take())
             }
             _ => None,
@@ -259,6 +259,6 @@ impl Inbox {
 
     /// Whether all outcomes have arrived and are consumed.
     pub(crate) fn is_finished(&self) -> bool {
-        self.over && self.consumed >= self.received
+        self.has_ended && self.consumed >= self.received
     }
 }

@@ -4,14 +4,14 @@ use allhands_common::id::{BatchId, ClusterId, SessionId};
 
 /// Generates the unique ids of one session's batches.
 #[derive(Debug, Clone, Copy)]
-pub struct Names {
+pub struct BatchIdGenerator {
     cluster: ClusterId,
     session: SessionId,
     /// The number of ids generated so far.
     sequence: u32,
 }
 
-impl Names {
+impl BatchIdGenerator {
     pub const fn new(cluster: ClusterId, session: SessionId) -> Self {
         Self { cluster, session, sequence: 0 }
     }
@@ -28,7 +28,7 @@ impl Names {
     }
 
     /// Switches to a new session id. Sequence numbers continue.
-    pub const fn rename(&mut self, session: SessionId) {
+    pub const fn set_session(&mut self, session: SessionId) {
         self.session = session;
     }
 }

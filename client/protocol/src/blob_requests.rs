@@ -8,15 +8,15 @@ use allhands_common::wire::client::FromClient;
 use super::{Action, Client, Peer};
 
 impl Client {
-    pub(crate) fn want(&mut self, blob: BlobRef, pass_on: bool, out: &mut Vec<Action>) {
-        self.wanted.insert(blob.id, blob.bytes);
+    pub(crate) fn request_blob(&mut self, blob: BlobRef, via_relay: bool, out: &mut Vec<Action>) {
+        self.wanted_blobs.insert(blob.id, blob.bytes);
         if let Some(peer) = self.leader {
-            self.send(peer, FromClient::WantBlob { blob, pass_on }, out);
+            self.send(peer, FromClient::WantBlob { blob, pass_on: via_relay }, out);
         }
     }
 
-    pub(crate) fn unwant(&mut self, blob: BlobId, out: &mut Vec<Action>) {
-        if self.wanted.remove(&blob).is_some()
+    pub(crate) fn cancel_blob_request(&mut self, blob: BlobId, out: &mut Vec<Action>) {
+        if self.wanted_blobs.remove(&blob).is_some()
             && let Some(peer) = self.leader
         {
             self.send(peer, FromClient::UnwantBlob { blob }, out);
@@ -24,11 +24,11 @@ impl Client {
     }
 
     /// Repeats all requests for a new leader.
-    pub(crate) fn want_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        let blobs = self.wanted.iter().map(|(id, bytes)| BlobRef { id: *id, bytes: *bytes });
+    pub(crate) fn resend_blob_requests(&mut self, peer: Peer, out: &mut Vec<Action>) {
+        let blobs = self.wanted_blobs.iter().map(|(id, bytes)| BlobRef { id: *id, bytes: *bytes });
         let blobs: Vec<BlobRef> = blobs.collect();
         if !blobs.is_empty() {
-            out.push(Action::AskedAnew);
+            out.push(Action::BlobRequestsResent);
         }
         for blob in blobs {
             self.send(peer, FromClient::WantBlob { blob, pass_on: false }, out);

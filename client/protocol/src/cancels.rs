@@ -15,9 +15,9 @@ const CANCELS_MAX: usize = 1 << 12;
 pub(crate) struct PendingCancel {
     message: FromClient,
     /// The number of segments that callers had given before the cancel.
-    given: u64,
+    segments_before: u64,
     /// When it was sent to the current leader.
-    sent: Option<Instant>,
+    sent_at: Option<Instant>,
 }
 
 impl Client {
@@ -26,11 +26,11 @@ impl Client {
         if self.cancels.len() >= CANCELS_MAX {
             self.cancels.pop_front();
         }
-        let sent = self.leader.map(|peer| {
+        let sent_at = self.leader.map(|peer| {
             self.send(peer, message.clone(), out);
             self.now
         });
-        self.cancels.push_back(PendingCancel { message, given: self.queue.given, sent });
+        self.cancels.push_back(PendingCancel { message, segments_before: self.queue.appended_segments, sent_at });
     }
 
     /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is dropped if one of those is
@@ -39,11 +39,11 @@ impl Client {
         let committed = self.batches.values().map(|batch| batch.outbox.committed_to).max();
         let committed = committed.unwrap_or(0);
         let is_group = |message: &FromClient| matches!(message, FromClient::CancelGroup { .. });
-        self.cancels.retain(|one| !is_group(&one.message) || one.given >= committed);
+        self.cancels.retain(|one| !is_group(&one.message) || one.segments_before >= committed);
         let mut cancels = core::mem::take(&mut self.cancels);
         for one in &mut cancels {
             self.send(peer, one.message.clone(), out);
-            one.sent = Some(self.now);
+            one.sent_at = Some(self.now);
         }
         self.cancels = cancels;
     }
@@ -52,7 +52,7 @@ impl Client {
     pub(crate) fn forget_cancels(&mut self) {
         let now = self.now;
         let is_old =
-            |one: &mut PendingCancel| one.sent.is_some_and(|sent| now - sent >= RESEND_WINDOW);
+            |one: &mut PendingCancel| one.sent_at.is_some_and(|sent| now - sent >= RESEND_WINDOW);
         while self.cancels.pop_front_if(is_old).is_some() {}
     }
 }

@@ -21,7 +21,7 @@ use allhands_common::wire::resident::FromReplica;
 use bytes::Bytes;
 
 use super::batch::{Batch, PendingSegment};
-use super::{Action, Client, JobState, Peer, Purpose};
+use super::{Action, Client, JobState, Peer, JobKind};
 
 /// Most bytes of arguments that stay here. Further ones go to the coordinators' disks.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
@@ -35,7 +35,7 @@ const TASK_BYTES_MIN: usize = 512;
 const TASK_BYTES_PER_MS: usize = 256;
 
 /// How often a client without a link tries another worker.
-const PROBE_EVERY: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Identifies a direct link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,15 +57,15 @@ pub enum WorkerEvent {
 
 /// The direct links of a client, and the segments that stubs stand for.
 #[derive(Debug, Default)]
-pub(crate) struct Direct {
+pub(crate) struct DirectLinks {
     /// Whether a leader has said that the log accepts stubs.
     pub(crate) is_allowed: bool,
     /// The round trip of each link, and whether it goes through the relay.
     links: SortedMap<WorkerLink, (Duration, bool)>,
     /// When the leader was last asked for a worker to dial.
-    probed: Option<Instant>,
+    probed_at: Option<Instant>,
     /// Until when large arguments wait for the first link. Later probes do not delay them.
-    awaited_until: Option<Instant>,
+    first_link_deadline: Option<Instant>,
     batches: SortedMap<BatchId, Segments>,
     argument_bytes: usize,
     outcome_bytes: usize,
@@ -75,19 +75,19 @@ pub(crate) struct Direct {
 #[derive(Debug, Default)]
 struct Segments {
     /// By first task.
-    arguments: SortedMap<u32, Real>,
-    outcomes: SortedMap<(u32, AttemptId), Real>,
+    arguments: SortedMap<u32, StoredSegment>,
+    outcomes: SortedMap<(u32, AttemptId), StoredSegment>,
     /// Tasks whose outcomes were delivered to the caller.
     ended: RangeSet,
 }
 
 #[derive(Debug)]
-struct Real {
+struct StoredSegment {
     range: TaskRange,
     segment: Segment,
 }
 
-impl Real {
+impl StoredSegment {
     fn parse(range: TaskRange, bytes: Bytes) -> Option<Self> {
         let segment =
             Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len())?;
@@ -104,9 +104,9 @@ impl Real {
     }
 }
 
-impl Direct {
+impl DirectLinks {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.awaited_until
+        self.first_link_deadline
     }
 
     /// Takes committed outcomes, and returns their real segment. `None` if they are a stub of unknown bytes.
@@ -152,7 +152,7 @@ impl Direct {
     }
 
     /// Keeps outcomes until their stub arrives. Returns `false` if there is no room.
-    fn keep_outcomes(&mut self, batch: BatchId, attempt: AttemptId, real: Real) -> bool {
+    fn keep_outcomes(&mut self, batch: BatchId, attempt: AttemptId, real: StoredSegment) -> bool {
         if self.outcome_bytes + real.bytes() > OUTCOME_BYTES_MAX {
             self.drop_superseded();
         }
@@ -180,11 +180,11 @@ impl Direct {
     /// Drops the segments of batches that are over.
     pub(crate) fn drop_ended(&mut self, batches: &SortedMap<BatchId, Batch>) {
         self.batches.retain(|batch, segments| {
-            if batches.get(batch).is_some_and(|batch_state| !batch_state.inbox.over) {
+            if batches.get(batch).is_some_and(|batch_state| !batch_state.inbox.has_ended) {
                 return true;
             }
-            self.argument_bytes -= segments.arguments.values().map(Real::bytes).sum::<usize>();
-            self.outcome_bytes -= segments.outcomes.values().map(Real::bytes).sum::<usize>();
+            self.argument_bytes -= segments.arguments.values().map(StoredSegment::bytes).sum::<usize>();
+            self.outcome_bytes -= segments.outcomes.values().map(StoredSegment::bytes).sum::<usize>();
             false
         });
     }
@@ -201,7 +201,7 @@ impl Direct {
     /// Keeps the arguments of `pending`, and puts a stub in their place.
     fn keep_arguments(&mut self, batch: BatchId, pending: &mut PendingSegment) {
         let range = TaskRange::new(pending.first, pending.first + pending.tasks);
-        let Some(real) = Real::parse(range, pending.segment.clone()) else { return };
+        let Some(real) = StoredSegment::parse(range, pending.segment.clone()) else { return };
         pending.segment = Stub::segment(Origin::ARGUMENTS, range, real.bytes());
         self.argument_bytes += real.bytes();
         self.batches.entry(batch).or_default().arguments.insert(range.start, real);
@@ -217,20 +217,20 @@ impl Client {
         out: &mut Vec<Action>,
     ) -> bool {
         let (direct, now) = (&mut self.direct, self.now);
-        if !direct.is_allowed || self.config.purpose != Purpose::Own {
+        if !direct.is_allowed || self.config.job_kind != JobKind::Ordinary {
             return true;
         }
-        let may_bypass = |Batch { kept, spec, .. }: &&mut Batch| {
+        let may_bypass = |Batch { is_kept, spec, .. }: &&mut Batch| {
             // The replicated state compares the arguments of equal calls.
             spec.policy.may_bypass_log()
-                && (!kept || self.residents.is_allowed && spec.policy.equal_calls.is_none())
+                && (!is_kept || self.residents.is_allowed && spec.policy.equal_calls.is_none())
         };
         let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
         };
         // Links that are set up while others are busy measure too much.
         let round_trip = direct.links.values().map(|(round_trip, _)| *round_trip).min();
-        for pending in outbox.held.iter_mut().skip(outbox.sent) {
+        for pending in outbox.uncommitted.iter_mut().skip(outbox.sent) {
             if !direct.is_worth_keeping(pending, round_trip.unwrap_or_default()) {
                 continue;
             }
@@ -238,13 +238,13 @@ impl Client {
                 direct.keep_arguments(id, pending);
                 continue;
             }
-            if direct.probed.is_none_or(|probed| probed + PROBE_EVERY <= now) {
-                if direct.probed.replace(now).is_none() {
-                    direct.awaited_until = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
+            if direct.probed_at.is_none_or(|probed| probed + PROBE_INTERVAL <= now) {
+                if direct.probed_at.replace(now).is_none() {
+                    direct.first_link_deadline = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
                 }
                 out.push(Action::Send { peer, message: FromClient::WantWorker });
             }
-            if direct.awaited_until.is_some() && pending.segment.len() >= LINK_WAIT_BYTES_MIN {
+            if direct.first_link_deadline.is_some() && pending.segment.len() >= LINK_WAIT_BYTES_MIN {
                 return false;
             }
         }
@@ -253,24 +253,24 @@ impl Client {
 
     /// Ends the wait for the first link when its time is up.
     pub(crate) fn expire_probe(&mut self) {
-        self.direct.awaited_until.take_if(|until| *until <= self.now);
+        self.direct.first_link_deadline.take_if(|until| *until <= self.now);
     }
 
     /// Dials the worker that the leader has named, if there is one.
     pub(crate) fn dial(&mut self, worker: Option<Holder>, out: &mut Vec<Action>) {
         let (Some(worker), JobState::Open(job)) = (worker, self.job) else {
-            return self.direct.awaited_until = None;
+            return self.direct.first_link_deadline = None;
         };
         // If no worker was reachable so far, this one should not have to wait until its dial has failed too.
         let links = &self.direct.links;
         if !links.is_empty() && links.values().all(|(_, is_relayed)| *is_relayed) {
-            self.want_relay(worker.node.name.clone(), out);
+            self.request_relay(worker.node.name.clone(), out);
         }
         out.push(Action::Dial { job, worker });
     }
 
     /// Asks for a link to `worker` through the relay. Without a leader, the worker asks again.
-    pub(crate) fn want_relay(&mut self, worker: String, out: &mut Vec<Action>) {
+    pub(crate) fn request_relay(&mut self, worker: String, out: &mut Vec<Action>) {
         if let Some(peer) = self.leader {
             self.send(peer, FromClient::WantRelay { worker }, out);
         }
@@ -287,11 +287,11 @@ impl Client {
             WorkerEvent::Up { worker, round_trip, is_relayed } => {
                 self.residents.link_up(link, worker);
                 direct.links.insert(link, (round_trip, is_relayed));
-                return direct.awaited_until = None;
+                return direct.first_link_deadline = None;
             }
             WorkerEvent::Down => {
                 direct.links.remove(&link);
-                direct.awaited_until = None;
+                direct.first_link_deadline = None;
                 return self.replica_link_down(link);
             }
             WorkerEvent::Received(WorkerToClient::Resident(response)) => {
@@ -309,11 +309,11 @@ impl Client {
                 let is_kept = match self.batches.get(&batch) {
                     // No stub of this batch will be read.
                     Some(batch_state) if !batch_state.is_wanted() => {
-                        self.config.purpose == Purpose::Own
+                        self.config.job_kind == JobKind::Ordinary
                     }
                     // Those of a detached job must be there for a later reader.
-                    Some(_) if self.config.purpose != Purpose::Own => false,
-                    Some(_) => Real::parse(range, segment.bytes)
+                    Some(_) if self.config.job_kind != JobKind::Ordinary => false,
+                    Some(_) => StoredSegment::parse(range, segment.bytes)
                         .is_some_and(|real| direct.keep_outcomes(batch, attempt, real)),
                     None => false,
                 };

@@ -91,13 +91,13 @@ pub enum Event {
     /// Nobody in this process has an execution of this task any more, which has left so many bytes on workers.
     DropValue { task: TaskId, bytes: u64 },
     /// Fetch a resident value. It is urgent if a caller waits for it.
-    WantValue { value: Resident, is_urgent: bool },
+    FetchValue { value: Resident, is_urgent: bool },
     /// The value need not be fetched after all.
-    UnwantValue(ValueId),
+    CancelValueFetch(ValueId),
     /// The process waits for these outcomes, which are not delivered unasked.
     Await(Vec<Awaited>),
     /// The process no longer waits for these outcomes.
-    Unawait(Vec<Awaited>),
+    StopAwaiting(Vec<Awaited>),
     /// The process serves these blobs to others, or reports that their files have changed.
     Offer { blobs: Vec<Offer> },
     /// The process no longer serves these blobs.
@@ -105,23 +105,23 @@ pub enum Event {
     /// Calls of a detached job refer to these blobs.
     Persist { blobs: Vec<PersistRequest> },
     /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
-    Want {
+    WantBlob {
         blob: BlobRef,
         /// Asks for a relay, because the named holders cannot be reached.
-        pass_on: bool,
+        via_relay: bool,
     },
     /// A request to the result cache.
-    AskCache {
+    CacheRequest {
         /// Matches the response to this request.
-        request: u64,
+        request_id: u64,
         request: CacheRequest,
     },
     /// The process has the blob, or no longer needs it.
-    Unwant { blob: BlobId },
+    UnwantBlob { blob: BlobId },
     /// The process has one more handle on each of these results.
-    Keep { blobs: Vec<Keep> },
+    Pin { blobs: Vec<Keep> },
     /// A lost result that the process has handles on was recomputed by this worker. `None` if it cannot be recomputed.
-    Remade { blob: BlobId, by: Option<WorkerId> },
+    Recomputed { blob: BlobId, by: Option<WorkerId> },
     /// The process has one handle fewer on each of these results.
     Unpin { blobs: Vec<BlobId> },
     /// The blobs that these tasks' outcomes refer to are fetched or kept.
@@ -176,7 +176,7 @@ pub enum Action {
     /// Log lines and progress from tasks.
     Notes(Vec<Note>),
     /// A worker wants a blob that is offered: dial it.
-    Wanted { blob: BlobId, by: Holder },
+    BlobWanted { blob: BlobId, by: Holder },
     /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     /// Cache hits of a kept batch. They are delivered again once they are committed.
@@ -187,23 +187,23 @@ pub enum Action {
         segment: Bytes,
     },
     /// A response from the result cache.
-    CacheSays { request: u64, response: CacheResponse },
+    CacheResponse { request_id: u64, response: CacheResponse },
     /// A task needs a result that was kept for this process and has no holder left: recompute it.
-    Lost(BlobId),
+    BlobLost(BlobId),
     /// Awaited outcomes have arrived.
-    Given(Vec<Given>),
+    AwaitedOutcomes(Vec<Given>),
     /// A resident value has arrived, or never will.
     Value(ValueId, Result<Bytes, String>),
     /// The session has opened its detached job, or attached to another's.
     JobOpen(AttachedJob),
     /// This many coordinators have the detached job's program.
-    ProgramHeld(usize),
+    ProgramStored(usize),
     /// The job cannot be opened or attached to, or is lost, for this reason.
     JobRefused(String),
     /// The job's summary.
-    JobSeen(JobSummary),
+    JobSummary(JobSummary),
     /// The placement of persisted blobs has changed.
-    Placed(Vec<(BlobId, Placement)>),
+    PlacementsChanged(Vec<(BlobId, Placement)>),
     /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even without a handle.
     Hold {
         blobs: Vec<BlobId>,
@@ -211,9 +211,9 @@ pub enum Action {
         held: bool,
     },
     /// A new session id replaces the expired one. Batch ids derive from it from now on.
-    Renamed(SessionId),
+    SessionReplaced(SessionId),
     /// A new leader was asked for all wanted blobs, and has not answered yet.
-    AskedAnew,
+    BlobRequestsResent,
     /// Tell the user that calls wait for a first worker.
     NoWorkers,
     /// Send this piece of the program.

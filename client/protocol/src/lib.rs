@@ -33,13 +33,13 @@ mod resident;
 mod send;
 mod blob_requests;
 
-pub use resubmission::Again;
-pub use attachment::{AttachedJob, Purpose};
+pub use resubmission::Resubmission;
+pub use attachment::{AttachedJob, JobKind};
 pub use direct::{WorkerEvent, WorkerLink};
 pub use event::{Action, Event, Peer};
-pub use batch_ids::Names;
+pub use batch_ids::BatchIdGenerator;
 
-use self::resident::Residents;
+use self::resident::ResidentValues;
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -65,13 +65,13 @@ use bytes::Bytes;
 
 use acknowledge::Acknowledgements;
 use attachment::Attachment;
-use awaits::Awaits;
+use awaits::AwaitedOutcomes;
 use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
 use cancels::PendingCancel;
-use direct::Direct;
-use pins::Keeps;
-use no_workers::NoWorkers;
-use send::{SendQueue, Turn};
+use direct::DirectLinks;
+use pins::Pins;
+use no_workers::NoWorkersWarning;
+use send::{SendQueue, QueueEntry};
 
 use allhands_common::sorted::SortedMap;
 
@@ -95,7 +95,7 @@ pub struct Config {
     pub program: Program,
     /// The job's name, shown to users.
     pub name: String,
-    pub purpose: Purpose,
+    pub job_kind: JobKind,
     /// How long a call waits for a leader.
     pub leader_timeout: Duration,
     /// How long the cluster keeps the calls of a disconnected session. `None` for the cluster's default.
@@ -120,12 +120,12 @@ pub struct Client {
     expired_by: Option<Peer>,
     job: JobState,
     /// The reason, if the caller has cancelled the job. Sent to each leader.
-    ended_job: Option<String>,
+    job_cancel_reason: Option<String>,
     attachment: Attachment,
     /// Number of the request that opens the job, or attaches to it.
-    request: RequestId,
+    job_request: RequestId,
     /// All requests of this session below this number are answered.
-    low: RequestId,
+    first_pending_request: RequestId,
     batches: SortedMap<BatchId, Batch>,
     queue: SendQueue,
     acknowledgements: Acknowledgements,
@@ -136,22 +136,22 @@ pub struct Client {
     /// Blobs that workers must keep for a detached job, and do not keep yet.
     persisted: SortedMap<BlobId, PersistRequest>,
     /// Results whose holders this process has asked for, with their lengths.
-    wanted: SortedMap<BlobId, u64>,
+    wanted_blobs: SortedMap<BlobId, u64>,
     /// Unanswered requests to the result cache.
-    cache_asked: SortedMap<u64, CacheRequest>,
-    awaits: Awaits,
-    keeps: Keeps,
-    direct: Direct,
-    residents: Residents,
-    sent_at: Instant,
-    no_workers: NoWorkers,
+    cache_requests: SortedMap<u64, CacheRequest>,
+    awaited: AwaitedOutcomes,
+    pins: Pins,
+    direct: DirectLinks,
+    residents: ResidentValues,
+    last_sent_at: Instant,
+    no_workers: NoWorkersWarning,
 }
 
 /// The state of the session's one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum JobState {
     Idle,
-    Asked,
+    Requested,
     Open(JobId),
     /// The job was refused or is lost.
     Refused,
@@ -168,24 +168,24 @@ impl Client {
             leaderless_since: now,
             expired_by: None,
             job: JobState::Idle,
-            ended_job: None,
+            job_cancel_reason: None,
             attachment: Attachment::default(),
-            request: RequestId(0),
-            low: RequestId(0),
+            job_request: RequestId(0),
+            first_pending_request: RequestId(0),
             batches: SortedMap::new(),
             queue: SendQueue::default(),
             acknowledgements: Acknowledgements::default(),
             cancels: VecDeque::new(),
             offered: SortedMap::new(),
             persisted: SortedMap::new(),
-            wanted: SortedMap::new(),
-            cache_asked: SortedMap::new(),
-            awaits: Awaits::default(),
-            keeps: Keeps::default(),
-            direct: Direct::default(),
-            residents: Residents::default(),
-            sent_at: now,
-            no_workers: NoWorkers::default(),
+            wanted_blobs: SortedMap::new(),
+            cache_requests: SortedMap::new(),
+            awaited: AwaitedOutcomes::default(),
+            pins: Pins::default(),
+            direct: DirectLinks::default(),
+            residents: ResidentValues::default(),
+            last_sent_at: now,
+            no_workers: NoWorkersWarning::default(),
         }
     }
 
@@ -200,7 +200,7 @@ impl Client {
     }
 
     /// A batch's specification and context.
-    pub fn shared_by(&self, batch: &BatchId) -> Option<(Arc<BatchSpec>, Bytes)> {
+    pub fn spec_and_context(&self, batch: &BatchId) -> Option<(Arc<BatchSpec>, Bytes)> {
         let batch = self.batches.get(batch)?;
         Some((Arc::clone(&batch.spec), batch.context.clone()))
     }
@@ -209,25 +209,25 @@ impl Client {
     pub fn next_deadline(&self) -> Option<Instant> {
         let own = match self.leader {
             Some(_) => {
-                self.direct.next_deadline().into_iter().chain([self.sent_at + HEARTBEAT]).min()
+                self.direct.next_deadline().into_iter().chain([self.last_sent_at + HEARTBEAT]).min()
             }
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_wanted());
-                let deadlines = waiting.map(|batch| self.gives_up_at(batch));
-                deadlines.chain(self.attachment_gives_up_at()).chain(self.values_give_up_at()).min()
+                let deadlines = waiting.map(|batch| self.leader_deadline(batch));
+                deadlines.chain(self.attachment_deadline()).chain(self.value_fetch_deadline()).min()
             }
         };
         own.into_iter().chain(self.residents.fetcher.next_deadline()).min()
     }
 
     /// When fetches of resident values stop waiting for a leader.
-    fn values_give_up_at(&self) -> Option<Instant> {
+    fn value_fetch_deadline(&self) -> Option<Instant> {
         (!self.residents.fetcher.is_idle()).then(|| self.leaderless_since + self.config.leader_timeout)
     }
 
     /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
-    fn gives_up_at(&self, batch: &Batch) -> Instant {
-        let timeout_at = batch.since.max(self.leaderless_since) + self.config.leader_timeout;
+    fn leader_deadline(&self, batch: &Batch) -> Instant {
+        let timeout_at = batch.opened_at.max(self.leaderless_since) + self.config.leader_timeout;
         batch.deadline().map_or(timeout_at, |deadline| deadline.min(timeout_at))
     }
 
@@ -273,34 +273,34 @@ impl Client {
                 }
             }
             Event::Received { peer, message } => self.receive(peer, message, out),
-            Event::Unreachable { worker } => self.want_relay(worker, out),
+            Event::Unreachable { worker } => self.request_relay(worker, out),
             Event::Worker(link, event) => self.handle_worker_event(link, event, out),
             Event::Open { batch, sequence, call, spec, context, kept } => {
                 self.open(batch, sequence, call, spec, context, kept);
             }
             Event::Append { batch, tasks, segment, dependencies, needs } => {
-                let order = self.queue.given;
+                let order = self.queue.appended_segments;
                 self.append(
                     batch,
                     PendingSegment { first: 0, tasks, segment, dependencies, needs, order },
                 );
             }
             Event::Release { batch } => self.release(batch),
-            Event::WantValue { value, is_urgent } => self.residents.fetcher.want(value, is_urgent),
-            Event::UnwantValue(id) => self.residents.fetcher.unwant(&id),
+            Event::FetchValue { value, is_urgent } => self.residents.fetcher.want(value, is_urgent),
+            Event::CancelValueFetch(id) => self.residents.fetcher.unwant(&id),
             Event::DropValue { task, bytes } => self.drop_value(task, bytes),
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
-            Event::Unawait(outcomes) => self.unawait(outcomes, out),
-            Event::Seal { batch } => self.change(batch, |outbox| outbox.sealing = SendState::Due),
+            Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
+            Event::Seal { batch } => self.change(batch, |outbox| outbox.seal_state = SendState::Due),
             Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
                 true => self.consume(batch, segments),
                 false => self.consume_attached(batch, segments, out),
             },
             Event::Cancel { batch, reason } => self.cancel(batch, reason),
             Event::CancelTasks { batch, range } => match self.batches.get(&batch) {
-                Some(own) if !own.inbox.over => self.change(batch, |outbox| {
-                    outbox.unwanted.insert(range);
-                    outbox.unwanted_due.insert(range);
+                Some(own) if !own.inbox.has_ended => self.change(batch, |outbox| {
+                    outbox.cancelled_tasks.insert(range);
+                    outbox.unsent_cancels.insert(range);
                 }),
                 // The batch was called by a task, or has ended and forwarded to another execution.
                 Some(_) | None => self.send_cancel(FromClient::CancelTasks { batch, range }, out),
@@ -312,18 +312,18 @@ impl Client {
             Event::Offer { blobs } => self.offer(blobs, out),
             Event::Withdraw { blobs } => self.withdraw(blobs, out),
             Event::Persist { blobs } => self.persist(blobs, out),
-            Event::Keep { blobs } => self.keep(blobs, out),
-            Event::Remade { blob, by } => self.remade(blob, by, out),
+            Event::Pin { blobs } => self.pin(blobs, out),
+            Event::Recomputed { blob, by } => self.on_recomputed(blob, by, out),
             Event::Unpin { blobs } => self.unpin(blobs, out),
             Event::Fetched { batch, tasks } => self.note_fetched(batch, tasks),
-            Event::Want { blob, pass_on } => self.want(blob, pass_on, out),
-            Event::AskCache { request, request: query } => self.ask_cache(request, query, out),
-            Event::Unwant { blob } => self.unwant(blob, out),
+            Event::WantBlob { blob, via_relay } => self.request_blob(blob, via_relay, out),
+            Event::CacheRequest { request_id, request: query } => self.send_cache_request(request_id, query, out),
+            Event::UnwantBlob { blob } => self.cancel_blob_request(blob, out),
             Event::Read { batches } => self.read(batches, out),
             Event::StopReading => self.stop_reading(),
             Event::RequestJobSummary => self.request_summary(out),
             Event::CancelJob { reason } => {
-                self.ended_job.get_or_insert(reason);
+                self.job_cancel_reason.get_or_insert(reason);
                 self.send_job_cancel(out);
             }
             Event::Tick => self.tick(out),
@@ -338,45 +338,45 @@ impl Client {
         call: u32,
         spec: Arc<BatchSpec>,
         context: Bytes,
-        kept: bool,
+        is_kept: bool,
     ) {
-        let outbox = Outbox { opening: SendState::Due, queued: !kept, ..Outbox::default() };
+        let outbox = Outbox { open_state: SendState::Due, queued: !is_kept, ..Outbox::default() };
         let opened = Batch {
             sequence,
             call,
             spec,
             context,
-            since: self.now,
+            opened_at: self.now,
             outbox,
             inbox: Inbox::default(),
-            kept,
-            held: kept,
+            is_kept,
+            has_handles: is_kept,
             dropped: RangeSet::new(),
-            cancelled: None,
+            cancel_reason: None,
             unknown_since: None,
         };
         self.batches.insert(batch, opened);
         // A kept batch is opened with its first segment.
-        if !kept {
-            self.queue.turns.push_back(Turn::All(batch));
+        if !is_kept {
+            self.queue.entries.push_back(QueueEntry::All(batch));
         }
     }
 
-    fn append(&mut self, id: BatchId, held: PendingSegment) {
-        let order = held.order;
-        self.queue.given += 1;
+    fn append(&mut self, id: BatchId, segment: PendingSegment) {
+        let order = segment.order;
+        self.queue.appended_segments += 1;
         match self.batches.get_mut(&id) {
-            Some(batch) if batch.kept && !batch.inbox.over => {
-                batch.outbox.give(held);
-                self.queue.turns.push_back(Turn::Segment(id, order));
+            Some(batch) if batch.is_kept && !batch.inbox.has_ended => {
+                batch.outbox.append(segment);
+                self.queue.entries.push_back(QueueEntry::Segment(id, order));
             }
-            _ => self.change(id, |outbox| outbox.give(held)),
+            _ => self.change(id, |outbox| outbox.append(segment)),
         }
     }
 
     fn release(&mut self, id: BatchId) {
         if let Some(batch) = self.batches.get_mut(&id) {
-            batch.held = false;
+            batch.has_handles = false;
             let consumed = batch.inbox.consumed;
             self.consume(id, consumed);
         }
@@ -384,15 +384,15 @@ impl Client {
 
     /// Changes a batch's outbox and queues the batch, unless it is over.
     fn change(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
-        let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.over) else {
+        let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.has_ended) else {
             return;
         };
         change(&mut batch.outbox);
         if !batch.outbox.queued {
             batch.outbox.queued = true;
-            self.queue.turns.push_back(match batch.kept {
-                true => Turn::Rest(id),
-                false => Turn::All(id),
+            self.queue.entries.push_back(match batch.is_kept {
+                true => QueueEntry::Control(id),
+                false => QueueEntry::All(id),
             });
         }
     }
@@ -405,15 +405,15 @@ impl Client {
             self.batches.remove(&id);
             return;
         }
-        if batch.cancelled.is_some() {
+        if batch.cancel_reason.is_some() {
             return;
         }
         self.queue.sent_bytes -= batch.outbox.sent_bytes();
-        batch.outbox.held.clear();
+        batch.outbox.uncommitted.clear();
         batch.outbox.sent = 0;
-        batch.cancelled = Some(reason);
+        batch.cancel_reason = Some(reason);
         let segments = batch.inbox.received;
-        self.change(id, |outbox| outbox.cancelling = SendState::Due);
+        self.change(id, |outbox| outbox.cancel_state = SendState::Due);
         self.consume(id, segments);
     }
 
@@ -426,8 +426,8 @@ impl Client {
             return;
         }
         self.acknowledgements.bytes += taken.unwrap_or(0);
-        if !batch.inbox.acknowledging {
-            batch.inbox.acknowledging = true;
+        if !batch.inbox.is_ack_queued {
+            batch.inbox.is_ack_queued = true;
             self.acknowledgements.waiting.push(id);
         }
     }
@@ -436,7 +436,7 @@ impl Client {
         let now = self.now;
         if let Some(peer) = self.leader {
             self.acknowledgements.forget_old(now);
-            if now - self.sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
+            if now - self.last_sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
                 self.send(peer, FromClient::Alive, out);
             }
             if self.batches.values().any(|batch| batch.unknown_since.is_some()) {
@@ -447,15 +447,15 @@ impl Client {
             return;
         }
         self.give_up_attachment(out);
-        if self.values_give_up_at().is_some_and(|at| at <= now) {
+        if self.value_fetch_deadline().is_some_and(|at| at <= now) {
             self.give_up_values(out);
         }
-        let impatient = |batch: &Batch| batch.is_wanted() && self.gives_up_at(batch) <= now;
+        let has_timed_out = |batch: &Batch| batch.is_wanted() && self.leader_deadline(batch) <= now;
         let lost: Vec<(BatchId, End)> = self
             .batches
             .iter()
-            .filter(|(_, batch)| impatient(batch))
-            .map(|(id, batch)| (*id, self.given_up(batch)))
+            .filter(|(_, batch)| has_timed_out(batch))
+            .map(|(id, batch)| (*id, self.timeout_end(batch)))
             .collect();
         for (batch, end) in lost {
             out.push(Action::End { batch, end });
@@ -464,7 +464,7 @@ impl Client {
     }
 
     /// The end of a batch that has waited too long for a leader.
-    fn given_up(&self, batch: &Batch) -> End {
+    fn timeout_end(&self, batch: &Batch) -> End {
         let limit_ms = batch.spec.policy.deadline_ms;
         match limit_ms.filter(|_| batch.deadline().is_some_and(|deadline| deadline <= self.now)) {
             // The same failure that a leader would report.
@@ -474,7 +474,7 @@ impl Client {
                 End::Complete { rest }
             }
             None => End::Leaderless {
-                waited: self.now - batch.since.max(self.leaderless_since),
+                waited: self.now - batch.opened_at.max(self.leaderless_since),
                 reached: !self.peers.is_empty(),
                 fatal_error: None,
             },

@@ -11,7 +11,7 @@ use super::{Action, Batch, Client};
 pub(crate) const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub(crate) struct NoWorkers {
+pub(crate) struct NoWorkersWarning {
     /// Since when the cluster has had no slots.
     since: Option<Instant>,
     /// Whether the user was told. That happens only once.
@@ -19,7 +19,7 @@ pub(crate) struct NoWorkers {
 }
 
 impl Client {
-    pub(crate) fn count_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
+    pub(crate) fn update_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
         self.no_workers.since = match slots {
             0 => self.no_workers.since.or(Some(self.now)),
             _ => None,
@@ -33,7 +33,7 @@ impl Client {
             return;
         };
         let waits = |batch: &Batch| {
-            batch.is_wanted() && self.now - batch.since.max(since) >= NO_WORKERS_DELAY
+            batch.is_wanted() && self.now - batch.opened_at.max(since) >= NO_WORKERS_DELAY
         };
         if self.batches.values().any(waits) {
             self.no_workers.reported = true;

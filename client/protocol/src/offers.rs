@@ -30,7 +30,7 @@ impl Client {
     }
 
     /// Marks offered blobs as needed, or no longer needed, by calls that tasks have made.
-    pub(crate) fn hold(&mut self, mut blobs: Vec<BlobId>, held: bool, out: &mut Vec<Action>) {
+    pub(crate) fn set_held(&mut self, mut blobs: Vec<BlobId>, held: bool, out: &mut Vec<Action>) {
         blobs.retain(|blob| match self.offered.get_mut(blob) {
             Some(offer) => core::mem::replace(&mut offer.held, held) != held,
             None => false,
@@ -41,7 +41,7 @@ impl Client {
     }
 
     /// Resends all offers to a new leader.
-    pub(crate) fn offer_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
+    pub(crate) fn resend_offers(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<Offer> = self.offered.values().cloned().collect();
         self.send_chunked(peer, &blobs, |blobs| FromClient::Offer { blobs }, out);
     }

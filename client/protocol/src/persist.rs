@@ -17,7 +17,7 @@ impl Client {
     }
 
     /// Resends all persisted blobs: a new leader does not know who waits for them.
-    pub(crate) fn persist_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
+    pub(crate) fn resend_persisted(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<PersistRequest> = self.persisted.values().copied().collect();
         self.send_persist(peer, &blobs, out);
     }
@@ -31,12 +31,12 @@ impl Client {
     }
 
     /// Handles the leader's report on the placement of persisted blobs.
-    pub(crate) fn placed(&mut self, news: Vec<(BlobId, Placement)>, out: &mut Vec<Action>) {
+    pub(crate) fn on_placements(&mut self, news: Vec<(BlobId, Placement)>, out: &mut Vec<Action>) {
         for (blob, placement) in &news {
             if *placement == Placement::Kept {
                 self.persisted.remove(blob);
             }
         }
-        out.push(Action::Placed(news));
+        out.push(Action::PlacementsChanged(news));
     }
 }

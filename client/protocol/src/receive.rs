@@ -21,7 +21,7 @@ impl Client {
                 self.term = term;
                 self.leader = Some(peer);
                 self.expired_by = None;
-                self.count_slots(slots, out);
+                self.update_slots(slots, out);
                 if let Some(lease) = self.config.lease {
                     let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
                     self.send(peer, FromClient::Lease(ms), out);
@@ -33,7 +33,7 @@ impl Client {
             // The shell handles these: it owns the links and the files.
             ToClient::Members(_) | ToClient::Tree(..) | ToClient::JobOutputs(_) => {}
             ToClient::AllowDirect => self.direct.is_allowed = true,
-            ToClient::Reader(message) => self.hear_as_reader(message, out),
+            ToClient::Reader(message) => self.on_reader_message(message, out),
             ToClient::Dial(worker) => self.dial(worker, out),
             ToClient::WantArguments(worker, wanted) => {
                 self.send(peer, FromClient::Arguments(worker, self.direct.arguments(wanted)), out);
@@ -44,35 +44,35 @@ impl Client {
                 }
             }
             ToClient::JobOpened { request, job } => {
-                self.job_opened(request, job, out);
+                self.on_job_opened(request, job, out);
             }
             ToClient::JobAttached { request, job, name, batches, more } => {
-                self.job_attached(request, AttachedJob { job, name, batches }, more, peer, out);
+                self.on_job_attached(request, AttachedJob { job, name, batches }, more, peer, out);
             }
-            ToClient::HasProgram(program) => self.program_held(peer, program, out),
+            ToClient::HasProgram(program) => self.on_program_stored(peer, program, out),
             ToClient::JobSeen(summary) => {
                 self.on_summary_received();
-                out.push(Action::JobSeen(summary));
+                out.push(Action::JobSummary(summary));
             }
             ToClient::Appended(batches) => {
                 batches.into_iter().for_each(|appended| self.appended(appended, out));
             }
             ToClient::Outcomes { batch: id, sequence, range, segment, last } => {
                 let Some(batch) = self.batches.get_mut(&id) else {
-                    let Some(inbox) = self.attached_batch(id) else { return };
-                    inbox.take_in(sequence, range, segment.bytes, |range, segment| {
+                    let Some(inbox) = self.attached_inbox(id) else { return };
+                    inbox.receive(sequence, range, segment.bytes, |range, segment| {
                         out.push(Action::Deliver { batch: id, range, segment });
                     });
                     if last {
                         inbox.end = Some((sequence + 1, None));
                     }
-                    return self.settle_attached(id, out);
+                    return self.end_attached_if_complete(id, out);
                 };
-                let wanted = batch.cancelled.is_none();
+                let wanted = batch.cancel_reason.is_none();
                 let (outbox, mut is_whole) = (&mut batch.outbox, true);
-                batch.inbox.take_in(sequence, range, segment.bytes, |range, segment| {
-                    outbox.unwanted.remove(range);
-                    outbox.unwanted_due.remove(range);
+                batch.inbox.receive(sequence, range, segment.bytes, |range, segment| {
+                    outbox.cancelled_tasks.remove(range);
+                    outbox.unsent_cancels.remove(range);
                     if wanted && is_whole {
                         match self.direct.resolve(id, range, segment) {
                             Some(segment) => {
@@ -83,7 +83,7 @@ impl Client {
                     }
                 });
                 if !is_whole {
-                    self.unreadable(
+                    self.fail_unreadable(
                         id,
                         "the tasks have finished, but no worker delivered their results to this \
                          program"
@@ -92,61 +92,61 @@ impl Client {
                     );
                 }
                 match last {
-                    true => self.ended(id, sequence + 1, None, out),
-                    false => self.settle(id, out),
+                    true => self.on_batch_ended(id, sequence + 1, None, out),
+                    false => self.end_if_complete(id, out),
                 }
             }
-            ToClient::Ended { batch, segments, rest } => self.ended(batch, segments, rest, out),
+            ToClient::Ended { batch, segments, rest } => self.on_batch_ended(batch, segments, rest, out),
             ToClient::WantProgram { program, piece } => {
                 out.push(Action::SendProgram { peer, program, piece });
             }
             ToClient::Refused { batch: Some(id), reason, .. } => {
-                self.refused(id, End::Refused(reason), out);
+                self.on_batch_refused(id, End::Refused(reason), out);
             }
             ToClient::Refused { batch: None, request: Some(request), reason } => {
-                if self.has_asked(request) {
-                    self.job_refused(request, reason, out);
+                if self.is_pending_job_request(request) {
+                    self.on_job_refused(request, reason, out);
                 }
             }
             ToClient::Refused { batch: None, request: None, reason } => {
                 let ids: Vec<BatchId> = self.batches.keys().copied().collect();
-                ids.into_iter().for_each(|id| self.refused(id, End::Refused(reason.clone()), out));
+                ids.into_iter().for_each(|id| self.on_batch_refused(id, End::Refused(reason.clone()), out));
             }
             ToClient::SessionExpired => self.expire(peer, out),
             ToClient::SegmentUnreadable { batch, segment, reason } => {
                 if self.batches.contains_key(&batch) {
-                    self.unreadable(batch, format!("segment {segment}: {reason}"), out);
-                } else if self.attached_batch(batch).is_some() {
+                    self.fail_unreadable(batch, format!("segment {segment}: {reason}"), out);
+                } else if self.attached_inbox(batch).is_some() {
                     let end = End::Unreadable(format!("segment {segment}: {reason}"));
-                    self.give_up_attached(batch, end, out);
+                    self.end_attached_batch(batch, end, out);
                 }
             }
-            ToClient::Slots { slots } => self.count_slots(slots, out),
+            ToClient::Slots { slots } => self.update_slots(slots, out),
             ToClient::Notes(notes) => out.push(Action::Notes(notes)),
             ToClient::Workers(names) => out.push(Action::Workers(names)),
             ToClient::Wanted { blob, by } => {
                 if self.offered.get(&blob).is_some_and(|offer| offer.changed.is_none()) {
-                    out.push(Action::Wanted { blob, by });
+                    out.push(Action::BlobWanted { blob, by });
                 }
             }
             ToClient::CacheHits { batch, range, segment } => {
                 out.push(Action::CacheHits { batch, range, segment: segment.bytes });
             }
             ToClient::CacheSays { request, response } => self.on_cache_response(request, response, out),
-            ToClient::Lost { blob } => self.lost(blob, out),
-            ToClient::Placements(news) => self.placed(news, out),
-            ToClient::Hold(blobs) => self.hold(blobs, true, out),
-            ToClient::Release(blobs) => self.hold(blobs, false, out),
-            ToClient::Given(given) => self.given(given, out),
+            ToClient::Lost { blob } => self.on_blob_lost(blob, out),
+            ToClient::Placements(news) => self.on_placements(news, out),
+            ToClient::Hold(blobs) => self.set_held(blobs, true, out),
+            ToClient::Release(blobs) => self.set_held(blobs, false, out),
+            ToClient::Given(given) => self.on_awaited_outcomes(given, out),
             ToClient::Holders { blob, holders } => {
-                if self.wanted.contains_key(&blob) {
+                if self.wanted_blobs.contains_key(&blob) {
                     out.push(Action::Holders { blob, holders });
                 }
             }
         }
     }
 
-    fn unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
+    fn fail_unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
         out.push(Action::End { batch, end: End::Unreadable(why) });
         self.cancel(
             batch,
@@ -160,61 +160,61 @@ impl Client {
             return;
         };
         self.queue.sent_bytes -= batch.outbox.commit(tasks);
-        batch.outbox.opening = SendState::Done;
+        batch.outbox.open_state = SendState::Done;
         if sealed {
-            batch.outbox.sealing = SendState::Done;
+            batch.outbox.seal_state = SendState::Done;
         }
         out.push(Action::Committed { batch: id, tasks });
-        self.ask_of(id, out);
+        self.request_awaited_in(id, out);
     }
 
-    fn ended(&mut self, id: BatchId, segments: u32, rest: Option<Failed>, out: &mut Vec<Action>) {
+    fn on_batch_ended(&mut self, id: BatchId, segments: u32, rest: Option<Failed>, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get_mut(&id) else {
-            let Some(inbox) = self.attached_batch(id) else { return };
+            let Some(inbox) = self.attached_inbox(id) else { return };
             inbox.end = Some((segments, rest));
-            return self.settle_attached(id, out);
+            return self.end_attached_if_complete(id, out);
         };
         batch.inbox.end = Some((segments, rest));
-        if batch.cancelled.is_some() {
+        if batch.cancel_reason.is_some() {
             batch.inbox.received = segments;
         }
-        self.settle(id, out);
+        self.end_if_complete(id, out);
     }
 
     /// Reports the end of a batch, once all its segments have arrived.
-    fn settle(&mut self, id: BatchId, out: &mut Vec<Action>) {
+    fn end_if_complete(&mut self, id: BatchId, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
         let received = batch.inbox.received;
-        if let Some(rest) = batch.inbox.ends_now() {
+        if let Some(rest) = batch.inbox.take_end() {
             self.queue.sent_bytes -= batch.outbox.sent_bytes();
-            self.queue.open_batches -= usize::from(!batch.kept && batch.outbox.was_sent);
-            batch.outbox.held.clear();
+            self.queue.open_batches -= usize::from(!batch.is_kept && batch.outbox.was_sent);
+            batch.outbox.uncommitted.clear();
             batch.outbox.sent = 0;
-            if batch.cancelled.is_none() {
+            if batch.cancel_reason.is_none() {
                 out.push(Action::End { batch: id, end: End::Complete { rest } });
             }
         }
-        let is_over = batch.inbox.over;
-        if batch.cancelled.is_some() {
+        let is_over = batch.inbox.has_ended;
+        if batch.cancel_reason.is_some() {
             self.consume(id, received);
         } else if batch.is_done() {
             let consumed = batch.inbox.consumed;
             self.consume(id, consumed);
         }
         if is_over {
-            self.ask_of(id, out);
+            self.request_awaited_in(id, out);
         }
     }
 
     /// Handles the refusal of a batch. If part of it is committed, as when an append is refused, the batch is cancelled.
     /// Otherwise the cluster would keep it open and run that part.
-    fn refused(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
+    fn on_batch_refused(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get(&id) else {
             return;
         };
-        if batch.outbox.opening != SendState::Done {
+        if batch.outbox.open_state != SendState::Done {
             return self.end(id, end, out);
         }
         if batch.is_wanted() {
@@ -229,8 +229,8 @@ impl Client {
             return;
         };
         self.queue.sent_bytes -= batch.outbox.sent_bytes();
-        self.queue.open_batches -= usize::from(!batch.kept && batch.is_open());
-        if batch.cancelled.is_none() && !batch.inbox.over {
+        self.queue.open_batches -= usize::from(!batch.is_kept && batch.is_open());
+        if batch.cancel_reason.is_none() && !batch.inbox.has_ended {
             out.push(Action::End { batch: id, end });
         }
     }
@@ -247,14 +247,14 @@ impl Client {
             return;
         }
         self.end_all(&End::Expired, out);
-        self.acknowledgements.last.clear();
+        self.acknowledgements.recent_final.clear();
         self.cancels.clear();
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
-        out.push(Action::Renamed(self.config.session));
+        out.push(Action::SessionReplaced(self.config.session));
         // Reset the request counter: a leader treats an unknown session that claims completed requests as expired.
-        self.low = RequestId(0);
-        self.job_expired(out);
+        self.first_pending_request = RequestId(0);
+        self.on_lease_expired(out);
         self.lose_leader();
         self.attach(peer, out);
     }

@@ -15,7 +15,7 @@ use allhands_common::wire::resident::{FromReader, ToReplica, ToReader, Value};
 use crate::{Action, Client, JobState, Peer, WorkerLink};
 
 #[derive(Debug, Default)]
-pub(crate) struct Residents {
+pub(crate) struct ResidentValues {
     /// Whether a leader has allowed them. All later ones do.
     pub(crate) is_allowed: bool,
     pub(crate) fetcher: Fetcher,
@@ -27,7 +27,7 @@ pub(crate) struct Residents {
     dropped: BTreeMap<BatchId, RangeSet>,
 }
 
-impl Residents {
+impl ResidentValues {
     fn link_of(&self, worker: WorkerId) -> Option<WorkerLink> {
         self.links.get(&self.addresses.get(&worker)?.node.name).copied()
     }
@@ -51,7 +51,7 @@ impl Client {
         residents.links.retain(|_, other| *other != link);
     }
 
-    pub(crate) fn hear_as_reader(&mut self, message: ToReader, out: &mut Vec<Action>) {
+    pub(crate) fn on_reader_message(&mut self, message: ToReader, out: &mut Vec<Action>) {
         let residents = &mut self.residents;
         match message {
             ToReader::Allow => residents.is_allowed = true,

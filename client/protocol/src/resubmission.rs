@@ -8,14 +8,14 @@ use allhands_common::range::{RangeSet, TaskRange};
 
 /// A new batch for neighbouring tasks of a cancelled one. So a task's old index is its new one plus `tasks.start`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Again {
+pub struct Resubmission {
     pub tasks: TaskRange,
     pub policy: Policy,
     /// If not, it gets the tasks that the caller has yet to give.
     pub is_sealed: bool,
 }
 
-impl Again {
+impl Resubmission {
     /// The batches that replace one which was opened `age` ago. `next` is the index of its next task, unless it was sealed.
     /// Returns `None` if its tasks must not run again: nobody knows which of them had begun.
     pub fn plan(
@@ -52,9 +52,9 @@ mod tests {
         let policy = Policy { deadline_ms: Some(61_000), batch_size: Some(4), ..Policy::default() };
         let mut unfinished = RangeSet::of(TaskRange::new(0, 10));
         unfinished.remove(TaskRange::new(4, 8));
-        let planned = Again::plan(&policy, AGE, &unfinished, Some(10)).unwrap();
+        let planned = Resubmission::plan(&policy, AGE, &unfinished, Some(10)).unwrap();
         assert!(planned.iter().all(|again| again.policy.deadline_ms == Some(1000)));
-        let shown = |it: &Again| (it.tasks.start, it.tasks.end, it.policy.batch_size, it.is_sealed);
+        let shown = |it: &Resubmission| (it.tasks.start, it.tasks.end, it.policy.batch_size, it.is_sealed);
         let shown: Vec<_> = planned.iter().map(shown).collect();
         assert_eq!(shown, [(0, 4, Some(4), true), (8, 10, Some(4), true), (10, 10, None, false)]);
     }
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn client_resubmits_a_non_idempotent_task_only_if_it_cannot_have_started() {
         let policy = Policy { idempotent: false, ..Policy::default() };
-        assert_eq!(Again::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None), None);
-        assert_eq!(Again::plan(&policy, AGE, &RangeSet::new(), Some(4)).unwrap().len(), 1);
+        assert_eq!(Resubmission::plan(&policy, AGE, &RangeSet::of(TaskRange::new(3, 4)), None), None);
+        assert_eq!(Resubmission::plan(&policy, AGE, &RangeSet::new(), Some(4)).unwrap().len(), 1);
     }
 }

@@ -28,7 +28,7 @@ use proptest::prelude::*;
 
 use super::no_workers::NO_WORKERS_DELAY;
 use super::*;
-use crate::Names;
+use crate::BatchIdGenerator;
 use model::{Model, Step as Do};
 
 fn config() -> Config {
@@ -39,7 +39,7 @@ fn config() -> Config {
         session: SessionId([2; 16]),
         program,
         name: "p".into(),
-        purpose: Purpose::Own,
+        job_kind: JobKind::Ordinary,
         leader_timeout: Duration::from_secs(30),
         lease: None,
         batches_max: BATCHES_MAX,
@@ -60,14 +60,14 @@ const LEADER: Peer = Peer(0);
 /// A core, its clock, and what it did last.
 struct Bench {
     core: Client,
-    names: Names,
+    names: BatchIdGenerator,
     now: Instant,
 }
 
 impl Bench {
     fn new() -> Self {
         let Config { cluster, session, .. } = config();
-        let names = Names::new(cluster, session);
+        let names = BatchIdGenerator::new(cluster, session);
         Self { core: Client::new(config(), Instant(0)), names, now: Instant(0) }
     }
 
@@ -176,7 +176,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
     let by = Holder { node, addresses: Vec::new() };
     let wanted = |number| ToClient::Wanted { blob: blob(number), by: by.clone() };
     let actions = bench.hear(wanted(2));
-    assert_eq!(actions, [Action::Wanted { blob: blob(2), by: by.clone() }]);
+    assert_eq!(actions, [Action::BlobWanted { blob: blob(2), by: by.clone() }]);
     assert_eq!(bench.hear(wanted(1)), [], "it is withdrawn");
 
     let changed = vec![Offer { changed: Some("/data/cube".into()), ..one(2) }];
@@ -651,8 +651,8 @@ fn task_is_never_committed_to_the_raft_log_before_its_dependency_across_election
 #[test]
 fn client_starts_uploading_its_executable_before_the_first_call() {
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
-    let offers = |purpose| {
-        let mut core = Client::new(Config { purpose, ..config() }, Instant(0));
+    let offers = |job_kind| {
+        let mut core = Client::new(Config { job_kind, ..config() }, Instant(0));
         let mut offers = |event| {
             let mut out = Vec::new();
             core.handle(Instant(0), [event], &mut out);
@@ -668,8 +668,8 @@ fn client_starts_uploading_its_executable_before_the_first_call() {
             offers(news(Peer(1), held)) + offers(news(Peer(1), attached(2))),
         ]
     };
-    assert_eq!(offers(Purpose::Own), [0, 1, 1, 0], "each leader, until it has it");
-    let detached = Purpose::Detached { retention_ms: 1 };
+    assert_eq!(offers(JobKind::Ordinary), [0, 1, 1, 0], "each leader, until it has it");
+    let detached = JobKind::Detached { retention_ms: 1 };
     assert_eq!(offers(detached), [0, 1, 1, 1], "the others, once one has it");
-    assert_eq!(offers(Purpose::Attach(JobId(7))), [0; 4], "nothing of it runs");
+    assert_eq!(offers(JobKind::Attach(JobId(7))), [0; 4], "nothing of it runs");
 }

@@ -64,7 +64,7 @@ impl Session {
         let mut table = self.asking.table();
         let request = table.next;
         table.next += 1;
-        table.events.push(Event::AskCache { request, request });
+        table.events.push(Event::CacheRequest { request_id: request, request });
         self.bell.notify_one();
         loop {
             match table.responses.remove(&request) {

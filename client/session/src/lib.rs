@@ -60,7 +60,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
 use allhands_common::batch_end::End;
-use allhands_protocol::{Event, Purpose, WorkerLink};
+use allhands_protocol::{Event, JobKind, WorkerLink};
 use cache_requests::Asking;
 use data_plane::DialOrder;
 use detached::DetachedJobs;
@@ -118,7 +118,7 @@ pub struct Session {
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
     /// Set when a session with a remote cluster starts.
-    purpose: OnceLock<Purpose>,
+    purpose: OnceLock<JobKind>,
     detached: DetachedJobs,
     asking: Asking,
     /// Whether its cluster is embedded, and keeps a history.
@@ -200,8 +200,8 @@ impl Session {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed).into())
     }
 
-    pub fn purpose(&self) -> Purpose {
-        self.purpose.get().copied().unwrap_or(Purpose::Own)
+    pub fn purpose(&self) -> JobKind {
+        self.purpose.get().copied().unwrap_or(JobKind::Ordinary)
     }
 
     /// Queues a changed outbox for the loop. If the session has ended, ends the batch instead.
@@ -271,13 +271,13 @@ impl Session {
 
     /// Asks the leader for the holders of a blob. `pass_on`: the holders named so far are unreachable.
     fn want(&self, blob: BlobRef, pass_on: bool) {
-        self.state().wants.push(Event::Want { blob, pass_on });
+        self.state().wants.push(Event::WantBlob { blob, via_relay: pass_on });
         self.bell.notify_one();
     }
 
     /// Ends a query that `want` started.
     fn unwant(&self, blob: BlobId) {
-        self.state().wants.push(Event::Unwant { blob });
+        self.state().wants.push(Event::UnwantBlob { blob });
         self.bell.notify_one();
     }
 
@@ -332,7 +332,7 @@ impl Session {
             state.exit = plan::exit();
         }
         drop(state);
-        let ends_job = first && self.purpose() == Purpose::Own;
+        let ends_job = first && self.purpose() == JobKind::Ordinary;
         let left = if ends_job { self.left_running() } else { 0 };
         self.bell.notify_one();
         left

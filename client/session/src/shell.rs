@@ -176,7 +176,7 @@ impl Shell {
         }
         session.begin_submits(config.cluster, config.session);
         let shell = Self {
-            writing: Writing::new(config.session, config.purpose),
+            writing: Writing::new(config.session, config.job_kind),
             client: Client::new(config, Instant(0)),
             upload: Upload::new(executable),
             data,
@@ -255,7 +255,7 @@ impl Shell {
         }
         self.events.extend(wants);
         if !keeps.is_empty() {
-            self.events.push(Event::Keep { blobs: keeps });
+            self.events.push(Event::Pin { blobs: keeps });
         }
         if !unpins.is_empty() {
             self.events.push(Event::Unpin { blobs: unpins });
@@ -418,7 +418,7 @@ impl Shell {
                 }
                 Action::Notes(notes) => self.hear(notes),
                 Action::Workers(names) => self.session.workers().learn(names),
-                Action::Wanted { by: node, .. } => {
+                Action::BlobWanted { by: node, .. } => {
                     self.session.order_dial(DialOrder { node, link: None })
                 }
                 Action::Dial { job, worker: node } => {
@@ -436,25 +436,25 @@ impl Shell {
                 Action::CacheHits { batch, range, segment } => {
                     self.session.settle_cache_hits(batch, range, segment);
                 }
-                Action::CacheSays { request, response } => {
-                    self.session.asking.deliver(request, response);
+                Action::CacheResponse { request_id, response } => {
+                    self.session.asking.deliver(request_id, response);
                 }
-                Action::Lost(blob) => self.make_again(blob, Requester::Task),
-                Action::Given(given) => self.given(given),
+                Action::BlobLost(blob) => self.make_again(blob, Requester::Task),
+                Action::AwaitedOutcomes(given) => self.given(given),
                 Action::Value(id, value) => self.session.value_came(id, value),
                 Action::JobOpen(attached) => self.session.detached.job_is(Ok(attached)),
-                Action::ProgramHeld(by) => self.session.detached.program_held(by),
+                Action::ProgramStored(by) => self.session.detached.program_held(by),
                 Action::JobRefused(reason) => self.session.detached.job_is(Err(reason)),
-                Action::JobSeen(summary) => self.session.detached.job_seen(summary),
-                Action::Placed(news) => self.session.placed(news),
+                Action::JobSummary(summary) => self.session.detached.job_seen(summary),
+                Action::PlacementsChanged(news) => self.session.placed(news),
                 Action::Hold { blobs, held } => self.hold(blobs, held),
-                Action::Renamed(session) => {
+                Action::SessionReplaced(session) => {
                     self.session.submits_renamed(session);
                     self.session.plan_anew();
                     self.events.extend(self.session.persist_again());
                     self.submit_again();
                 }
-                Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
+                Action::BlobRequestsResent => _ = self.session.order(FetchOrder::AskedAnew),
                 Action::NoWorkers => notice(
                     "no worker is connected, so calls are waiting: start `allhands worker` on \
                      some machine, unless `allhands scale` does that (`allhands status` lists the workers)",

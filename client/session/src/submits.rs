@@ -33,7 +33,7 @@ use allhands_common::outputs::Outputs;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
-use allhands_protocol::Names;
+use allhands_protocol::BatchIdGenerator;
 use allhands_protocol::{Event, KEPT_BATCHES_MAX};
 use batch::Submitted;
 use bytes::Bytes;
@@ -63,7 +63,7 @@ pub struct Submits {
 #[derive(Debug, Default)]
 struct Table {
     /// Known once the session has begun.
-    names: Option<Names>,
+    names: Option<BatchIdGenerator>,
     /// The kept batches.
     batches: BTreeMap<BatchId, Submitted>,
     /// Batches that calls may join, oldest first.
@@ -111,7 +111,7 @@ impl Submits {
 
     /// Allocates the next batch's id and sequence number. Returns `None` before `begin_submits`.
     pub(super) fn name_batch(&self) -> Option<(BatchId, u32)> {
-        self.table().names.as_mut().map(Names::next_batch)
+        self.table().names.as_mut().map(BatchIdGenerator::next_batch)
     }
 
     /// Waits until there is room for a call of `bytes` bytes, or the session ends.
@@ -250,7 +250,7 @@ impl Session {
 
     /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
     pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
-        self.submits.table().names.get_or_insert_with(|| Names::new(cluster, session));
+        self.submits.table().names.get_or_insert_with(|| BatchIdGenerator::new(cluster, session));
     }
 
     /// Wakes the loop, unless it was already woken.
@@ -397,10 +397,10 @@ impl Session {
     pub(super) fn submits_renamed(&self, session: SessionId) {
         let mut table = self.submits.table();
         if let Some(names) = &mut table.names {
-            names.rename(session);
+            names.set_session(session);
         }
         // The other queued events use ids of the old session.
-        table.events.retain(|event| matches!(event, Event::Await(_) | Event::Unawait(_)));
+        table.events.retain(|event| matches!(event, Event::Await(_) | Event::StopAwaiting(_)));
         let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);

@@ -16,7 +16,7 @@ pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_os::open_files;
-use allhands_protocol::{BATCHES_MAX, Config, Purpose};
+use allhands_protocol::{BATCHES_MAX, Config, JobKind};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::data_plane::DataPlane;
@@ -51,12 +51,12 @@ pub enum Source {
 pub struct JobSpec {
     /// The job's name. Defaults to the program's name.
     pub name: Option<String>,
-    pub purpose: Purpose,
+    pub purpose: JobKind,
 }
 
 impl JobSpec {
     /// A job of its own.
-    pub const ATTACHED: Self = Self { name: None, purpose: Purpose::Own };
+    pub const ATTACHED: Self = Self { name: None, purpose: JobKind::Ordinary };
 }
 
 /// How long a session may be without a leader.
@@ -249,7 +249,7 @@ async fn remote(
             return;
         }
     };
-    session.purpose.get_or_init(|| config.purpose);
+    session.purpose.get_or_init(|| config.job_kind);
     let (events, links) = unbounded_channel();
     let peers = places.len();
     let dialled = link::Links::begin(endpoint.clone(), places, events);
@@ -362,6 +362,6 @@ pub(super) fn config(
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
     let Absence { leader_timeout, lease } = absence;
-    let config = Config { cluster, session, program, name, purpose, leader_timeout, lease, batches_max };
+    let config = Config { cluster, session, program, name, job_kind: purpose, leader_timeout, lease, batches_max };
     Ok((config, executable))
 }

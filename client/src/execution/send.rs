@@ -10,7 +10,7 @@ use allhands_calls::submission::{Key, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
 use allhands_os::env_snapshot::Moment;
-use allhands_protocol::Purpose;
+use allhands_protocol::JobKind;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, PartialOutcomes, Reason, Result, RunError, error_of_end};
@@ -63,7 +63,7 @@ pub(super) fn into_error(reason: Reason) -> Error {
 
 /// Sends `call` to `cluster` or, with `None`, to the worker of this thread's task.
 pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise>> {
-    if let Some(Purpose::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
+    if let Some(JobKind::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
         return Err(Error::new(ErrorKind::OthersJob { job }));
     }
     call.check_options().map_err(|wrong| into_error(Reason::InvalidOption(wrong)))?;

@@ -22,7 +22,7 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_protocol::{self as half, Action, Config, Event, Purpose};
+use allhands_protocol::{self as half, Action, Config, Event, JobKind};
 use bytes::Bytes;
 
 use super::Violation;
@@ -185,7 +185,7 @@ impl Client {
             }
         }
         let purpose = opens
-            .map_or(Purpose::Own, |opens| Purpose::Detached { retention_ms: opens.retention_ms });
+            .map_or(JobKind::Ordinary, |opens| JobKind::Detached { retention_ms: opens.retention_ms });
         let half = Some(half_of(session, program, purpose));
         Self { half, batches, wild, opens, ..Self::idle(session, number) }
     }
@@ -235,13 +235,13 @@ fn session(rng: &mut Rng) -> SessionId {
     SessionId(session)
 }
 
-fn half_of(session: SessionId, program: Program, purpose: Purpose) -> half::Client {
+fn half_of(session: SessionId, program: Program, job_kind: JobKind) -> half::Client {
     let config = Config {
         cluster: ClusterId([0; 16]),
         session,
         program,
         name: "job".into(),
-        purpose,
+        job_kind,
         leader_timeout: TIMEOUT,
         lease: None,
         batches_max: half::BATCHES_MAX,
@@ -298,13 +298,13 @@ impl World {
             Action::End { batch, end } => self.call_ends(number, batch, end)?,
             Action::Dial { job, worker } => self.dial(number, job, &worker),
             Action::SendToWorker { link, message } => self.respond_to_worker(link, message),
-            Action::Given(given) => self.client_is_given(number, given)?,
+            Action::AwaitedOutcomes(given) => self.client_is_given(number, given)?,
             Action::Value(id, value) => self.client_has_value(number, id, &value)?,
-            Action::Renamed(session) => self.expired(number, session)?,
+            Action::SessionReplaced(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
             Action::JobOpen(_) => events.push(self.persist()),
             Action::JobRefused(reason) => self.attach_refused(number, reason),
-            Action::JobSeen(summary) => self.job_seen(number, &summary)?,
+            Action::JobSummary(summary) => self.job_seen(number, &summary)?,
             Action::Committed { batch, tasks } => {
                 if let Some(batch) = self.clients[number].batch(batch) {
                     batch.committed |= tasks > 0;
@@ -313,16 +313,16 @@ impl World {
             Action::Slots(_)
             | Action::Workers(_)
             | Action::Notes(_)
-            | Action::Wanted { .. }
+            | Action::BlobWanted { .. }
             | Action::DialRelay { .. }
             | Action::Holders { .. }
             | Action::CacheHits { .. }
-            | Action::CacheSays { .. }
-            | Action::Lost(_)
-            | Action::ProgramHeld(_)
-            | Action::Placed(_)
+            | Action::CacheResponse { .. }
+            | Action::BlobLost(_)
+            | Action::ProgramStored(_)
+            | Action::PlacementsChanged(_)
             | Action::Hold { .. }
-            | Action::AskedAnew
+            | Action::BlobRequestsResent
             | Action::NoWorkers
             | Action::SendProgram { .. } => {}
         }
@@ -640,7 +640,7 @@ impl World {
             batch.residents.push(value.id);
             if self.rng.chance(600) {
                 client.fetching.insert(value.id);
-                events.push(Event::WantValue { value, is_urgent: self.rng.chance(300) });
+                events.push(Event::FetchValue { value, is_urgent: self.rng.chance(300) });
             }
         }
         if let Ok(segment) = Segment::parse(bytes) {

@@ -17,14 +17,14 @@ fn id(number: u8) -> BatchId {
     BatchId([number; 16])
 }
 
-fn bench(purpose: Purpose) -> Bench {
-    let core = Client::new(Config { purpose, ..config() }, Instant(0));
+fn bench(job_kind: JobKind) -> Bench {
+    let core = Client::new(Config { job_kind, ..config() }, Instant(0));
     Bench { core, ..Bench::new() }
 }
 
 /// A session that is attached to a job of so many batches of two tasks.
 fn detached(batches: u8) -> Bench {
-    let mut bench = bench(Purpose::Attach(JOB));
+    let mut bench = bench(JobKind::Attach(JOB));
     let actions = bench.attach();
     let request = RequestId(0);
     assert!(sent_messages(&actions).contains(&&FromClient::AttachJob { request, job: JOB }));
@@ -111,7 +111,7 @@ fn client_resumes_reading_a_detached_job_after_a_reconnect_or_session_expiry() {
 
 #[test]
 fn refusal_to_attach_to_a_detached_job_is_reported_once() {
-    let mut bench = bench(Purpose::Attach(JOB));
+    let mut bench = bench(JobKind::Attach(JOB));
     bench.attach();
     let reason = || "is over and no longer kept".to_owned();
     let refused =
@@ -138,7 +138,7 @@ fn reading_a_detached_job_times_out_without_a_leader() {
 
 #[test]
 fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() {
-    let mut bench = bench(Purpose::Detached { retention_ms: 5 });
+    let mut bench = bench(JobKind::Detached { retention_ms: 5 });
     let asked = bench.attach();
     let opens =
         |message: &&&FromClient| matches!(message, FromClient::OpenJob { detached: Some(5), .. });
@@ -159,7 +159,7 @@ fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() 
 
 #[test]
 fn unconfirmed_blob_retention_requests_are_resent_to_a_new_leader() {
-    let mut bench = bench(Purpose::Detached { retention_ms: 5 });
+    let mut bench = bench(JobKind::Detached { retention_ms: 5 });
     bench.attach();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });
     let one = |number: u8| {
@@ -176,7 +176,7 @@ fn unconfirmed_blob_retention_requests_are_resent_to_a_new_leader() {
     let both = vec![one(1), one(2)];
     assert_eq!(persisted(&bench.step(Event::Persist { blobs: both.clone() })), both);
     let news = vec![(one(1).blob.id, Placement::Kept), (one(2).blob.id, Placement::Coming)];
-    assert_eq!(bench.hear(ToClient::Placements(news.clone())), [Action::Placed(news)]);
+    assert_eq!(bench.hear(ToClient::Placements(news.clone())), [Action::PlacementsChanged(news)]);
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     assert_eq!(persisted(&attach), [one(2)]);
 }

@@ -12,12 +12,12 @@ fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     let blob = |number| BlobId([number; 32]);
     let large = |number| BlobRef { id: blob(number), bytes: 9 };
     let want = |number| FromClient::WantBlob { blob: large(number), pass_on: false };
-    let wants = |number, pass_on| Event::Want { blob: large(number), pass_on };
+    let wants = |number, via_relay| Event::WantBlob { blob: large(number), via_relay };
     assert_eq!(bench.step(wants(1, false)), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     let actions = bench.hear(attached(1));
-    assert!(actions.contains(&Action::AskedAnew));
+    assert!(actions.contains(&Action::BlobRequestsResent));
     assert_eq!(sent_messages(&actions), [&want(1)]);
     assert_eq!(sent_messages(&bench.step(wants(2, false))), [&want(2)]);
     let unreached = FromClient::WantBlob { blob: large(2), pass_on: true };
@@ -26,10 +26,10 @@ fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     let heard = Action::Holders { blob: blob(2), holders: Vec::new() };
     assert_eq!(bench.hear(holders(2)), [heard]);
     let unwant = FromClient::UnwantBlob { blob: blob(2) };
-    assert_eq!(sent_messages(&bench.step(Event::Unwant { blob: blob(2) })), [&unwant]);
-    assert_eq!(bench.step(Event::Unwant { blob: blob(2) }), []);
+    assert_eq!(sent_messages(&bench.step(Event::UnwantBlob { blob: blob(2) })), [&unwant]);
+    assert_eq!(bench.step(Event::UnwantBlob { blob: blob(2) }), []);
     assert_eq!(bench.hear(holders(2)), [], "too late");
     assert_eq!(sent_messages(&bench.hear(attached(2))), [&want(1)]);
-    bench.step(Event::Unwant { blob: blob(1) });
-    assert!(!bench.hear(attached(3)).contains(&Action::AskedAnew));
+    bench.step(Event::UnwantBlob { blob: blob(1) });
+    assert!(!bench.hear(attached(3)).contains(&Action::BlobRequestsResent));
 }

@@ -140,10 +140,10 @@ fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
     assert_eq!(asked(&again).len(), 2);
     let given = Given { of: foreign, first: 0, outcome: Bytes::from_static(b"out").into() };
     let actions = bench.hear(ToClient::Given(vec![given.clone()]));
-    assert_eq!(actions, [Action::Given(vec![given.clone()])]);
+    assert_eq!(actions, [Action::AwaitedOutcomes(vec![given.clone()])]);
     // It comes twice after two leaders were asked.
     assert_eq!(bench.hear(ToClient::Given(vec![given])), []);
-    let actions = bench.step(Event::Unawait(vec![of_own]));
+    let actions = bench.step(Event::StopAwaiting(vec![of_own]));
     assert!(matches!(sent_messages(&actions)[..], [FromClient::Unawait(_)]));
     let again = bench.hear(ToClient::Attached { term: Term(3), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again), []);

@@ -9,7 +9,7 @@ use allhands_common::range::RangeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::Names;
+use crate::BatchIdGenerator;
 
 const COORDINATORS: usize = 3;
 
@@ -113,7 +113,7 @@ struct Mine {
 
 pub(super) struct Model {
     core: Client,
-    names: Names,
+    names: BatchIdGenerator,
     now: u64,
     links: Vec<Link>,
     leader: usize,
@@ -131,7 +131,7 @@ impl Model {
     pub(super) fn new(core: Client) -> Self {
         let links = (0..COORDINATORS).map(|_| Link::default()).collect();
         let Config { cluster, session, .. } = config();
-        let names = Names::new(cluster, session);
+        let names = BatchIdGenerator::new(cluster, session);
         let mut model = Self {
             core,
             names,
@@ -185,22 +185,22 @@ impl Model {
                 }
                 Action::NoWorkers => unreachable!("there are two slots"),
                 Action::SendProgram { .. } => unreachable!("nobody asks for the program"),
-                Action::Wanted { .. } | Action::Hold { .. } => {
+                Action::BlobWanted { .. } | Action::Hold { .. } => {
                     unreachable!("nothing is offered")
                 }
-                Action::CacheSays { .. } | Action::CacheHits { .. } => {
+                Action::CacheResponse { .. } | Action::CacheHits { .. } => {
                     unreachable!("nobody asks the cache")
                 }
-                Action::Holders { .. } | Action::AskedAnew => unreachable!("nothing is wanted"),
+                Action::Holders { .. } | Action::BlobRequestsResent => unreachable!("nothing is wanted"),
                 Action::JobOpen(_)
-                | Action::ProgramHeld(_)
+                | Action::ProgramStored(_)
                 | Action::JobRefused(_)
-                | Action::JobSeen(_)
-                | Action::Placed(_) => {
+                | Action::JobSummary(_)
+                | Action::PlacementsChanged(_) => {
                     unreachable!("the job is the session's own")
                 }
-                Action::Given(_) | Action::Renamed(_) => unreachable!("nothing is awaited"),
-                Action::Lost(_) => unreachable!("nothing is kept"),
+                Action::AwaitedOutcomes(_) | Action::SessionReplaced(_) => unreachable!("nothing is awaited"),
+                Action::BlobLost(_) => unreachable!("nothing is kept"),
             }
         }
     }

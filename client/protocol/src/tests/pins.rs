@@ -16,7 +16,7 @@ fn keep(number: u8, replicas: u8) -> Keep {
 }
 
 fn keeps(blobs: &[Keep]) -> Event {
-    Event::Keep { blobs: blobs.to_vec() }
+    Event::Pin { blobs: blobs.to_vec() }
 }
 
 fn keep_message(blobs: &[Keep], all: bool) -> FromClient {
@@ -87,9 +87,9 @@ fn lost_blob_is_recomputed_or_reported_unrecoverable() {
     bench.hear(attached(1));
     bench.step(keeps(&[keep(1, 1)]));
     let blob = BlobId([1; 32]);
-    assert_eq!(bench.hear(ToClient::Lost { blob }), [Action::Lost(blob)]);
+    assert_eq!(bench.hear(ToClient::Lost { blob }), [Action::BlobLost(blob)]);
     assert_eq!(bench.hear(ToClient::Lost { blob: BlobId([2; 32]) }), [], "it is let go of");
-    let remade = |by| Event::Remade { blob, by };
+    let remade = |by| Event::Recomputed { blob, by };
     let moved = Keep { at: Some(WorkerId(5)), ..keep(1, 1) };
     assert_eq!(
         sent_messages(&bench.step(remade(Some(WorkerId(5))))),

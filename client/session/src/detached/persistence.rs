@@ -11,7 +11,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::wire::client::{PersistRequest, Placement};
-use allhands_protocol::{Event, Purpose};
+use allhands_protocol::{Event, JobKind};
 
 use super::{Session, Unknown};
 
@@ -105,7 +105,7 @@ impl Session {
         let table = self.detached.table();
         let blobs: Vec<_> = table.persistence.blobs.values().map(|given| given.order).collect();
         drop(table);
-        (self.purpose() == Purpose::Runs && !blobs.is_empty()).then_some(Event::Persist { blobs })
+        (self.purpose() == JobKind::NamedRuns && !blobs.is_empty()).then_some(Event::Persist { blobs })
     }
 
     /// Records the status of blobs, as reported by the leader.

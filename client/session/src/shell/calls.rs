@@ -15,7 +15,7 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
-use allhands_protocol::{Again, Event, Purpose};
+use allhands_protocol::{Resubmission, Event, JobKind};
 use bytes::Bytes;
 
 use super::{Opened, Shell};
@@ -101,8 +101,8 @@ impl Call {
 
     /// The batches that replace this one, with their arguments. `None` if it cannot be submitted again.
     fn again(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
-        let planned = Again::plan(&self.spec.policy, now - self.since, &self.unfinished, self.next);
-        let batch = |Again { tasks, policy, is_sealed }| {
+        let planned = Resubmission::plan(&self.spec.policy, now - self.since, &self.unfinished, self.next);
+        let batch = |Resubmission { tasks, policy, is_sealed }| {
             let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
             let call = Self {
                 first: tasks.start,
@@ -190,7 +190,7 @@ impl Shell {
         }
         self.replacements.clear();
         // A detached job goes on, and takes no more calls.
-        let is_allowed = matches!(self.session.purpose(), Purpose::Own | Purpose::Runs);
+        let is_allowed = matches!(self.session.purpose(), JobKind::Ordinary | JobKind::NamedRuns);
         let mut tasks = 0;
         for (address, mut calls) in parts {
             calls.sort_by_key(|call| call.first);

@@ -60,7 +60,7 @@ impl Shell {
             Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
             None => self.session.submits_called(task),
         };
-        let (spec, context) = self.client.shared_by(&task.batch)?;
+        let (spec, context) = self.client.spec_and_context(&task.batch)?;
         Lineage::new(&self.session.budget, spec, context, called?)
     }
 
@@ -112,7 +112,7 @@ impl Shell {
         if made.contains(&blob) {
             // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
             // them.
-            self.events.extend(made.into_iter().map(|blob| Event::Remade { blob, by }));
+            self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
             let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
             waiting.into_iter().for_each(|requester| requester.tell(Ok(())));
             match result.filter(|_| is_fetched) {
@@ -152,7 +152,7 @@ impl Shell {
     /// Gives up on a lost blob, and tells the requesters why.
     fn not_again(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
         remote::cannot_be_made(self.data.cluster(), &blob, why);
-        self.events.push(Event::Remade { blob, by: None });
+        self.events.push(Event::Recomputed { blob, by: None });
         for requester in waiting {
             match requester {
                 Requester::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}. {why}"))),

@@ -11,7 +11,7 @@ use allhands_common::outputs::Outputs;
 use allhands_common::segment::Segment;
 use allhands_common::wire::note::{ABOUT, LOOKUPS_FIELD, Note, TaskMessage};
 use allhands_os::hex;
-use allhands_protocol::{Event, Purpose};
+use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
 use crate::outputs::{self, Arrival, Order};
@@ -35,8 +35,8 @@ pub(super) struct Writing {
 }
 
 impl Writing {
-    pub(super) fn new(session: SessionId, purpose: Purpose) -> Self {
-        let end = if purpose == Purpose::Own { "" } else { DETACHED };
+    pub(super) fn new(session: SessionId, purpose: JobKind) -> Self {
+        let end = if purpose == JobKind::Ordinary { "" } else { DETACHED };
         Self {
             session: format!("{session}{end}"),
             orders: None,

@@ -64,7 +64,7 @@ impl Shell {
             named.extend(kept.and_then(Result::ok).flatten());
         }
         if !keeps.is_empty() {
-            self.events.push(Event::Keep { blobs: keeps });
+            self.events.push(Event::Pin { blobs: keeps });
         }
         if lost.is_empty() {
             return Ok((segment, named));

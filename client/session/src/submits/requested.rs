@@ -67,7 +67,7 @@ impl Session {
     pub fn unawait(&self, of: Awaited) {
         let mut table = self.submits.table();
         if table.foreign.remove(of) {
-            table.events.push(Event::Unawait(vec![of]));
+            table.events.push(Event::StopAwaiting(vec![of]));
             self.note_submits(table);
         }
     }

@@ -54,7 +54,7 @@ impl Table {
             .promises
             .push(Arc::downgrade(promise));
         if is_wanted {
-            self.events.push(Event::WantValue { value, is_urgent: false });
+            self.events.push(Event::FetchValue { value, is_urgent: false });
         }
     }
 
@@ -63,7 +63,7 @@ impl Table {
         let Some(missing) = self.unfetched.0.get_mut(&task) else { return };
         missing.promises.retain(|promise| promise.strong_count() > 0);
         if !missing.is_read {
-            self.events.push(Event::UnwantValue(missing.value.id));
+            self.events.push(Event::CancelValueFetch(missing.value.id));
         }
         if missing.promises.is_empty() {
             self.unfetched.0.remove(&task);
@@ -77,7 +77,7 @@ impl Session {
         let mut table = self.submits.table();
         if let Some(missing) = table.unfetched.0.get_mut(&value.id.task) {
             missing.is_read = true;
-            table.events.push(Event::WantValue { value, is_urgent: true });
+            table.events.push(Event::FetchValue { value, is_urgent: true });
             self.note_submits(table);
         }
     }

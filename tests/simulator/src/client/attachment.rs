@@ -8,7 +8,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::wire::admin::JobSummary;
 use allhands_common::wire::client::{FromClient, JobBatch};
-use allhands_protocol::{AttachedJob, Event, Purpose};
+use allhands_protocol::{AttachedJob, Event, JobKind};
 use bytes::Bytes;
 
 use super::kept_batches::forwards;
@@ -279,7 +279,7 @@ impl World {
             attachment.comes = Comes::Now;
         }
         self.oracle.asks_to_attach(session, job, &owner);
-        self.clients[number].half = Some(half_of(session, program(1), Purpose::Attach(job)));
+        self.clients[number].half = Some(half_of(session, program(1), JobKind::Attach(job)));
     }
 
     /// Records that a client is about to ask for a job.
