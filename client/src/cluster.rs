@@ -29,8 +29,8 @@ pub use allhands_common::net::host_port::{
 use allhands_common::wire::note::Note;
 use allhands_protocol::JobKind;
 use allhands_session::Session;
-use allhands_session::blobs::Data;
-use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
+use allhands_session::blobs::SessionBlobs;
+use allhands_session::thread::{self, SessionTimeouts, JobSpec, RunningSession, ClusterLocation, start};
 
 use crate::error::{Error, ErrorKind, Result, unknown};
 
@@ -66,7 +66,7 @@ pub fn shutdown() {
 /// Clones are cheap, and share one session. The session ends when the last clone is dropped, which
 /// cancels its unfinished calls.
 #[derive(Debug, Clone)]
-pub struct Cluster(Arc<Running>);
+pub struct Cluster(Arc<RunningSession>);
 
 impl Cluster {
     /// Configures a cluster inside this process: a coordinator, a worker, and executors of this
@@ -156,29 +156,29 @@ impl Cluster {
     ///
     /// # Errors
     /// The cluster is embedded, and so has only one session. Or the session cannot be started.
-    pub(crate) fn open_session(&self, name: Option<String>, purpose: JobKind) -> Result<Self> {
+    pub(crate) fn open_session(&self, name: Option<String>, job_kind: JobKind) -> Result<Self> {
         let Some(data_plane) = self.data().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
-        let (identity, places) = data_plane.place();
-        let job = JobSpec { name, purpose };
-        let timeouts = if purpose == JobKind::NamedRuns { self.0.absence } else { Absence::default() };
-        Ok(Self::from_session(start(Source::Remote { identity, places, job }, timeouts)?))
+        let (identity, places) = data_plane.identity_and_addresses();
+        let job = JobSpec { name, job_kind };
+        let timeouts = if job_kind == JobKind::NamedRuns { self.0.timeouts } else { SessionTimeouts::default() };
+        Ok(Self::from_session(start(ClusterLocation::Remote { identity, places, job }, timeouts)?))
     }
 
     /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
-        if self.data().data_plane().is_none() || self.session().purpose() != JobKind::Ordinary {
+        if self.data().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
             return Ok(self);
         }
-        let mut runs = self.0.runs();
+        let mut runs = self.0.named_runs();
         if let Some(existing) = &*runs {
             return Ok(Self(Arc::clone(existing)));
         }
         let (new, own) = (self.open_session(None, JobKind::NamedRuns)?, Arc::clone(self.session()));
         // Workers are asked by way of the job whether they need the program's files.
-        new.session().wait_job(self.0.absence.leader_timeout).map_err(unknown)?;
-        new.listen(move |note| own.listeners.tell(vec![note]))?;
+        new.session().wait_job(self.0.timeouts.leader_timeout).map_err(unknown)?;
+        new.listen(move |note| own.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
         drop(runs);
         Ok(new)
@@ -186,13 +186,13 @@ impl Cluster {
 
     /// The session, and that of its named runs.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {
-        let runs = self.0.runs().as_ref().map(|runs| Arc::clone(&runs.session));
+        let runs = self.0.named_runs().as_ref().map(|runs| Arc::clone(&runs.session));
         [Arc::clone(self.session())].into_iter().chain(runs)
     }
 
     /// Wraps a started session, and registers it for [`by_id`](Self::by_id).
-    pub(crate) fn from_session(running: Running) -> Self {
-        Self(running.listed())
+    pub(crate) fn from_session(running: RunningSession) -> Self {
+        Self(running.register())
     }
 
     /// The cluster with this id, if this process has a session with it. A zero id selects the only cluster.
@@ -236,7 +236,7 @@ impl Cluster {
         &self.0.session
     }
 
-    pub(crate) fn data(&self) -> &Data {
+    pub(crate) fn data(&self) -> &SessionBlobs {
         &self.0.data
     }
 }

@@ -45,7 +45,7 @@ pub fn enter_if_executor() {
 /// [`shutdown`](crate::shutdown) at the end.
 pub fn init() {
     enter_if_executor();
-    allhands_session::libraries::note_loaded();
+    allhands_session::libraries::record_loaded();
     env_settings::at_startup();
     init_check::record(|| std::env::args_os().skip(1).collect());
 }

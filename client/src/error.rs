@@ -21,7 +21,7 @@ use allhands_common::batch_end::End;
 use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;
-use allhands_session::detached::Unknown;
+use allhands_session::detached::JobRequestError;
 use allhands_session::thread::LEADER_TIMEOUT;
 
 /// The result type of most functions in this crate.
@@ -151,11 +151,11 @@ pub struct NotInExecutable {
 }
 
 /// Converts the failure of a request about a job into an [`Error`].
-pub(crate) fn unknown(unknown: Unknown) -> Error {
+pub(crate) fn unknown(unknown: JobRequestError) -> Error {
     match unknown {
-        Unknown::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
-        Unknown::Ended(end) => error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)),
-        Unknown::Late => {
+        JobRequestError::Refused(reason) => Error::new(ErrorKind::Refused { reason }),
+        JobRequestError::Ended(end) => error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)),
+        JobRequestError::TimedOut => {
             Error::new(ErrorKind::Leaderless { waited: LEADER_TIMEOUT, reached: true, fatal_error: None })
         }
     }

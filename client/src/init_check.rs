@@ -45,7 +45,7 @@ pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     let arguments = EXECUTOR_ARGUMENTS.get().cloned().or_else(by_a_test);
     let arguments = arguments.ok_or_else(|| Error::new(ErrorKind::NotInitialised))?;
     if SCRIPT.get().is_none() {
-        libraries::note_loaded();
+        libraries::record_loaded();
         command_line::set(&arguments);
         env_snapshot::follow();
     }

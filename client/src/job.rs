@@ -13,7 +13,7 @@ use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, SAME};
 use allhands_common::wire;
 use allhands_protocol::{AttachedJob, JobKind};
-use allhands_session::detached::Unplaced;
+use allhands_session::detached::PlacementError;
 use allhands_session::notice::notice;
 use allhands_session::thread::LEADER_TIMEOUT;
 use serde::de::DeserializeOwned;
@@ -87,9 +87,9 @@ impl Detached {
         let unplaced = |blobs| Error::new(ErrorKind::Unplaced { job, blobs });
         match session.wait_placed(timeout) {
             Ok(()) => Ok(None),
-            Err(Unplaced::Coming(blobs)) => Ok(Some(unplaced(blobs))),
-            Err(Unplaced::Stuck(blobs)) => Err(unplaced(blobs)),
-            Err(Unplaced::Unknown(why)) => Err(unknown(why)),
+            Err(PlacementError::InTransit(blobs)) => Ok(Some(unplaced(blobs))),
+            Err(PlacementError::Stuck(blobs)) => Err(unplaced(blobs)),
+            Err(PlacementError::Unknown(why)) => Err(unknown(why)),
         }
     }
 }

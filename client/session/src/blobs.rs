@@ -12,7 +12,7 @@ use allhands_store::blobs::{Blob, PutError, Store};
 use allhands_store::in_place::FileInPlace;
 
 use crate::data_plane::DataPlane;
-use crate::holdings::NotPut;
+use crate::holdings::LocalPutError;
 
 /// The worker of an embedded cluster. The program uses its store, so no blob has to travel.
 pub trait LocalWorker: Debug + Send + Sync {
@@ -27,7 +27,7 @@ pub trait LocalWorker: Debug + Send + Sync {
 
 /// The blobs of one session.
 #[derive(Debug, Clone)]
-pub struct Data {
+pub struct SessionBlobs {
     cluster: ClusterId,
     workers: WorkerAccess,
 }
@@ -39,7 +39,7 @@ enum WorkerAccess {
     Remote(Arc<DataPlane>),
 }
 
-impl Data {
+impl SessionBlobs {
     /// For a cluster in this process.
     pub fn local(cluster: ClusterId, worker: impl LocalWorker + 'static) -> Self {
         Self { cluster, workers: WorkerAccess::Local(Arc::new(worker)) }
@@ -67,7 +67,7 @@ impl Data {
     fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<Stored> {
         match &self.workers {
             WorkerAccess::Local(worker) => {
-                let blob = put(&worker.store()?).map_err(NotPut::from).map_err(Error::data)?;
+                let blob = put(&worker.store()?).map_err(LocalPutError::from).map_err(Error::data)?;
                 Ok(Stored::here(self.cluster, blob))
             }
             WorkerAccess::Remote(data_plane) => {
@@ -89,7 +89,7 @@ impl Data {
     }
 
     /// As [`claim`](Self::claim), for an array.
-    pub fn adopt(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
+    pub fn claim_array(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
         Some(Mapping::claimed(Stored::here(self.cluster, self.claim(task, id)?)))
     }
 

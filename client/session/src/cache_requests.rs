@@ -16,21 +16,21 @@ const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open requests of this process.
 #[derive(Debug, Default)]
-pub(super) struct Asking {
+pub(super) struct CacheRequests {
     table: Mutex<Table>,
     response_ready: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Table {
-    next: u64,
+    next_id: u64,
     responses: BTreeMap<u64, CacheResponse>,
     /// Events that the loop has not seen.
     events: Vec<Event>,
     ended: Option<End>,
 }
 
-impl Asking {
+impl CacheRequests {
     fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -39,12 +39,12 @@ impl Asking {
         std::mem::take(&mut self.table().events)
     }
 
-    pub(super) fn deliver(&self, request: u64, response: CacheResponse) {
-        self.table().responses.insert(request, response);
+    pub(super) fn deliver(&self, request_id: u64, response: CacheResponse) {
+        self.table().responses.insert(request_id, response);
         self.response_ready.notify_all();
     }
 
-    pub(super) fn ended(&self, end: &End) {
+    pub(super) fn close(&self, end: &End) {
         self.table().ended = Some(end.clone());
         self.response_ready.notify_all();
     }
@@ -60,14 +60,14 @@ impl Session {
             // The leader checks the cache again when a call is committed. Wait for that, or it would run calls whose results this request has removed.
             self.wait_for_hits(HIT_COMMIT_TIMEOUT);
         }
-        let asked = Instant::now();
-        let mut table = self.asking.table();
-        let request = table.next;
-        table.next += 1;
-        table.events.push(Event::CacheRequest { request_id: request, request });
-        self.bell.notify_one();
+        let sent_at = Instant::now();
+        let mut table = self.cache_requests.table();
+        let request_id = table.next_id;
+        table.next_id += 1;
+        table.events.push(Event::CacheRequest { request_id, request });
+        self.wake_loop.notify_one();
         loop {
-            match table.responses.remove(&request) {
+            match table.responses.remove(&request_id) {
                 Some(CacheResponse::Failed { cause }) => {
                     return Err(Error::new(ErrorKind::Cache { cause }));
                 }
@@ -77,7 +77,7 @@ impl Session {
             if let Some(end) = &table.ended {
                 return Err(error_of_end(end).unwrap_or_else(|| Error::new(ErrorKind::Closed)));
             }
-            let waited = asked.elapsed();
+            let waited = sent_at.elapsed();
             let Some(left) = timeout.checked_sub(waited).filter(|left| !left.is_zero()) else {
                 let cause = format!(
                     "no reply for {:.0} s: either the cluster has no leader (see `allhands \
@@ -86,7 +86,7 @@ impl Session {
                 );
                 return Err(Error::new(ErrorKind::Cache { cause }));
             };
-            let woken = self.asking.response_ready.wait_timeout(table, left);
+            let woken = self.cache_requests.response_ready.wait_timeout(table, left);
             table = woken.unwrap_or_else(PoisonError::into_inner).0;
         }
     }

@@ -28,13 +28,13 @@ impl Caller for Session {
         call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, End> {
-        self.take_call(call, spec)
+        self.submit_call(call, spec)
     }
 }
 
 impl Carrier for Session {
     fn take(&self, outbox: &Arc<Outbox>) {
-        self.note(outbox);
+        self.queue_outbox(outbox);
     }
 
     fn wait<'a>(
@@ -61,7 +61,7 @@ impl Home for Session {
     }
 
     fn forget(&self, promise: &Promise) {
-        self.unawait(promise.of());
+        self.stop_awaiting(promise.of());
     }
 
     fn release(&self, task: TaskId) {
@@ -75,7 +75,7 @@ impl Home for Session {
 
     fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
         match reference {
-            Reference::Resident(value) => self.hurry_value(value),
+            Reference::Resident(value) => self.fetch_value_urgently(value),
             Reference::Blob(_) => fetch(promise, reference),
         }
     }
@@ -86,7 +86,7 @@ pub fn fetch(promise: &Arc<Promise>, reference: Reference) {
     match session_with(promise.cluster()) {
         Some(running) => match reference {
             Reference::Blob(blob) => running.session.fetch_large(&running.data, promise, blob),
-            Reference::Resident(value) => running.session.hurry_value(value),
+            Reference::Resident(value) => running.session.fetch_value_urgently(value),
         },
         None => promise.put_large(Err(
             "the program has disconnected from the cluster that ran this execution".into(),

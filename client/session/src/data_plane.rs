@@ -31,30 +31,30 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::Session;
-use super::direct::{LinkOrder, WorkerLinks};
-use super::fetching::{CannotLoad, FetchOrder, Fetching};
+use super::direct::{LinkRequest, WorkerLinks};
+use super::fetching::{LoadError, FetchOrder, Fetching};
 use super::holdings::Holdings;
 use crate::notice::notice;
 use trees::Trees;
 
 /// The timeout for connecting to one address of a worker. A live worker takes a few milliseconds.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Most workers being dialled at a time.
 const DIALS_MAX: usize = 64;
 
 /// Most workers waiting to be dialled. A worker whose request is dropped asks again.
-const WANTED_MAX: usize = 1024;
+const DIAL_QUEUE_MAX: usize = 1024;
 
 /// How long the node may take to shut down.
-const GOODBYE: Duration = Duration::from_millis(500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An order to connect to a worker, or to the relay.
 #[derive(Debug)]
-pub(super) struct DialOrder {
+pub(super) struct DialRequest {
     pub(super) node: Holder,
     /// The direct link to open on the connection. `None` if the node wants chunks.
-    pub(super) link: Option<LinkOrder>,
+    pub(super) link: Option<LinkRequest>,
 }
 
 /// A session's bulk transfers to and from workers. Starts on first use.
@@ -82,7 +82,7 @@ impl DataPlane {
     }
 
     /// This process's identity, and the addresses of the coordinators.
-    pub fn place(&self) -> (Identity, Vec<Place>) {
+    pub fn identity_and_addresses(&self) -> (Identity, Vec<Place>) {
         (self.identity.clone(), self.places.clone())
     }
 
@@ -114,7 +114,7 @@ impl DataPlane {
     /// As [`holdings`](Self::holdings).
     pub(super) fn fetch(&self, result: BlobRef) -> Result<(), Error> {
         self.holdings()?;
-        match self.session.order(FetchOrder::Fetch(result)) {
+        match self.session.send_to_fetcher(FetchOrder::Fetch(result)) {
             true => Ok(()),
             false => {
                 Err(Error::data_plane("this program's data transfer thread has exited".into()))
@@ -127,14 +127,14 @@ impl DataPlane {
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
-    pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, CannotLoad> {
-        let ended = || CannotLoad::Now("the program's cluster session has ended".into());
-        self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
-        let (tell, told) = blocking::sync_channel(1);
-        if !self.session.order(FetchOrder::Load { result, range, tell }) {
+    pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, LoadError> {
+        let ended = || LoadError::Transient("the program's cluster session has ended".into());
+        self.holdings().map_err(|error| LoadError::Transient(chain(&error)))?;
+        let (reply, response) = blocking::sync_channel(1);
+        if !self.session.send_to_fetcher(FetchOrder::Load { result, range, reply }) {
             return Err(ended());
         }
-        told.recv().unwrap_or_else(|blocking::RecvError| Err(ended()))
+        response.recv().unwrap_or_else(|blocking::RecvError| Err(ended()))
     }
 
     pub const fn session(&self) -> &Arc<Session> {
@@ -150,7 +150,7 @@ impl DataPlane {
 
 impl Node {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
-        let (wanted, wants) = mpsc::channel(WANTED_MAX);
+        let (wanted, wants) = mpsc::channel(DIAL_QUEUE_MAX);
         // The session bounds this channel: it has at most `deliveries::FETCHES_MAX` fetches, and the leader's responses about them.
         let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
@@ -167,7 +167,7 @@ impl Node {
                         Ok(endpoint) => {
                             _ = begun.send(Ok(()));
                             let local_peers = LocalPeers::new(cluster, &holdings);
-                            live(endpoint, holdings, session, local_peers, wants, orders, stopped)
+                            serve(endpoint, holdings, session, local_peers, wants, orders, stopped)
                                 .await;
                         }
                         Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
@@ -191,8 +191,8 @@ impl Node {
                 ));
             }
         }
-        data_plane.session.tell_dials(wanted);
-        data_plane.session.tell_fetching(fetching);
+        data_plane.session.set_dial_sender(wanted);
+        data_plane.session.set_fetch_sender(fetching);
         Ok(Self { stop: Some(stop), ended })
     }
 }
@@ -201,7 +201,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         drop(self.stop.take());
         // Whether the thread has ended or the wait timed out, nothing is left to do.
-        _ = self.ended.recv_timeout(GOODBYE);
+        _ = self.ended.recv_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 
@@ -234,12 +234,12 @@ impl LocalPeers {
 }
 
 /// Serves until it is stopped.
-async fn live(
+async fn serve(
     endpoint: Endpoint,
     holdings: Holdings,
     session: Arc<Session>,
     local_peers: Option<LocalPeers>,
-    mut wants: mpsc::Receiver<DialOrder>,
+    mut wants: mpsc::Receiver<DialRequest>,
     mut orders: mpsc::UnboundedReceiver<FetchOrder>,
     mut stopped: oneshot::Receiver<()>,
 ) {
@@ -250,34 +250,34 @@ async fn live(
     let neighbours = local_peers.as_ref().map(|local_peers| local_peers.neighbours.clone());
     let mut links = WorkerLinks::new(Arc::clone(&session));
     let mut fetching = Fetching::new(transfer.clone(), neighbours, holdings, session);
-    let mut dials = Dials::default();
+    let mut dials = Connections::default();
     loop {
         tokio::select! {
             wanted = wants.recv(), if dials.running.len() < DIALS_MAX => match wanted {
-                Some(DialOrder { node, link }) => {
+                Some(DialRequest { node, link }) => {
                     let (name, wants_chunks) = (node.node.name.clone(), link.is_none());
-                    link.into_iter().for_each(|link| links.want(&name, link));
+                    link.into_iter().for_each(|link| links.enqueue(&name, link));
                     if let Some(connection) = dials.dial(&endpoint, node, wants_chunks) {
-                        links.dialled(&name, Some(connection));
+                        links.on_dial_finished(&name, Some(connection));
                     }
                 }
                 None => break,
             },
             Some(Ok((worker, dialled))) = dials.running.join_next() => {
-                let connection = dials.ended(&worker, dialled);
-                links.dialled(&worker, connection.as_ref());
+                let connection = dials.finish_dial(&worker, dialled);
+                links.on_dial_finished(&worker, connection.as_ref());
                 if let Some(connection) = connection {
                     transfer.adopt(connection).await;
                 }
             }
-            Some(order) = orders.recv() => fetching.take(order),
+            Some(order) = orders.recv() => fetching.handle(order),
             () = fetching.next() => {}
             _ = &mut stopped => break,
         }
     }
     drop((fetching, links));
     drop(transfer);
-    _ = tokio::time::timeout(GOODBYE / 2, endpoint.close("the client program is disconnecting"))
+    _ = tokio::time::timeout(SHUTDOWN_TIMEOUT / 2, endpoint.close("the client program is disconnecting"))
         .await;
 }
 
@@ -286,16 +286,16 @@ type Causes = Vec<String>;
 
 /// Connections to workers.
 #[derive(Debug, Default)]
-struct Dials {
+struct Connections {
     established: BTreeMap<String, Connection>,
     /// Workers that are being dialled, each with whether it wants chunks.
-    dialled: BTreeMap<String, bool>,
+    dialling: BTreeMap<String, bool>,
     running: JoinSet<(String, Result<Connection, Causes>)>,
     /// Unreachable workers that the user was already told about.
-    complained: BTreeSet<String>,
+    reported: BTreeSet<String>,
 }
 
-impl Dials {
+impl Connections {
     /// Returns the connection to a worker, or starts dialling it.
     fn dial(
         &mut self,
@@ -309,11 +309,11 @@ impl Dials {
         if self.established.contains_key(&worker) {
             return self.established.get(&worker);
         }
-        if let Some(wanted) = self.dialled.get_mut(&worker) {
+        if let Some(wanted) = self.dialling.get_mut(&worker) {
             *wanted |= wants_chunks;
             return None;
         }
-        self.dialled.insert(worker.clone(), wants_chunks);
+        self.dialling.insert(worker.clone(), wants_chunks);
         tracing::debug!(worker, "dialling a worker");
         addresses.truncate(ADDRESSES_MAX);
         let endpoint = endpoint.clone();
@@ -324,7 +324,7 @@ impl Dials {
             }
             let expected = Expected { role: node.role, name: Some(&worker) };
             for address in addresses {
-                match endpoint.connect(address, expected, CONNECT_DEADLINE).await {
+                match endpoint.connect(address, expected, CONNECT_TIMEOUT).await {
                     Ok(connection) => return (worker, Ok(connection)),
                     Err(error) => causes.push(chain(&error)),
                 }
@@ -334,11 +334,11 @@ impl Dials {
         None
     }
 
-    fn ended(&mut self, worker: &str, dialled: Result<Connection, Causes>) -> Option<Connection> {
-        let wants_chunks = self.dialled.remove(worker) == Some(true);
+    fn finish_dial(&mut self, worker: &str, dialled: Result<Connection, Causes>) -> Option<Connection> {
+        let wants_chunks = self.dialling.remove(worker) == Some(true);
         match dialled {
             Ok(connection) => {
-                self.complained.remove(worker);
+                self.reported.remove(worker);
                 self.established.insert(worker.to_owned(), connection.clone());
                 Some(connection)
             }
@@ -354,7 +354,7 @@ impl Dials {
             Err(causes) => {
                 let causes = causes.join("; ");
                 tracing::warn!(worker, causes, "cannot reach a worker that requested data");
-                if self.complained.insert(worker.to_owned()) {
+                if self.reported.insert(worker.to_owned()) {
                     notice(format_args!(
                         "worker {worker} needs data from this program but cannot be reached from \
                          here ({causes}): the data is relayed through a coordinator, which is \

@@ -28,35 +28,35 @@ pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 /// Outcomes that wait for large results. `T` is a fetched result.
 #[derive(Debug)]
 pub(super) struct Deliveries<T> {
-    batches: BTreeMap<BatchId, VecDeque<Waiting<T>>>,
+    batches: BTreeMap<BatchId, VecDeque<QueueEntry<T>>>,
     /// Results that are queued or being fetched.
-    blobs: BTreeMap<BlobId, Needed>,
+    blobs: BTreeMap<BlobId, PendingBlob>,
     /// Results to fetch, in order. May contain some that are no longer needed.
     queue: VecDeque<BlobId>,
-    fetching: usize,
+    active_fetches: usize,
     fetching_bytes: u64,
-    next: u64,
+    next_number: u64,
 }
 
 /// A result that outcomes wait for.
 #[derive(Debug)]
-struct Needed {
+struct PendingBlob {
     reference: BlobRef,
     /// The waiting entries, by batch and number, without duplicates.
-    by: Vec<(BatchId, u64)>,
-    fetching: bool,
+    waiters: Vec<(BatchId, u64)>,
+    is_fetching: bool,
 }
 
 /// An entry of a batch's queue.
 #[derive(Debug)]
-enum Waiting<T> {
-    Outcomes { number: u64, missing: usize, outcomes: Ready<T> },
+enum QueueEntry<T> {
+    Outcomes { number: u64, missing: usize, outcomes: FetchedOutcomes<T> },
     End(End),
 }
 
-impl<T> Waiting<T> {
+impl<T> QueueEntry<T> {
     /// The range and the segment, if this is entry `number`.
-    const fn numbered(&self, number: u64) -> Option<(TaskRange, &Segment)> {
+    const fn outcomes_if_number(&self, number: u64) -> Option<(TaskRange, &Segment)> {
         match self {
             Self::Outcomes { number: its, outcomes, .. } if *its == number => {
                 Some((outcomes.range, &outcomes.outcomes.0))
@@ -68,18 +68,18 @@ impl<T> Waiting<T> {
 
 /// Outcomes with their large results.
 #[derive(Debug)]
-pub(super) struct Ready<T> {
+pub(super) struct FetchedOutcomes<T> {
     pub(super) range: TaskRange,
     /// The segment, and the arrays that its values refer to.
     pub(super) outcomes: (Segment, Vec<Arc<Mapping>>),
     /// The finished fetches, one per blob.
-    pub(super) stored: Vec<(BlobId, Result<T, String>)>,
+    pub(super) fetched: Vec<(BlobId, Result<T, String>)>,
 }
 
 /// An item that is ready for delivery.
 #[derive(Debug)]
 pub(super) enum Delivery<T> {
-    Outcomes(Ready<T>),
+    Outcomes(FetchedOutcomes<T>),
     /// The end of the batch.
     End(End),
 }
@@ -90,9 +90,9 @@ impl<T> Default for Deliveries<T> {
             batches: BTreeMap::new(),
             blobs: BTreeMap::new(),
             queue: VecDeque::new(),
-            fetching: 0,
+            active_fetches: 0,
             fetching_bytes: 0,
-            next: 0,
+            next_number: 0,
         }
     }
 }
@@ -109,24 +109,24 @@ impl<T: Clone> Deliveries<T> {
         batch: BatchId,
         range: TaskRange,
         segment: (Segment, Vec<Arc<Mapping>>),
-        mut names: Vec<BlobRef>,
+        mut results: Vec<BlobRef>,
     ) {
-        names.sort_unstable_by_key(|name| name.id);
-        names.dedup_by_key(|name| name.id);
-        let (number, missing) = (self.next, names.len());
-        self.next += 1;
-        names.into_iter().for_each(|reference| self.need(reference, (batch, number)));
-        let outcomes = Ready { range, outcomes: segment, stored: Vec::new() };
-        let waiting = Waiting::Outcomes { number, missing, outcomes };
+        results.sort_unstable_by_key(|name| name.id);
+        results.dedup_by_key(|name| name.id);
+        let (number, missing) = (self.next_number, results.len());
+        self.next_number += 1;
+        results.into_iter().for_each(|reference| self.add_waiter(reference, (batch, number)));
+        let outcomes = FetchedOutcomes { range, outcomes: segment, fetched: Vec::new() };
+        let waiting = QueueEntry::Outcomes { number, missing, outcomes };
         self.batches.entry(batch).or_default().push_back(waiting);
     }
 
-    fn need(&mut self, reference: BlobRef, by: (BatchId, u64)) {
+    fn add_waiter(&mut self, reference: BlobRef, by: (BatchId, u64)) {
         let needed = self.blobs.entry(reference.id).or_insert_with(|| {
             self.queue.push_back(reference.id);
-            Needed { reference, by: Vec::new(), fetching: false }
+            PendingBlob { reference, waiters: Vec::new(), is_fetching: false }
         });
-        needed.by.push(by);
+        needed.waiters.push(by);
     }
 
     /// Whether outcomes wait for this result.
@@ -135,18 +135,18 @@ impl<T: Clone> Deliveries<T> {
     }
 
     /// A task that produced `blob`, if it may be rerun, and whether it is the only task with this result.
-    pub(super) fn made_by(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
+    pub(super) fn producer(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
         let needed = self.blobs.get(blob)?;
-        let (batch, number) = *needed.by.first()?;
+        let (batch, number) = *needed.waiters.first()?;
         let mut waiting = self.batches.get(&batch)?.iter();
-        let (range, segment) = waiting.find_map(|waiting| waiting.numbered(number))?;
+        let (range, segment) = waiting.find_map(|waiting| waiting.outcomes_if_number(number))?;
         let mut rows = named(segment).filter(|(_, result)| result.id == *blob);
         let (row, _) = rows.next()?;
         let names = segment.names(row).and_then(|names| Names::read(names).ok())?;
         let task = TaskId { batch, index: range.start + row };
         // The files of a task are in place already, and another value might not go with them.
         let has_files = Outputs::of(segment, row).is_some();
-        let alone = needed.by.len() == 1 && rows.next().is_none() && !has_files;
+        let alone = needed.waiters.len() == 1 && rows.next().is_none() && !has_files;
         (!names.has_called).then_some((task, alone))
     }
 
@@ -161,13 +161,13 @@ impl<T: Clone> Deliveries<T> {
         outcome: &Segment,
         arrays: Vec<Arc<Mapping>>,
     ) -> Result<Vec<(BatchId, Delivery<T>)>, SegmentError> {
-        let Some(by) = self.blobs.get(blob).and_then(|needed| needed.by.first().copied()) else {
+        let Some(by) = self.blobs.get(blob).and_then(|needed| needed.waiters.first().copied()) else {
             return Ok(Vec::new());
         };
         let (batch, number) = by;
         let result = result_of(outcome, 0);
         for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
-            if let Waiting::Outcomes { number: its, missing, outcomes } = waiting
+            if let QueueEntry::Outcomes { number: its, missing, outcomes } = waiting
                 && *its == number
             {
                 let (segment, named) = &mut outcomes.outcomes;
@@ -178,7 +178,7 @@ impl<T: Clone> Deliveries<T> {
             }
         }
         self.remove(blob);
-        result.into_iter().for_each(|result| self.need(result, by));
+        result.into_iter().for_each(|result| self.add_waiter(result, by));
         let mut ready = Vec::new();
         self.take_ready(batch, &mut ready);
         Ok(ready)
@@ -186,24 +186,24 @@ impl<T: Clone> Deliveries<T> {
 
     /// Queues the end of a batch behind its outcomes.
     pub(super) fn end(&mut self, batch: BatchId, end: End) {
-        self.batches.entry(batch).or_default().push_back(Waiting::End(end));
+        self.batches.entry(batch).or_default().push_back(QueueEntry::End(end));
     }
 
     /// Returns the results to fetch now, and counts them as being fetched.
-    pub(super) fn start(&mut self) -> Vec<BlobRef> {
+    pub(super) fn start_fetches(&mut self) -> Vec<BlobRef> {
         let mut start = Vec::new();
         while let Some(blob) = self.queue.front() {
-            let Some(needed) = self.blobs.get_mut(blob).filter(|needed| !needed.fetching) else {
+            let Some(needed) = self.blobs.get_mut(blob).filter(|needed| !needed.is_fetching) else {
                 self.queue.pop_front();
                 continue;
             };
             let bytes = self.fetching_bytes.saturating_add(needed.reference.bytes);
-            let alone = self.fetching == 0;
-            if !alone && (self.fetching >= FETCHES_MAX || bytes > FETCH_BYTES_MAX) {
+            let alone = self.active_fetches == 0;
+            if !alone && (self.active_fetches >= FETCHES_MAX || bytes > FETCH_BYTES_MAX) {
                 break;
             }
-            needed.fetching = true;
-            (self.fetching, self.fetching_bytes) = (self.fetching + 1, bytes);
+            needed.is_fetching = true;
+            (self.active_fetches, self.fetching_bytes) = (self.active_fetches + 1, bytes);
             start.push(needed.reference);
             self.queue.pop_front();
         }
@@ -211,7 +211,7 @@ impl<T: Clone> Deliveries<T> {
     }
 
     /// Records a finished fetch. Returns the items that are now ready, in order.
-    pub(super) fn fetched(
+    pub(super) fn finish_fetch(
         &mut self,
         blob: BlobId,
         result: &Result<T, String>,
@@ -219,13 +219,13 @@ impl<T: Clone> Deliveries<T> {
         // A cancelled fetch may still have finished.
         let Some(needed) = self.remove(&blob) else { return Vec::new() };
         let mut ready = Vec::new();
-        for (batch, number) in needed.by {
+        for (batch, number) in needed.waiters {
             for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
-                if let Waiting::Outcomes { number: its, missing, outcomes } = waiting
+                if let QueueEntry::Outcomes { number: its, missing, outcomes } = waiting
                     && *its == number
                 {
                     *missing -= 1;
-                    outcomes.stored.push((blob, result.clone()));
+                    outcomes.fetched.push((blob, result.clone()));
                     break;
                 }
             }
@@ -239,17 +239,17 @@ impl<T: Clone> Deliveries<T> {
         if self.batches.remove(batch).is_none() {
             return Vec::new();
         }
-        self.blobs.values_mut().for_each(|needed| needed.by.retain(|(by, _)| by != batch));
-        let unneeded = self.blobs.iter().filter(|(_, needed)| needed.by.is_empty());
+        self.blobs.values_mut().for_each(|needed| needed.waiters.retain(|(by, _)| by != batch));
+        let unneeded = self.blobs.iter().filter(|(_, needed)| needed.waiters.is_empty());
         let unneeded: Vec<BlobId> = unneeded.map(|(blob, _)| *blob).collect();
         let removed = unneeded.into_iter().filter_map(|blob| self.remove(&blob));
-        removed.filter(|needed| needed.fetching).map(|needed| needed.reference.id).collect()
+        removed.filter(|needed| needed.is_fetching).map(|needed| needed.reference.id).collect()
     }
 
-    fn remove(&mut self, blob: &BlobId) -> Option<Needed> {
+    fn remove(&mut self, blob: &BlobId) -> Option<PendingBlob> {
         let needed = self.blobs.remove(blob)?;
-        if needed.fetching {
-            self.fetching -= 1;
+        if needed.is_fetching {
+            self.active_fetches -= 1;
             self.fetching_bytes -= needed.reference.bytes;
         }
         Some(needed)
@@ -257,14 +257,14 @@ impl<T: Clone> Deliveries<T> {
 
     fn take_ready(&mut self, batch: BatchId, ready: &mut Vec<(BatchId, Delivery<T>)>) {
         let Some(waiting) = self.batches.get_mut(&batch) else { return };
-        let is_due = |first: &mut Waiting<T>| match first {
-            Waiting::Outcomes { missing, .. } => *missing == 0,
-            Waiting::End(_) => true,
+        let is_due = |first: &mut QueueEntry<T>| match first {
+            QueueEntry::Outcomes { missing, .. } => *missing == 0,
+            QueueEntry::End(_) => true,
         };
         while let Some(first) = waiting.pop_front_if(is_due) {
             let delivery = match first {
-                Waiting::Outcomes { outcomes, .. } => Delivery::Outcomes(outcomes),
-                Waiting::End(end) => Delivery::End(end),
+                QueueEntry::Outcomes { outcomes, .. } => Delivery::Outcomes(outcomes),
+                QueueEntry::End(end) => Delivery::End(end),
             };
             ready.push((batch, delivery));
         }

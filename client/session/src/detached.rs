@@ -18,10 +18,10 @@ use allhands_common::wire::admin::JobSummary;
 use allhands_protocol::{AttachedJob, Event};
 
 use super::Session;
-use super::submits::string_of;
+use super::submits::copy_or_share;
 use super::thread::LEADER_TIMEOUT;
 use persistence::Persistence;
-pub use persistence::Unplaced;
+pub use persistence::PlacementError;
 
 /// The first pause between checks whether the whole job has ended.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
@@ -33,7 +33,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub(super) struct DetachedJobs {
     table: Mutex<Table>,
-    bell: Condvar,
+    changed: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -41,17 +41,17 @@ struct Table {
     /// The job, or why there is none, once that is known.
     job: Option<Result<AttachedJob, String>>,
     /// How many coordinators have its program.
-    held_by: usize,
+    program_copies: usize,
     /// The blobs that workers must keep for the job's calls.
     persistence: Persistence,
     /// The job's progress, once the latest request is answered.
-    seen: Option<JobSummary>,
+    summary: Option<JobSummary>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
     /// Batches to read that the loop has not seen yet.
-    to_read: BTreeMap<BatchId, Read>,
+    to_read: BTreeMap<BatchId, BatchReader>,
     /// Batches being read. Outcomes of any other batch were meant for a reader that is gone.
-    reading: BTreeMap<BatchId, Read>,
+    reading: BTreeMap<BatchId, BatchReader>,
     /// Arrivals that were not taken yet, in order.
     arrivals: VecDeque<Arrival>,
     ended: Option<End>,
@@ -59,11 +59,11 @@ struct Table {
 
 /// A batch that is being read.
 #[derive(Debug)]
-struct Read {
+struct BatchReader {
     /// Tasks whose outcomes have not arrived.
-    left: RangeSet,
+    missing: RangeSet,
     /// Outcome segments that were taken.
-    taken: u32,
+    consumed: u32,
 }
 
 /// Outcomes of a batch, or its end.
@@ -78,18 +78,18 @@ enum Arrival {
         batch: BatchId,
     },
     /// The batch has ended with `end`, and the tasks `left` have no outcome.
-    Rest { batch: BatchId, left: RangeSet, end: End },
+    Ended { batch: BatchId, left: RangeSet, end: End },
 }
 
 /// Why a request about a job has failed.
 #[derive(Debug)]
-pub enum Unknown {
+pub enum JobRequestError {
     /// There is no such job for this session.
     Refused(String),
     /// The session has ended.
     Ended(End),
     /// No response arrived in time.
-    Late,
+    TimedOut,
 }
 
 impl DetachedJobs {
@@ -100,7 +100,7 @@ impl DetachedJobs {
     /// Changes the table and wakes all waiters.
     fn change(&self, change: impl FnOnce(&mut Table)) {
         change(&mut self.table());
-        self.bell.notify_all();
+        self.changed.notify_all();
     }
 
     /// Waits until `find` returns a value, for at most `timeout`.
@@ -108,7 +108,7 @@ impl DetachedJobs {
         &self,
         timeout: Option<Duration>,
         mut find: impl FnMut(&mut Table) -> Option<T>,
-    ) -> Result<T, Unknown> {
+    ) -> Result<T, JobRequestError> {
         let until = timeout.map(|timeout| Instant::now() + timeout);
         let mut table = self.table();
         loop {
@@ -116,16 +116,16 @@ impl DetachedJobs {
                 return Ok(found);
             }
             if let Some(Err(reason)) = &table.job {
-                return Err(Unknown::Refused(reason.clone()));
+                return Err(JobRequestError::Refused(reason.clone()));
             }
             if let Some(end) = &table.ended {
-                return Err(Unknown::Ended(end.clone()));
+                return Err(JobRequestError::Ended(end.clone()));
             }
             table = match until.map(|until| until.saturating_duration_since(Instant::now())) {
-                None => self.bell.wait(table).unwrap_or_else(PoisonError::into_inner),
-                Some(Duration::ZERO) => return Err(Unknown::Late),
+                None => self.changed.wait(table).unwrap_or_else(PoisonError::into_inner),
+                Some(Duration::ZERO) => return Err(JobRequestError::TimedOut),
                 Some(left) => {
-                    let waited = self.bell.wait_timeout(table, left);
+                    let waited = self.changed.wait_timeout(table, left);
                     waited.unwrap_or_else(PoisonError::into_inner).0
                 }
             };
@@ -139,25 +139,25 @@ impl DetachedJobs {
         std::mem::take(&mut table.events)
     }
 
-    pub(super) fn job_is(&self, job: Result<AttachedJob, String>) {
+    pub(super) fn set_job(&self, job: Result<AttachedJob, String>) {
         self.change(|table| table.job = Some(job));
     }
 
-    pub(super) fn job_seen(&self, summary: JobSummary) {
-        self.change(|table| table.seen = Some(summary));
+    pub(super) fn set_summary(&self, summary: JobSummary) {
+        self.change(|table| table.summary = Some(summary));
     }
 
-    pub(super) fn program_held(&self, by: usize) {
-        self.change(|table| table.held_by = by);
+    pub(super) fn set_program_copies(&self, by: usize) {
+        self.change(|table| table.program_copies = by);
     }
 
     /// Whether outcomes of a batch are being read.
-    pub(super) fn reads(&self, batch: &BatchId) -> bool {
+    pub(super) fn is_reading(&self, batch: &BatchId) -> bool {
         self.table().reading.contains_key(batch)
     }
 
     /// Queues outcomes, if their batch is being read.
-    pub(super) fn came(
+    pub(super) fn push_outcomes(
         &self,
         batch: BatchId,
         range: TaskRange,
@@ -166,7 +166,7 @@ impl DetachedJobs {
     ) {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
-                read.left.remove(range);
+                read.missing.remove(range);
                 let arrays = arrays.into();
                 table.arrivals.push_back(Arrival::Outcomes {
                     range,
@@ -180,20 +180,20 @@ impl DetachedJobs {
     }
 
     /// Queues the end of a batch, if it is being read.
-    pub(super) fn end(&self, batch: BatchId, end: &End) {
+    pub(super) fn push_end(&self, batch: BatchId, end: &End) {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
-                let (left, end) = (std::mem::take(&mut read.left), end.clone());
-                table.arrivals.push_back(Arrival::Rest { batch, left, end });
+                let (left, end) = (std::mem::take(&mut read.missing), end.clone());
+                table.arrivals.push_back(Arrival::Ended { batch, left, end });
             }
         });
     }
 
     /// Ends all reads and waits, because the loop has ended.
-    pub(super) fn ended(&self, end: &End) {
+    pub(super) fn close(&self, end: &End) {
         self.take_events();
         let open: Vec<BatchId> = self.table().reading.keys().copied().collect();
-        open.into_iter().for_each(|batch| self.end(batch, end));
+        open.into_iter().for_each(|batch| self.push_end(batch, end));
         self.change(|table| table.ended = Some(end.clone()));
     }
 }
@@ -216,12 +216,12 @@ impl Table {
                     }
                     self.arrivals.pop_front();
                     if let Some(read) = self.reading.get_mut(&id) {
-                        read.taken += 1;
-                        let segments = read.taken;
+                        read.consumed += 1;
+                        let segments = read.consumed;
                         self.events.push(Event::Consumed { batch: id, segments });
                     }
                 }
-                Some(Arrival::Rest { batch, left, end }) => {
+                Some(Arrival::Ended { batch, left, end }) => {
                     let id = *batch;
                     if let Some(next) = left.take_front(1).map(|range| range.start) {
                         let settled = Settled::Ended(end.clone());
@@ -238,7 +238,7 @@ impl Table {
 fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
     match segment.value(row) {
         Some((tag, string)) => {
-            let (codec, bytes) = (segment.codec(), string_of(segment, string));
+            let (codec, bytes) = (segment.codec(), copy_or_share(segment, string));
             Settled::Outcome(Outcome {
                 tag,
                 codec,
@@ -257,7 +257,7 @@ impl Session {
     ///
     /// # Errors
     /// There is no such job, or no response arrives in time.
-    pub fn wait_job(&self, timeout: Duration) -> Result<AttachedJob, Unknown> {
+    pub fn wait_job(&self, timeout: Duration) -> Result<AttachedJob, JobRequestError> {
         self.detached.wait(Some(timeout), |table| match &table.job {
             Some(Ok(job)) => Some(job.clone()),
             Some(Err(_)) | None => None,
@@ -268,37 +268,37 @@ impl Session {
     ///
     /// # Errors
     /// The wait timed out, or the job or the session is gone.
-    pub fn wait_program(&self, timeout: Duration) -> Result<(), Unknown> {
+    pub fn wait_program(&self, timeout: Duration) -> Result<(), JobRequestError> {
         let coordinators = self.state().coordinators;
-        self.detached.wait(Some(timeout), |table| (2 * table.held_by > coordinators).then_some(()))
+        self.detached.wait(Some(timeout), |table| (2 * table.program_copies > coordinators).then_some(()))
     }
 
     /// Asks the leader for the job's progress.
     ///
     /// # Errors
     /// No response arrives in time.
-    pub fn job_summary(&self, timeout: Duration) -> Result<JobSummary, Unknown> {
-        self.tell_of_job(|table| {
-            table.seen = None;
+    pub fn job_summary(&self, timeout: Duration) -> Result<JobSummary, JobRequestError> {
+        self.update_job_table(|table| {
+            table.summary = None;
             table.events.push(Event::RequestJobSummary);
         });
-        self.detached.wait(Some(timeout), |table| table.seen.clone())
+        self.detached.wait(Some(timeout), |table| table.summary.clone())
     }
 
     /// Waits until all submitted calls have ended, and all calls that their tasks made.
     ///
     /// # Errors
     /// The session has ended, or the leader does not answer.
-    pub fn wait_all(&self) -> Result<(), Unknown> {
+    pub fn wait_all(&self) -> Result<(), JobRequestError> {
         self.wait_ended();
-        if !self.has_run.load(Ordering::Relaxed) {
+        if !self.has_task_ended.load(Ordering::Relaxed) {
             return Ok(());
         }
         // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
         let mut pause = POLL_INTERVAL_MIN;
         while self.job_summary(LEADER_TIMEOUT)?.open > 0 {
             match self.detached.wait(Some(pause), |_| None::<()>) {
-                Err(Unknown::Late) => pause = (2 * pause).min(POLL_INTERVAL_MAX),
+                Err(JobRequestError::TimedOut) => pause = (2 * pause).min(POLL_INTERVAL_MAX),
                 Err(why) => return Err(why),
                 Ok(()) => {}
             }
@@ -308,14 +308,14 @@ impl Session {
 
     /// Cancels the job.
     pub fn cancel_job(&self, reason: String) {
-        self.submits_unwanted();
-        self.tell_of_job(|table| table.events.push(Event::CancelJob { reason }));
+        self.mark_submits_cancelled();
+        self.update_job_table(|table| table.events.push(Event::CancelJob { reason }));
     }
 
     /// Starts reading batches of the job, each given with its number of tasks. See [`next_read`](Self::next_read).
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
-        self.tell_of_job(|table| {
-            let read = |tasks| Read { left: RangeSet::of(TaskRange::new(0, tasks)), taken: 0 };
+        self.update_job_table(|table| {
+            let read = |tasks| BatchReader { missing: RangeSet::of(TaskRange::new(0, tasks)), consumed: 0 };
             let batches: Vec<_> = batches.map(|(id, tasks)| (id, read(tasks))).collect();
             let named = batches.iter().map(|(id, _)| *id).collect();
             table.to_read.extend(batches);
@@ -331,7 +331,7 @@ impl Session {
             let next = table.take();
             // Also before waiting: consumed outcomes give the leader credit to send more.
             if !table.events.is_empty() {
-                self.bell.notify_one();
+                self.wake_loop.notify_one();
             }
             next
         });
@@ -340,15 +340,15 @@ impl Session {
 
     /// Stops reading, and drops the outcomes that were not taken.
     pub fn stop_reading(&self) {
-        self.tell_of_job(|table| {
+        self.update_job_table(|table| {
             (table.to_read, table.reading) = (BTreeMap::new(), BTreeMap::new());
             table.arrivals.clear();
             table.events.push(Event::StopReading);
         });
     }
 
-    fn tell_of_job(&self, order: impl FnOnce(&mut Table)) {
+    fn update_job_table(&self, order: impl FnOnce(&mut Table)) {
         order(&mut self.detached.table());
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 }

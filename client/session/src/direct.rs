@@ -23,7 +23,7 @@ use super::link::BUILD;
 
 /// A link that is to be opened.
 #[derive(Debug)]
-pub(super) struct LinkOrder {
+pub(super) struct LinkRequest {
     pub(super) job: JobId,
     /// The name in the worker's certificate.
     pub(super) worker: String,
@@ -51,49 +51,49 @@ pub(super) enum DirectEvent {
 pub(super) struct WorkerLinks {
     session: Arc<Session>,
     /// Links that wait for a connection, by the name of the worker or relay that is being dialled.
-    wanted: BTreeMap<String, Vec<LinkOrder>>,
+    pending: BTreeMap<String, Vec<LinkRequest>>,
     /// The job and the task of each worker's last link.
     opened: BTreeMap<String, (JobId, AbortHandle)>,
     tasks: JoinSet<()>,
-    next: u64,
+    last_link_id: u64,
 }
 
 impl WorkerLinks {
     pub(super) fn new(session: Arc<Session>) -> Self {
-        let (wanted, opened) = (BTreeMap::new(), BTreeMap::new());
-        Self { session, wanted, opened, tasks: JoinSet::new(), next: 0 }
+        let (pending, opened) = (BTreeMap::new(), BTreeMap::new());
+        Self { session, pending, opened, tasks: JoinSet::new(), last_link_id: 0 }
     }
 
     /// Notes a link that is to be opened once `node` is dialled.
-    pub(super) fn want(&mut self, node: &str, order: LinkOrder) {
-        self.wanted.entry(node.to_owned()).or_default().push(order);
+    pub(super) fn enqueue(&mut self, node: &str, order: LinkRequest) {
+        self.pending.entry(node.to_owned()).or_default().push(order);
     }
 
     /// Opens the links that wait for `node`, unless they exist. `connection` is `None` if it cannot be reached.
-    pub(super) fn dialled(&mut self, node: &str, connection: Option<&Connection>) {
+    pub(super) fn on_dial_finished(&mut self, node: &str, connection: Option<&Connection>) {
         while self.tasks.try_join_next().is_some() {}
-        for order in self.wanted.remove(node).unwrap_or_default() {
+        for order in self.pending.remove(node).unwrap_or_default() {
             let last = self.opened.get(&order.worker);
             if last.is_some_and(|(job, task)| *job == order.job && !task.is_finished()) {
                 continue;
             }
-            self.next += 1;
-            let link = WorkerLink(self.next);
+            self.last_link_id += 1;
+            let link = WorkerLink(self.last_link_id);
             match connection {
                 Some(connection) => self.open(link, connection.clone(), order),
-                None if order.is_relayed => self.session.note_direct(link, DirectEvent::Down),
-                None => self.session.note_direct(link, DirectEvent::Unreachable(order.worker)),
+                None if order.is_relayed => self.session.queue_direct_event(link, DirectEvent::Down),
+                None => self.session.queue_direct_event(link, DirectEvent::Unreachable(order.worker)),
             }
         }
     }
 
-    fn open(&mut self, link: WorkerLink, connection: Connection, order: LinkOrder) {
+    fn open(&mut self, link: WorkerLink, connection: Connection, order: LinkRequest) {
         let (session, job, worker) = (Arc::clone(&self.session), order.job, order.worker.clone());
         let task = self.tasks.spawn(async move {
             if let Err(down) = serve(&connection, order, link, &session).await {
                 tracing::debug!(cause = chain(&down), "a direct connection to a worker ended");
             }
-            session.note_direct(link, DirectEvent::Down);
+            session.queue_direct_event(link, DirectEvent::Down);
         });
         self.opened.insert(worker, (job, task));
     }
@@ -101,7 +101,7 @@ impl WorkerLinks {
 
 async fn serve(
     connection: &Connection,
-    LinkOrder { job, worker, is_relayed }: LinkOrder,
+    LinkRequest { job, worker, is_relayed }: LinkRequest,
     id: WorkerLink,
     session: &Session,
 ) -> Result<(), Down> {
@@ -119,7 +119,7 @@ async fn serve(
             Event::Received(message) => DirectEvent::Received(message),
             Event::Down(_) => DirectEvent::Down,
         };
-        session.note_direct(id, event);
+        session.queue_direct_event(id, event);
         ready(true)
     };
     dial::serve(link, None, tell).await.map_or(Ok(()), Err)

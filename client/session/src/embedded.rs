@@ -37,27 +37,27 @@ use crate::program::SCRIPT;
 use history::History;
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
-const END_MAX: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
+const SHUTDOWN_TIMEOUT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
 
 /// The owner of this process's jobs and results. There is no certificate to name one.
 const OWNER: &str = "embedded";
 
 /// Why the cluster ended unexpectedly. Set before its channel closes.
-pub(super) type Why = Rc<OnceCell<String>>;
+pub(super) type ExitCause = Rc<OnceCell<String>>;
 
 /// A cluster on this thread.
 #[derive(Debug)]
-pub(super) struct Embedded {
+pub(super) struct EmbeddedCluster {
     coordinator: JoinHandle<()>,
     worker: JoinHandle<()>,
     blobs: Blobs,
-    results: PathBuf,
+    cache_directory: PathBuf,
     local_store: cache::LocalStore,
     history: Option<(History, ServerHandle)>,
     _directories: [Directory; 2],
 }
 
-impl Embedded {
+impl EmbeddedCluster {
     /// The worker's blobs.
     pub(super) fn blobs(&self) -> Blobs {
         self.blobs.clone()
@@ -65,7 +65,7 @@ impl Embedded {
 
     /// Direct access to the result cache, for callers.
     pub(super) fn lookup(&self) -> cache::Lookup {
-        cache::Lookup::new(self.results.clone(), OWNER, self.local_store.clone())
+        cache::Lookup::new(self.cache_directory.clone(), OWNER, self.local_store.clone())
     }
 
     pub(super) const fn has_history(&self) -> bool {
@@ -80,7 +80,7 @@ impl Embedded {
         // This closes the coordinator's channels. The worker then ends its executors.
         self.coordinator.abort();
         if !self.worker.is_finished() {
-            _ = tokio::time::timeout(END_MAX, self.worker).await;
+            _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.worker).await;
         }
     }
 }
@@ -106,7 +106,7 @@ impl LocalWorker for Blobs {
 pub(super) fn start(
     config: EmbeddedConfig,
     slots: watch::Receiver<u32>,
-) -> Result<(Embedded, ClientChannel, Why), Error> {
+) -> Result<(EmbeddedCluster, ClientChannel, ExitCause), Error> {
     let failed = |error: io::Error| Error::embedded(chain(&error));
     let data = Directory::temporary().map_err(failed)?;
     let scratch = Directory::for_sockets().map_err(failed)?;
@@ -117,9 +117,9 @@ pub(super) fn start(
     let blobs = Blobs::embedded(store);
     let of_worker = blobs.clone();
     let local_store = cache::LocalStore::new(move || of_worker.store().ok());
-    let results = config.cache;
+    let cache_directory = config.cache;
     let cache = cache::Config {
-        directory: results.clone(),
+        directory: cache_directory.clone(),
         bytes_max: config.cache_bytes,
         namespace_bytes_max: config.cache_bytes,
         local_store: Some(local_store.clone()),
@@ -133,7 +133,7 @@ pub(super) fn start(
     let history = history.map(|history| (history, entrance.clone()));
     let mut command = ExecutorCommand::own(config.arguments);
     command.has_history = history.is_some();
-    command.cache = std::path::absolute(&results).ok();
+    command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
         // Its calls bring the changes since now.
@@ -141,7 +141,7 @@ pub(super) fn start(
     }
     let worker = Config {
         agent: AgentConfig {
-            worker: WorkerId(u64::from(u32::from_le_bytes(first(boot)))),
+            worker: WorkerId(u64::from(u32::from_le_bytes(first_four(boot)))),
             boot: BootId(boot),
             name: "embedded".into(),
             resources: Resources::cpus(config.slots).memory(machine::memory_bytes()),
@@ -159,7 +159,7 @@ pub(super) fn start(
     };
     let (client, clients_end) = Channel::pair();
     let (workers_channel, workers_end) = Channel::pair();
-    let why = Why::default();
+    let why = ExitCause::default();
     let coordinators = Rc::clone(&why);
     let coordinator = spawn_local(async move {
         if let Err(error) = core.await {
@@ -183,11 +183,11 @@ pub(super) fn start(
     });
     let directories = [data, scratch];
     let embedded =
-        Embedded { coordinator, worker, blobs, results, local_store, history, _directories: directories };
+        EmbeddedCluster { coordinator, worker, blobs, cache_directory, local_store, history, _directories: directories };
     Ok((embedded, client, why))
 }
 
-fn first(bytes: [u8; 16]) -> [u8; 4] {
+fn first_four(bytes: [u8; 16]) -> [u8; 4] {
     let [a, b, c, d, ..] = bytes;
     [a, b, c, d]
 }

@@ -25,7 +25,7 @@ use allhands_transfer::store::Hold;
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 
 use super::Session;
-use super::holdings::{HoldError, Holdings, Received};
+use super::holdings::{HoldError, Holdings, ReceivedBlob};
 
 /// A message to the fetcher.
 #[derive(Debug)]
@@ -33,50 +33,50 @@ pub(super) enum FetchOrder {
     /// Fetch a whole result.
     Fetch(BlobRef),
     /// Fetch the bytes `range` of an array, and send the result to `reply`.
-    Load { result: BlobRef, range: Range<u64>, tell: SyncSender<Result<Hold, CannotLoad>> },
+    Load { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<Hold, LoadError>> },
     /// Cancel the fetch of a whole result.
     Cancel(BlobId),
     /// The leader has named the holders of `blob`.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     /// The pending requests for holders were resent to a new leader.
-    AskedAnew,
+    RequestsResent,
 }
 
 /// Why bytes of a result could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CannotLoad {
+pub enum LoadError {
     /// No holder is left.
     Lost(String),
     /// A retry may succeed.
-    Now(String),
+    Transient(String),
 }
 
-impl CannotLoad {
+impl LoadError {
     pub(super) fn into_text(self) -> String {
         match self {
-            Self::Lost(why) | Self::Now(why) => why,
+            Self::Lost(why) | Self::Transient(why) => why,
         }
     }
 }
 
-impl From<FetchError> for CannotLoad {
+impl From<FetchError> for LoadError {
     fn from(error: FetchError) -> Self {
         let why = chain(&error);
         match error {
-            FetchError::NobodyHasIt { .. } | FetchError::Transfer(Unfetched::BlobLost { .. }) => {
+            FetchError::NoHolders { .. } | FetchError::Transfer(Unfetched::BlobLost { .. }) => {
                 Self::Lost(why)
             }
             FetchError::Leaderless { .. }
             | FetchError::Transfer(_)
-            | FetchError::KeepAlive(_)
-            | FetchError::Gone { .. }
-            | FetchError::Stopped { .. } => Self::Now(why),
+            | FetchError::Hold(_)
+            | FetchError::LocalCopyMissing { .. }
+            | FetchError::Stopped { .. } => Self::Transient(why),
         }
     }
 }
 
 /// A fetched result, or why the fetch failed.
-pub(super) type FetchedResult = Result<Arc<Received>, String>;
+pub(super) type FetchedResult = Result<Arc<ReceivedBlob>, String>;
 
 /// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +86,7 @@ enum FetchError {
         blob.to_string(),
         waited.as_secs()
     )]
-    NobodyHasIt { blob: BlobId, waited: Duration },
+    NoHolders { blob: BlobId, waited: Duration },
     #[error(
         "the cluster's leader has not answered for {} s (data id {:.8})",
         waited.as_secs(),
@@ -96,13 +96,13 @@ enum FetchError {
     #[error(transparent)]
     Transfer(#[from] Unfetched),
     #[error(transparent)]
-    KeepAlive(#[from] HoldError),
+    Hold(#[from] HoldError),
     #[error(
         "the local copy has disappeared (data id {:.8}): check that nothing removes files in {}",
         blob.to_string(),
         std::env::temp_dir().display()
     )]
-    Gone { blob: BlobId },
+    LocalCopyMissing { blob: BlobId },
     #[error("this program is disconnecting from the cluster (data id {:.8})", blob.to_string())]
     Stopped { blob: BlobId },
 }
@@ -121,8 +121,8 @@ pub(super) struct Fetching {
     sources: Sources,
     holdings: Holdings,
     session: Arc<Session>,
-    open: Open,
-    running: JoinSet<(BlobId, Result<Arc<Received>, FetchError>)>,
+    whole_fetches: WholeFetches,
+    running: JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
     /// Fetches of byte ranges. One blob may have several.
     loads: BTreeMap<(BlobId, u64), Inquiry>,
     loading: JoinSet<(BlobId, u64)>,
@@ -140,7 +140,7 @@ impl Fetching {
             sources: Sources { transfer, neighbours },
             holdings,
             session,
-            open: BTreeMap::new(),
+            whole_fetches: BTreeMap::new(),
             running: JoinSet::new(),
             loads: BTreeMap::new(),
             loading: JoinSet::new(),
@@ -148,25 +148,25 @@ impl Fetching {
         }
     }
 
-    pub(super) fn take(&mut self, order: FetchOrder) {
+    pub(super) fn handle(&mut self, order: FetchOrder) {
         match order {
             FetchOrder::Fetch(reference) => self.fetch(reference),
             FetchOrder::Cancel(blob) => {
-                if let Some((_, task)) = self.open.remove(&blob) {
+                if let Some((_, task)) = self.whole_fetches.remove(&blob) {
                     task.abort();
                 }
             }
-            FetchOrder::Load { result, range, tell } => self.load(result, range, tell),
+            FetchOrder::Load { result, range, reply } => self.load(result, range, reply),
             FetchOrder::Holders { blob, holders } => {
-                if let Some((inquiry, _)) = self.open.get(&blob) {
+                if let Some((inquiry, _)) = self.whole_fetches.get(&blob) {
                     inquiry.publish(holders.clone());
                 }
                 for (_, inquiry) in self.loads.range((blob, 0)..=(blob, u64::MAX)) {
                     inquiry.publish(holders.clone());
                 }
             }
-            FetchOrder::AskedAnew => {
-                self.open.values().for_each(|(inquiry, _)| inquiry.asked_anew());
+            FetchOrder::RequestsResent => {
+                self.whole_fetches.values().for_each(|(inquiry, _)| inquiry.asked_anew());
                 self.loads.values().for_each(Inquiry::asked_anew);
             }
         }
@@ -182,7 +182,7 @@ impl Fetching {
         let task = self.running.spawn(async move {
             (blob, fetch(reference, received, sources, session, responses).await)
         });
-        if let Some((_, before)) = self.open.insert(blob, (inquiry, task)) {
+        if let Some((_, before)) = self.whole_fetches.insert(blob, (inquiry, task)) {
             before.abort();
         }
     }
@@ -191,19 +191,19 @@ impl Fetching {
         &mut self,
         result: BlobRef,
         range: Range<u64>,
-        tell: SyncSender<Result<Hold, CannotLoad>>,
+        reply: SyncSender<Result<Hold, LoadError>>,
     ) {
         let key = (result.id, self.next_load);
         self.next_load += 1;
         let inquiry = Inquiry::default();
         let (session, responses) = (Arc::clone(&self.session), inquiry.subscribe());
-        let want = Want { blob: result, session, responses };
+        let want = HolderQuery { blob: result, session, responses };
         self.loads.insert(key, inquiry);
         let sources = self.sources.clone();
         self.loading.spawn(async move {
             let loaded = obtain(result, Some(range), sources, want).await;
             // The channel has room for this one answer.
-            _ = tell.try_send(loaded.map_err(CannotLoad::from));
+            _ = reply.try_send(loaded.map_err(LoadError::from));
             key
         });
     }
@@ -211,7 +211,7 @@ impl Fetching {
     /// Waits until a fetch ends. Never returns if none is running.
     pub(super) async fn next(&mut self) {
         tokio::select! {
-            () = next_of(&mut self.running, &mut self.open, &self.session) => {}
+            () = join_whole_fetches(&mut self.running, &mut self.whole_fetches, &self.session) => {}
             Some(ended) = self.loading.join_next() => match ended {
                 Ok(key) => _ = self.loads.remove(&key),
                 // The load panicked, which closed its caller's channel. Its inquiry stays in `loads`.
@@ -225,12 +225,12 @@ impl Fetching {
 }
 
 /// Results that are being fetched whole.
-type Open = BTreeMap<BlobId, (Inquiry, AbortHandle)>;
+type WholeFetches = BTreeMap<BlobId, (Inquiry, AbortHandle)>;
 
 /// Waits for the end of the fetch of a whole result.
-async fn next_of(
-    running: &mut JoinSet<(BlobId, Result<Arc<Received>, FetchError>)>,
-    open: &mut Open,
+async fn join_whole_fetches(
+    running: &mut JoinSet<(BlobId, Result<Arc<ReceivedBlob>, FetchError>)>,
+    open: &mut WholeFetches,
     session: &Session,
 ) {
     loop {
@@ -238,7 +238,7 @@ async fn next_of(
             Some(Ok((task, (blob, result)))) => {
                 if open.get(&blob).is_some_and(|(_, open)| open.id() == task) {
                     open.remove(&blob);
-                    session.fetched(blob, result.map_err(CannotLoad::from));
+                    session.report_fetched(blob, result.map_err(LoadError::from));
                 }
             }
             // The fetch was cancelled, or it panicked. After a panic it is still open, and must be reported.
@@ -246,7 +246,7 @@ async fn next_of(
                 let found = open.iter().find(|(_, (_, task))| task.id() == error.id());
                 if let Some(blob) = found.map(|(blob, _)| *blob) {
                     open.remove(&blob);
-                    session.fetched(blob, Err(CannotLoad::Now(error.to_string())));
+                    session.report_fetched(blob, Err(LoadError::Transient(error.to_string())));
                 }
             }
             None => std::future::pending().await,
@@ -256,15 +256,15 @@ async fn next_of(
 
 impl Drop for Fetching {
     fn drop(&mut self) {
-        for blob in std::mem::take(&mut self.open).into_keys() {
-            self.session.fetched(blob, Err(FetchError::Stopped { blob }.into()));
+        for blob in std::mem::take(&mut self.whole_fetches).into_keys() {
+            self.session.report_fetched(blob, Err(FetchError::Stopped { blob }.into()));
         }
     }
 }
 
 /// A query to the leader for the holders of a blob. Dropping this ends it.
 #[derive(Debug)]
-struct Want {
+struct HolderQuery {
     blob: BlobRef,
     session: Arc<Session>,
     responses: HolderUpdates,
@@ -272,19 +272,19 @@ struct Want {
 
 async fn fetch(
     reference: BlobRef,
-    received: Received,
+    received: ReceivedBlob,
     sources: Sources,
     session: Arc<Session>,
     responses: HolderUpdates,
-) -> Result<Arc<Received>, FetchError> {
+) -> Result<Arc<ReceivedBlob>, FetchError> {
     let blob = reference.id;
     let received = match complete(received).await? {
         Ok(received) => return Ok(received),
         Err(received) => received,
     };
-    let want = Want { blob: reference, session, responses };
+    let want = HolderQuery { blob: reference, session, responses };
     let _hold = obtain(reference, None, sources, want).await?;
-    complete(received).await?.map_err(|_| FetchError::Gone { blob })
+    complete(received).await?.map_err(|_| FetchError::LocalCopyMissing { blob })
 }
 
 /// Fetches `bytes` of a blob (`None`: all) into the store, from a process on this machine or from holders that the leader
@@ -293,7 +293,7 @@ async fn obtain(
     reference: BlobRef,
     bytes: Option<Range<u64>>,
     Sources { transfer, neighbours }: Sources,
-    mut want: Want,
+    mut want: HolderQuery,
 ) -> Result<Hold, FetchError> {
     let BlobRef { id: blob, bytes: length } = reference;
     if let Some(neighbours) = neighbours
@@ -307,7 +307,7 @@ async fn obtain(
 }
 
 /// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as `Ok(Err(_))`.
-async fn complete(mut received: Received) -> Result<Result<Arc<Received>, Received>, FetchError> {
+async fn complete(mut received: ReceivedBlob) -> Result<Result<Arc<ReceivedBlob>, ReceivedBlob>, FetchError> {
     let checked = spawn_blocking(move || {
         Ok(match received.complete()?.is_some() {
             true => Ok(Arc::new(received)),
@@ -320,11 +320,11 @@ async fn complete(mut received: Received) -> Result<Result<Arc<Received>, Receiv
     }
 }
 
-impl Asks for Want {
+impl Asks for HolderQuery {
     type Error = FetchError;
 
     async fn ask(&mut self, pass_on: bool) -> Result<(), FetchError> {
-        self.session.want(self.blob, pass_on);
+        self.session.request_holders(self.blob, pass_on);
         Ok(())
     }
 
@@ -336,14 +336,14 @@ impl Asks for Want {
         let blob = self.blob.id;
         match why {
             NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },
-            NoHolder::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
+            NoHolder::NobodyHasIt(waited) => FetchError::NoHolders { blob, waited },
             NoHolder::Stopped => FetchError::Stopped { blob },
         }
     }
 }
 
-impl Drop for Want {
+impl Drop for HolderQuery {
     fn drop(&mut self) {
-        self.session.unwant(self.blob.id);
+        self.session.cancel_holder_request(self.blob.id);
     }
 }

@@ -1,5 +1,5 @@
 //! The blobs that this process holds for a remote cluster: bytes in its own store, and files in place. A blob is offered to
-//! the cluster while an [`Offered`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
+//! the cluster while an [`OfferGuard`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
 //! have passed the blob to their own calls.
 //!
 //! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes
@@ -52,14 +52,14 @@ struct Inventory {
     /// The number of guards on each result from a worker.
     received: BTreeMap<BlobId, usize>,
     /// Puts in progress. They may hold a blob that is not offered at the moment.
-    putting: usize,
+    puts_in_progress: usize,
     /// Blobs that are no longer offered, and are to be removed.
-    doomed: BTreeSet<BlobId>,
+    to_remove: BTreeSet<BlobId>,
 }
 
 /// Why a blob could not be put into this process's store.
 #[derive(Debug, thiserror::Error)]
-pub enum NotPut {
+pub enum LocalPutError {
     #[error(
         "cannot store the data in {} (set TMPDIR to use another disk)",
         std::env::temp_dir().display()
@@ -69,7 +69,7 @@ pub enum NotPut {
     Other(PutError),
 }
 
-impl From<PutError> for NotPut {
+impl From<PutError> for LocalPutError {
     fn from(error: PutError) -> Self {
         match error {
             PutError::Full(_) | PutError::DiskFull { .. } => Self::NoRoom(error),
@@ -83,7 +83,7 @@ impl From<PutError> for NotPut {
 pub enum HoldError {
     /// It cannot be put into the store.
     #[error(transparent)]
-    Put(#[from] NotPut),
+    Put(#[from] LocalPutError),
     /// The file cannot be used.
     #[error(transparent)]
     File(#[from] InPlaceError),
@@ -112,7 +112,7 @@ pub enum OpenError {
 
 /// A guard that keeps a blob offered to the cluster.
 #[derive(Debug)]
-pub struct Offered {
+pub struct OfferGuard {
     holdings: Holdings,
     blob: BlobId,
     /// `None` for a file in place.
@@ -131,7 +131,7 @@ impl Holdings {
     }
 
     /// Keeps bytes and offers them.
-    pub fn put_bytes(&self, bytes: &[u8]) -> Result<Offered, HoldError> {
+    pub fn put_bytes(&self, bytes: &[u8]) -> Result<OfferGuard, HoldError> {
         self.put(|store| store.put_bytes(bytes))
     }
 
@@ -139,15 +139,15 @@ impl Holdings {
     pub fn put(
         &self,
         put: impl FnOnce(&Store) -> Result<Blob, PutError>,
-    ) -> Result<Offered, HoldError> {
-        let _putting = Putting::begin(&self.0);
+    ) -> Result<OfferGuard, HoldError> {
+        let _putting = PutGuard::begin(&self.0);
         let blob = put(&self.0.store)?;
         self.offer(reference(blob.manifest()), Some(blob), None)
     }
 
     /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read again when they are
     /// requested.
-    pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<Offered, HoldError> {
+    pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<OfferGuard, HoldError> {
         let manifest = file.manifest()?;
         self.offer(reference(&manifest), None, Some(file))
     }
@@ -157,11 +157,11 @@ impl Holdings {
         reference: BlobRef,
         stored: Option<Blob>,
         file: Option<Arc<FileInPlace>>,
-    ) -> Result<Offered, HoldError> {
+    ) -> Result<OfferGuard, HoldError> {
         let blob = reference.id;
         let mut inventory = self.0.inventory();
         if inventory.offers.len() >= SESSION_OFFERS_MAX && !inventory.offers.contains_key(&blob) {
-            inventory.doomed.extend(stored.map(|stored| stored.id()));
+            inventory.to_remove.extend(stored.map(|stored| stored.id()));
             return Err(HoldError::TooMany);
         }
         let guards = inventory.offers.entry(blob).or_default();
@@ -170,16 +170,16 @@ impl Holdings {
         if inventory.changed.remove(&blob) || is_new {
             self.0.session.offer(Offer { blob: reference, changed: None, held: false });
         }
-        inventory.doomed.remove(&blob);
+        inventory.to_remove.remove(&blob);
         if let Some(file) = &file {
             inventory.files.entry(blob).or_default().push(Arc::clone(file));
         }
         drop(inventory);
-        Ok(Offered { holdings: self.clone(), blob, stored, file })
+        Ok(OfferGuard { holdings: self.clone(), blob, stored, file })
     }
 
     /// Returns another guard on `blob`, or `None` if it is not offered.
-    pub(super) fn hold(&self, blob: BlobId) -> Option<Offered> {
+    pub(super) fn hold(&self, blob: BlobId) -> Option<OfferGuard> {
         let mut inventory = self.0.inventory();
         *inventory.offers.get_mut(&blob)? += 1;
         let files = inventory.files.get_mut(&blob);
@@ -190,7 +190,7 @@ impl Holdings {
         });
         drop(inventory);
         let stored = if file.is_none() { self.0.store.hold(&blob) } else { None };
-        Some(Offered { holdings: self.clone(), blob, stored, file })
+        Some(OfferGuard { holdings: self.clone(), blob, stored, file })
     }
 
     fn files(&self, blob: BlobId) -> Vec<Arc<FileInPlace>> {
@@ -204,18 +204,18 @@ impl Shared {
     }
 
     /// Removes the blobs that are no longer offered. Existing mappings stay valid.
-    fn tidy(&self, mut inventory: MutexGuard<'_, Inventory>) {
+    fn remove_unoffered(&self, mut inventory: MutexGuard<'_, Inventory>) {
         let mut removed = Vec::new();
-        for blob in std::mem::take(&mut inventory.doomed) {
+        for blob in std::mem::take(&mut inventory.to_remove) {
             // Its last guard dooms it again.
             if inventory.received.contains_key(&blob) {
                 continue;
             }
-            if inventory.putting > 0 {
+            if inventory.puts_in_progress > 0 {
                 removed.extend(self.store.remove_unused(&blob));
                 if self.store.hold(&blob).is_some() {
                     // When the put ends, the blob is either offered or still doomed.
-                    inventory.doomed.insert(blob);
+                    inventory.to_remove.insert(blob);
                 }
                 continue;
             }
@@ -238,7 +238,7 @@ impl Shared {
 
 /// A guard that keeps a worker's result in the store, during and after its fetch.
 #[derive(Debug)]
-pub struct Received {
+pub struct ReceivedBlob {
     holdings: Holdings,
     id: BlobId,
     blob: Option<Blob>,
@@ -246,13 +246,13 @@ pub struct Received {
 
 impl Holdings {
     /// Returns a guard that keeps the fetched chunks of blob `id`.
-    pub fn receive(&self, id: BlobId) -> Received {
+    pub fn receive(&self, id: BlobId) -> ReceivedBlob {
         *self.0.inventory().received.entry(id).or_default() += 1;
-        Received { holdings: self.clone(), id, blob: None }
+        ReceivedBlob { holdings: self.clone(), id, blob: None }
     }
 }
 
-impl Received {
+impl ReceivedBlob {
     /// Returns the blob if all of it is here. If a file in place has the same content, blocks while copying that file.
     pub(super) fn complete(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
@@ -293,13 +293,13 @@ impl Received {
     }
 }
 
-impl Fetched for Received {
+impl Fetched for ReceivedBlob {
     fn blob(&self) -> Option<&Blob> {
         self.blob.as_ref()
     }
 }
 
-impl Drop for Received {
+impl Drop for ReceivedBlob {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
         let blob = self.blob.take();
@@ -310,32 +310,32 @@ impl Drop for Received {
             inventory.received.remove(&self.id);
             drop(blob);
             if !inventory.offers.contains_key(&self.id) {
-                inventory.doomed.insert(self.id);
-                shared.tidy(inventory);
+                inventory.to_remove.insert(self.id);
+                shared.remove_unoffered(inventory);
             }
         }
     }
 }
 
 /// A guard that counts a put in progress.
-struct Putting<'a>(&'a Shared);
+struct PutGuard<'a>(&'a Shared);
 
-impl<'a> Putting<'a> {
+impl<'a> PutGuard<'a> {
     fn begin(shared: &'a Shared) -> Self {
-        shared.inventory().putting += 1;
+        shared.inventory().puts_in_progress += 1;
         Self(shared)
     }
 }
 
-impl Drop for Putting<'_> {
+impl Drop for PutGuard<'_> {
     fn drop(&mut self) {
         let mut inventory = self.0.inventory();
-        inventory.putting -= 1;
-        self.0.tidy(inventory);
+        inventory.puts_in_progress -= 1;
+        self.0.remove_unoffered(inventory);
     }
 }
 
-impl Offered {
+impl OfferGuard {
     #[cfg(any(test, feature = "played"))]
     pub const fn blob(&self) -> BlobId {
         self.blob
@@ -347,13 +347,13 @@ impl Offered {
     }
 }
 
-impl Offering for Offered {
+impl Offering for OfferGuard {
     fn pinner(&self) -> Arc<dyn BlobPinner> {
         Arc::clone(&self.holdings.0.session) as _
     }
 }
 
-impl Drop for Offered {
+impl Drop for OfferGuard {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
         let stored = self.stored.take();
@@ -374,9 +374,9 @@ impl Drop for Offered {
             inventory.offers.remove(&self.blob);
             inventory.changed.remove(&self.blob);
             shared.session.withdraw(self.blob);
-            inventory.doomed.insert(self.blob);
+            inventory.to_remove.insert(self.blob);
             drop(stored);
-            shared.tidy(inventory);
+            shared.remove_unoffered(inventory);
         }
     }
 }
@@ -389,7 +389,7 @@ impl ChunkStore for Holdings {
                 // A file that was changed may have been hashed again in the meantime.
                 Ok(manifest) if manifest.id() == blob => return Ok(Some(manifest)),
                 Ok(_) => {}
-                Err(error) => self.not_served(blob, &file, &error),
+                Err(error) => self.handle_read_error(blob, &file, &error),
             }
         }
         ChunkStore::manifest(&self.0.store, blob)
@@ -407,14 +407,14 @@ impl ChunkStore for Holdings {
         manifest: &Manifest,
         bytes: Range<u64>,
     ) -> Result<(ChunkSet, Hold), StoreError> {
-        match self.all_of_file(manifest.id()) {
+        match self.chunks_in_file(manifest.id()) {
             Some(chunks) => Ok((chunks, self.open(manifest)?)),
             None => ChunkStore::gather(&self.0.store, manifest, bytes),
         }
     }
 
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
-        match self.all_of_file(blob) {
+        match self.chunks_in_file(blob) {
             Some(chunks) => Ok(chunks),
             None => ChunkStore::present(&self.0.store, blob),
         }
@@ -425,7 +425,7 @@ impl ChunkStore for Holdings {
             let read = file.manifest().and_then(|manifest| file.read_chunk(&manifest, chunk));
             match read {
                 Ok(bytes) => return Ok(Found::Whole(bytes)),
-                Err(error) => self.not_served(blob, &file, &error),
+                Err(error) => self.handle_read_error(blob, &file, &error),
             }
         }
         ChunkStore::read(&self.0.store, blob, chunk)
@@ -458,7 +458,7 @@ impl Holdings {
     }
 
     /// All chunks of `blob`, if an unchanged file in place holds it.
-    fn all_of_file(&self, blob: BlobId) -> Option<ChunkSet> {
+    fn chunks_in_file(&self, blob: BlobId) -> Option<ChunkSet> {
         let files = self.files(blob);
         let file = files.iter().find(|file| file.check().is_ok())?;
         Some(all_chunks(&*file.manifest().ok()?))
@@ -466,7 +466,7 @@ impl Holdings {
 
     /// Handles a failed read of a file in place, which the requester sees as absent. If the file has changed and there is no
     /// other source, tells the cluster, so that no task waits for the blob.
-    fn not_served(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
+    fn handle_read_error(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
         let mut inventory = shared.inventory();
         let is_whole = |other: &Arc<FileInPlace>| other.check().is_ok();

@@ -61,16 +61,16 @@ use tokio::sync::{Notify, mpsc, watch};
 pub use allhands_calls::error::NoLink;
 use allhands_common::batch_end::End;
 use allhands_protocol::{Event, JobKind, WorkerLink};
-use cache_requests::Asking;
-use data_plane::DialOrder;
+use cache_requests::CacheRequests;
+use data_plane::DialRequest;
 use detached::DetachedJobs;
 use direct::DirectEvent;
-pub use fetching::CannotLoad;
+pub use fetching::LoadError;
 use fetching::FetchOrder;
-use holdings::Received;
+use holdings::ReceivedBlob;
 use listeners::Listeners;
-pub use shell::{Beginning, run};
-use workers::Workers;
+pub use shell::{LoopParameters, run};
+use workers::WorkerNames;
 
 #[cfg(feature = "embedded")]
 use crate::notice::notice;
@@ -99,7 +99,7 @@ pub struct Session {
     submits: submits::Submits,
     plans: Mutex<plan::Plans>,
     /// Wakes the session's loop.
-    bell: Notify,
+    wake_loop: Notify,
     /// Wakes threads that wait for the first attach, or for its failure.
     attached: Condvar,
     /// Slots of the cluster, as last heard.
@@ -109,18 +109,18 @@ pub struct Session {
     /// How long the leader took to answer the last `Attach`, in microseconds.
     round_trip_us: AtomicU32,
     /// Whether any task has ended.
-    has_run: AtomicBool,
+    has_task_ended: AtomicBool,
     /// The number of handles on blobs that workers keep for this process.
-    handles: AtomicU32,
-    workers: Mutex<Workers>,
+    pin_count: AtomicU32,
+    workers: Mutex<WorkerNames>,
     /// The memory taken by lineage.
-    budget: lineage::Budget,
+    lineage_budget: lineage::Budget,
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
     /// Set when a session with a remote cluster starts.
-    purpose: OnceLock<JobKind>,
+    job_kind: OnceLock<JobKind>,
     detached: DetachedJobs,
-    asking: Asking,
+    cache_requests: CacheRequests,
     /// Whether its cluster is embedded, and keeps a history.
     has_own_history: OnceLock<bool>,
     /// Cached results of an embedded cluster.
@@ -129,32 +129,32 @@ pub struct Session {
 }
 
 /// Whether a lost blob was recomputed, or why not.
-type Remade = Result<(), String>;
+type RecomputeResult = Result<(), String>;
 
 #[derive(Debug, Default)]
 struct State {
     /// Batches with changes that the loop has not seen.
-    notes: Vec<Arc<Outbox>>,
+    changed_outboxes: Vec<Arc<Outbox>>,
     /// New offers and withdrawals (`None`) that the loop has not seen, in order.
     offers: Vec<(BlobId, Option<Offer>)>,
     /// Tells the data plane which workers to dial.
-    dials: Option<mpsc::Sender<DialOrder>>,
+    dials: Option<mpsc::Sender<DialRequest>>,
     /// Events on direct links that the loop has not seen.
     direct: Vec<(WorkerLink, DirectEvent)>,
     /// Tells the data plane which results to fetch.
     fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
     /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
-    wants: Vec<Event>,
+    holder_queries: Vec<Event>,
     /// New handles on blobs that workers keep.
-    keeps: Vec<Keep>,
+    pins: Vec<Keep>,
     /// Dropped handles on such blobs.
     unpins: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
-    fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
+    fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
     /// What the thread that writes outputs has finished, and the loop has not seen.
     written: Vec<outputs::Arrival>,
     /// Lost blobs to recompute, each with the channel for the response.
-    lost: Vec<(BlobId, SyncSender<Remade>)>,
+    lost: Vec<(BlobId, SyncSender<RecomputeResult>)>,
     /// Stamps of trees that the loop has yet to send to all workers.
     probes: Vec<String>,
     /// The last handle is gone.
@@ -166,16 +166,16 @@ struct State {
     /// A leader has accepted the session at least once.
     attached: bool,
     /// Why each link is down, by peer.
-    causes: Vec<Option<NoLink>>,
+    link_errors: Vec<Option<NoLink>>,
     /// How many coordinators there are.
     coordinators: usize,
 }
 
 impl State {
     /// Whether every address has failed in a way that retrying cannot fix.
-    fn is_hopeless(&self) -> bool {
+    fn has_failed_permanently(&self) -> bool {
         let refused = |cause: &Option<NoLink>| cause.as_ref().is_some_and(|c| !c.retry_can_help);
-        !self.causes.is_empty() && self.causes.iter().all(refused)
+        !self.link_errors.is_empty() && self.link_errors.iter().all(refused)
     }
 }
 
@@ -187,11 +187,11 @@ impl Session {
     /// The first fatal error that a coordinator has reported, if any.
     fn fatal_error(&self) -> Option<String> {
         let state = self.state();
-        state.causes.iter().flatten().find_map(|cause| cause.fatal_error.clone())
+        state.link_errors.iter().flatten().find_map(|cause| cause.fatal_error.clone())
     }
 
     /// The names of the workers.
-    pub fn workers(&self) -> MutexGuard<'_, Workers> {
+    pub fn workers(&self) -> MutexGuard<'_, WorkerNames> {
         self.workers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -200,128 +200,128 @@ impl Session {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed).into())
     }
 
-    pub fn purpose(&self) -> JobKind {
-        self.purpose.get().copied().unwrap_or(JobKind::Ordinary)
+    pub fn job_kind(&self) -> JobKind {
+        self.job_kind.get().copied().unwrap_or(JobKind::Ordinary)
     }
 
     /// Queues a changed outbox for the loop. If the session has ended, ends the batch instead.
-    pub fn note(&self, outbox: &Arc<Outbox>) {
+    pub fn queue_outbox(&self, outbox: &Arc<Outbox>) {
         let mut state = self.state();
         if let Some(end) = state.ended.clone() {
             drop(state);
             outbox.inbox.end(outbox.part, end);
             return;
         }
-        state.notes.push(Arc::clone(outbox));
+        state.changed_outboxes.push(Arc::clone(outbox));
         drop(state);
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 
     /// Offers a blob to the cluster, or reports that its file has changed.
     pub fn offer(&self, offer: Offer) {
-        self.offers(offer.blob.id, Some(offer));
+        self.queue_offer_change(offer.blob.id, Some(offer));
     }
 
     /// Withdraws the offer of a blob.
     pub fn withdraw(&self, blob: BlobId) {
-        self.offers(blob, None);
+        self.queue_offer_change(blob, None);
     }
 
-    fn offers(&self, blob: BlobId, offer: Option<Offer>) {
+    fn queue_offer_change(&self, blob: BlobId, offer: Option<Offer>) {
         let mut state = self.state();
         if state.ended.is_some() {
             return;
         }
         state.offers.push((blob, offer));
         drop(state);
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 
     /// Sets the channel for orders to dial workers.
-    fn tell_dials(&self, dials: mpsc::Sender<DialOrder>) {
+    fn set_dial_sender(&self, dials: mpsc::Sender<DialRequest>) {
         self.state().dials = Some(dials);
     }
 
     /// Has the data plane dial a worker. If the order is dropped, the worker asks again.
-    fn order_dial(&self, order: DialOrder) {
+    fn request_dial(&self, order: DialRequest) {
         _ = self.state().dials.as_ref().map(|dials| dials.try_send(order));
     }
 
     /// Reports an event on a direct link to the loop.
-    fn note_direct(&self, link: WorkerLink, event: DirectEvent) {
+    fn queue_direct_event(&self, link: WorkerLink, event: DirectEvent) {
         let mut state = self.state();
         if state.ended.is_some() {
             return;
         }
         state.direct.push((link, event));
         drop(state);
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 
     /// Sets the channel for orders to fetch results.
-    fn tell_fetching(&self, fetching: mpsc::UnboundedSender<FetchOrder>) {
+    fn set_fetch_sender(&self, fetching: mpsc::UnboundedSender<FetchOrder>) {
         self.state().fetching = Some(fetching);
     }
 
     /// Sends an order to the data plane. Returns `false` if it is not running.
-    fn order(&self, order: FetchOrder) -> bool {
+    fn send_to_fetcher(&self, order: FetchOrder) -> bool {
         let state = self.state();
         state.fetching.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
     }
 
     /// Asks the leader for the holders of a blob. `pass_on`: the holders named so far are unreachable.
-    fn want(&self, blob: BlobRef, pass_on: bool) {
-        self.state().wants.push(Event::WantBlob { blob, via_relay: pass_on });
-        self.bell.notify_one();
+    fn request_holders(&self, blob: BlobRef, via_relay: bool) {
+        self.state().holder_queries.push(Event::WantBlob { blob, via_relay });
+        self.wake_loop.notify_one();
     }
 
     /// Ends a query that `want` started.
-    fn unwant(&self, blob: BlobId) {
-        self.state().wants.push(Event::UnwantBlob { blob });
-        self.bell.notify_one();
+    fn cancel_holder_request(&self, blob: BlobId) {
+        self.state().holder_queries.push(Event::UnwantBlob { blob });
+        self.wake_loop.notify_one();
     }
 
     /// Asks all workers whether they see the files of a tree.
     fn probe(&self, stamp: String) {
         self.state().probes.push(stamp);
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 
     /// Counts a new handle on a blob that workers keep. Returns `false` if the limit is reached.
-    fn may_keep(&self) -> bool {
+    fn try_count_pin(&self) -> bool {
         let most = SESSION_KEEPS_MAX as u32;
         let one_more = |handles: u32| (handles < most).then_some(handles + 1);
-        self.handles.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
+        self.pin_count.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
 
     /// Reports a finished fetch to the loop.
-    fn fetched(&self, blob: BlobId, result: Result<Arc<Received>, CannotLoad>) {
+    fn report_fetched(&self, blob: BlobId, result: Result<Arc<ReceivedBlob>, LoadError>) {
         self.state().fetched.push((blob, result));
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 
     /// Hands outcomes back to the loop, whose outputs are in place.
-    fn written(&self, arrival: outputs::Arrival) {
+    fn report_written(&self, arrival: outputs::Arrival) {
         let mut state = self.state();
         if state.ended.is_none() {
             state.written.push(arrival);
         }
         drop(state);
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 
     /// Reruns the task that produced the lost `blob`, and waits until the blob exists again.
-    pub fn make_again(&self, blob: BlobId) -> Remade {
+    pub fn recompute(&self, blob: BlobId) -> RecomputeResult {
         let ended = || Err("The program's cluster session has ended".to_owned());
-        let (tell, told) = sync_channel(1);
+        let (reply, response) = sync_channel(1);
         let mut state = self.state();
         if state.ended.is_some() {
             return ended();
         }
-        state.lost.push((blob, tell));
+        state.lost.push((blob, reply));
         drop(state);
-        self.bell.notify_one();
-        told.recv().unwrap_or_else(|RecvError| ended())
+        self.wake_loop.notify_one();
+        response.recv().unwrap_or_else(|RecvError| ended())
     }
 
     /// Tells the loop to detach and end. Returns how many running executions this cancels.
@@ -332,9 +332,9 @@ impl Session {
             state.exit = plan::exit();
         }
         drop(state);
-        let ends_job = first && self.purpose() == JobKind::Ordinary;
-        let left = if ends_job { self.left_running() } else { 0 };
-        self.bell.notify_one();
+        let ends_job = first && self.job_kind() == JobKind::Ordinary;
+        let left = if ends_job { self.count_running() } else { 0 };
+        self.wake_loop.notify_one();
         left
     }
 
@@ -397,7 +397,7 @@ impl Session {
     pub fn wait_attached(&self, timeout: Duration) -> Result<(), Vec<Option<NoLink>>> {
         let until = Instant::now() + timeout;
         let mut state = self.state();
-        while !state.attached && state.ended.is_none() && !state.is_hopeless() {
+        while !state.attached && state.ended.is_none() && !state.has_failed_permanently() {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 break;
@@ -405,28 +405,28 @@ impl Session {
             let waited = self.attached.wait_timeout(state, left);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
-        if state.attached { Ok(()) } else { Err(state.causes.clone()) }
+        if state.attached { Ok(()) } else { Err(state.link_errors.clone()) }
     }
 }
 
 impl BlobPinner for Session {
     fn keep(&self, keep: Keep) -> bool {
-        if !self.may_keep() {
+        if !self.try_count_pin() {
             return false;
         }
-        self.state().keeps.push(keep);
-        self.bell.notify_one();
+        self.state().pins.push(keep);
+        self.wake_loop.notify_one();
         true
     }
 
     fn release(&self, blob: BlobId) {
-        self.handles.fetch_sub(1, Ordering::Relaxed);
+        self.pin_count.fetch_sub(1, Ordering::Relaxed);
         let mut state = self.state();
         if state.ended.is_some() {
             return;
         }
         state.unpins.push(blob);
         drop(state);
-        self.bell.notify_one();
+        self.wake_loop.notify_one();
     }
 }

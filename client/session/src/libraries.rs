@@ -11,7 +11,7 @@ static LOADED: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
 /// Asks the loader which files it has chosen. Call it before the program can change its directory, since their paths may be
 /// relative. An interpreter does not call it: its libraries are a part of its environment.
-pub fn note_loaded() {
+pub fn record_loaded() {
     LOADED.get_or_init(|| {
         loaded::libraries().iter().filter_map(|it| path::absolute(it).ok()).collect()
     });

@@ -69,7 +69,7 @@ impl Lineage {
     }
 
     /// The specification, context and arguments of a batch that reruns the task with a higher priority.
-    pub(super) fn call(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
+    pub(super) fn rerun_batch(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
         let caching = self.spec.policy.caching.clone();
         let policy = Policy {
             priority: self.spec.policy.priority.saturating_add(1),

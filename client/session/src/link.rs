@@ -38,14 +38,14 @@ pub enum LinkEvent {
     /// The embedded cluster has ended.
     Lost { cause: String },
     /// The current number of coordinators.
-    Count(usize),
+    CoordinatorCount(usize),
 }
 
 /// Release of this library, for the other side's log.
 pub(super) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a link may take to end.
-const END_MAX: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The links to all coordinators. A task of this thread keeps each.
 #[derive(Debug)]
@@ -59,58 +59,58 @@ pub(super) struct Links {
 
 impl Links {
     /// Begins a link to each of `places`.
-    pub(super) fn begin(
+    pub(super) fn start(
         endpoint: Endpoint,
         places: Vec<Place>,
         events: UnboundedSender<LinkEvent>,
     ) -> Rc<Self> {
         let roster = RefCell::new(Roster::new(&places));
         let links = Rc::new(Self { endpoint, events, roster, tasks: RefCell::default() });
-        places.into_iter().enumerate().for_each(|(number, place)| links.begin_one(number, place));
+        places.into_iter().enumerate().for_each(|(number, place)| links.start_link(number, place));
         links
     }
 
     /// Waits for the links to flush and close, after the session has ended.
     pub(super) async fn end(&self) {
         for task in self.tasks.take() {
-            _ = timeout(END_MAX, task).await;
+            _ = timeout(CLOSE_TIMEOUT, task).await;
         }
     }
 
-    fn begin_one(self: &Rc<Self>, number: usize, place: Place) {
-        let task = Rc::clone(self).keep(Peer(number), place);
+    fn start_link(self: &Rc<Self>, number: usize, place: Place) {
+        let task = Rc::clone(self).maintain(Peer(number), place);
         self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
     /// Keeps a link to the coordinator at `place` until the session ends. A connected link then flushes its queue. An
     /// unconnected one is abandoned.
-    async fn keep(self: Rc<Self>, peer: Peer, place: Place) {
+    async fn maintain(self: Rc<Self>, peer: Peer, place: Place) {
         let endpoint = self.endpoint.clone();
         let dialler = Dialler { endpoint, place, purpose: Purpose::Client, build: BUILD };
-        let stands = Cell::new(false);
+        let is_connected = Cell::new(false);
         let keeping = dialler.keep(|event| {
-            let double = match &event {
+            let duplicate = match &event {
                 Event::Up { coordinator, .. } => {
-                    stands.set(true);
+                    is_connected.set(true);
                     coordinator.and_then(|id| self.roster.borrow_mut().met(peer.0, id))
                 }
                 Event::Down(_) => {
-                    stands.set(false);
+                    is_connected.set(false);
                     None
                 }
                 Event::Received(ToClient::Members(members)) => {
-                    self.learn(members);
+                    self.update_members(members);
                     None
                 }
                 Event::Received(_) => None,
             };
-            let goes_on = double != Some(peer.0) && tell(&self.events, peer, event);
-            double.into_iter().for_each(|double| self.end_one(double));
+            let goes_on = duplicate != Some(peer.0) && forward(&self.events, peer, event);
+            duplicate.into_iter().for_each(|duplicate| self.stop_link(duplicate));
             ready(goes_on)
         });
         let given_up = async {
             self.events.closed().await;
-            if stands.get() {
+            if is_connected.get() {
                 pending::<()>().await;
             }
         };
@@ -121,15 +121,15 @@ impl Links {
     }
 
     /// Dials new coordinators, and drops the links to removed ones.
-    fn learn(self: &Rc<Self>, members: &Members) {
+    fn update_members(self: &Rc<Self>, members: &Members) {
         let Turnover { come, gone } = self.roster.borrow_mut().learn(members);
-        come.into_iter().for_each(|(number, place)| self.begin_one(number, place));
-        gone.into_iter().for_each(|number| self.end_one(number));
+        come.into_iter().for_each(|(number, place)| self.start_link(number, place));
+        gone.into_iter().for_each(|number| self.stop_link(number));
         // The receiver is gone once the session has ended.
-        _ = self.events.send(LinkEvent::Count(self.roster.borrow().count()));
+        _ = self.events.send(LinkEvent::CoordinatorCount(self.roster.borrow().count()));
     }
 
-    fn end_one(&self, number: usize) {
+    fn stop_link(&self, number: usize) {
         if let Some(task) = self.tasks.borrow().get(number) {
             task.abort();
         }
@@ -151,12 +151,12 @@ pub(super) async fn serve(
     channel: ClientChannel,
     events: &UnboundedSender<LinkEvent>,
 ) -> Option<String> {
-    let ended = channel.serve(|event| ready(tell(events, peer, event))).await;
+    let ended = channel.serve(|event| ready(forward(events, peer, event))).await;
     ended.map(|down| chain(&down))
 }
 
 /// Forwards an event to the session's loop. Returns `false` if the loop has ended.
-fn tell(
+fn forward(
     events: &UnboundedSender<LinkEvent>,
     peer: Peer,
     event: Event<FromClient, ToClient>,

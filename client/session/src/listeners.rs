@@ -17,7 +17,7 @@ pub struct Listeners {
     callbacks: Mutex<Vec<SyncSender<Note>>>,
     printer: Mutex<Option<Printer>>,
     /// Each note that waits for the printer holds a clone.
-    printing: Arc<()>,
+    pending_prints: Arc<()>,
 }
 
 impl Listeners {
@@ -25,17 +25,17 @@ impl Listeners {
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn add(&self, mut hear: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
-        let (tell, told) = sync_channel::<Note>(WAITING_MAX);
-        let listen = move || told.into_iter().for_each(&mut hear);
+    pub fn add(&self, mut callback: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
+        let (sender, receiver) = sync_channel::<Note>(WAITING_MAX);
+        let listen = move || receiver.into_iter().for_each(&mut callback);
         std::thread::Builder::new().name("allhands-listen".into()).spawn(listen)?;
-        lock(&self.callbacks).push(tell);
+        lock(&self.callbacks).push(sender);
         Ok(())
     }
 
     /// Distributes notes from tasks.
-    pub fn tell(&self, mut notes: Vec<Note>) {
-        notes.retain(|note| !self.takes(note));
+    pub fn dispatch(&self, mut notes: Vec<Note>) {
+        notes.retain(|note| !self.print_if_output(note));
         let mut listeners = lock(&self.callbacks);
         if listeners.is_empty() {
             return notes.iter().for_each(trace);
@@ -50,15 +50,15 @@ impl Listeners {
     }
 
     /// Prints a note that has a task's output. Returns whether it is one.
-    fn takes(&self, note: &Note) -> bool {
+    fn print_if_output(&self, note: &Note) -> bool {
         let (TaskMessage::Line(Line { text, .. }), Some(stream)) =
             (&note.said, note.field(PRINTED).next())
         else {
             return false;
         };
-        if !note.is_copy() && Arc::strong_count(&self.printing) <= WAITING_MAX {
+        if !note.is_copy() && Arc::strong_count(&self.pending_prints) <= WAITING_MAX {
             let (is_error, bytes) = (stream == "stderr", format!("{text}\n").into());
-            let waits = Arc::clone(&self.printing);
+            let waits = Arc::clone(&self.pending_prints);
             self.print(Piece { stream: 0, is_error, is_last: true, bytes }, || drop(waits));
         }
         true

@@ -12,14 +12,14 @@ use crate::libraries;
 use crate::program::SCRIPT;
 
 /// Variables that describe a machine, a terminal or a login. Libraries ask for many. `*` stands for any text.
-const OF_MACHINE: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
+const MACHINE_VARIABLES: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
     FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
     MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
     VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
 /// Returns the subject and the text of the warning that a lookup of a file deserves, if any. `is_output` knows the named outputs.
-pub(crate) fn judge(
+pub(crate) fn file_warning(
     lookup: &Lookup,
     is_output: impl Fn(&Path) -> bool,
 ) -> Option<(String, String)> {
@@ -27,13 +27,13 @@ pub(crate) fn judge(
     // On a shared file system the task has used this very file.
     let is_same = stamp::is_path_shared(found, path, None);
     let has_other = !is_same && path.exists();
-    let (near, whole) = (shown(path), path.display());
+    let (near, whole) = (display_path(path), path.display());
     match kind {
-        Kind::Missing if has_other => Some(advise(
+        Kind::Missing if has_other => Some(with_advice(
             path,
             format!("a task has looked for {}, which only this machine has", near.display()),
         )),
-        Kind::Foreign if has_other => Some(advise(
+        Kind::Foreign if has_other => Some(with_advice(
             path,
             format!(
                 "a task has used its worker's own {whole}, which may differ from the program's"
@@ -50,8 +50,8 @@ pub(crate) fn judge(
                 Kind::Searched => format!("a task has searched {whole}, and cannot have found"),
                 _ => "tasks have missed too many files to check each. One of them may be".into(),
             };
-            let what = format!("{what} {}, which only this machine has", shown(one).display());
-            Some(advise(one, what))
+            let what = format!("{what} {}, which only this machine has", display_path(one).display());
+            Some(with_advice(one, what))
         }
         Kind::Relocated if has_other => Some((
             "relocated".into(),
@@ -90,11 +90,11 @@ pub(crate) fn judge(
 }
 
 /// The warning for a variable that a task has read in vain, if this program has it.
-pub(crate) fn judge_variable(name: &str) -> Option<String> {
+pub(crate) fn variable_warning(name: &str) -> Option<String> {
     if name == "*" {
-        return judge_all_variables();
+        return whole_environment_warning();
     }
-    (std::env::var_os(name).is_some() && !is_of_machine(name)).then(|| {
+    (std::env::var_os(name).is_some() && !is_machine_variable(name)).then(|| {
         format!(
             "a task has read the variable {name}, which it does not get: those of the shell stay \
              here, since they may be secrets. To send it, use the option `env`, or set \
@@ -104,11 +104,11 @@ pub(crate) fn judge_variable(name: &str) -> Option<String> {
 }
 
 /// The warning for a task that has read all variables. Whoever names some knows that the others stay, and is not told so.
-fn judge_all_variables() -> Option<String> {
+fn whole_environment_warning() -> Option<String> {
     let assigned = variables::assigned();
     let inherited = std::env::vars_os().filter(|variable| !assigned.contains(variable));
     let names = inherited.filter_map(|(name, _)| name.into_string().ok());
-    let mut names: Vec<_> = names.filter(|name| !is_of_machine(name)).collect();
+    let mut names: Vec<_> = names.filter(|name| !is_machine_variable(name)).collect();
     names.sort();
     (!names.is_empty() && std::env::var_os("ALLHANDS_ENV").is_none()).then(|| {
         format!(
@@ -119,16 +119,16 @@ fn judge_all_variables() -> Option<String> {
     })
 }
 
-fn is_of_machine(name: &str) -> bool {
+fn is_machine_variable(name: &str) -> bool {
     let is_it = |pattern: &str| match pattern.split_once('*') {
         Some((start, end)) => name.starts_with(start) && name.ends_with(end),
         None => name == pattern,
     };
-    variables::is_of_machine(name.as_bytes()) || OF_MACHINE.split(' ').any(is_it)
+    variables::is_of_machine(name.as_bytes()) || MACHINE_VARIABLES.split(' ').any(is_it)
 }
 
 /// A path as the program would write it.
-fn shown(path: &Path) -> PathBuf {
+fn display_path(path: &Path) -> PathBuf {
     let near = std::env::current_dir().ok().and_then(|here| path.strip_prefix(here).ok());
     near.filter(|near| *near != "").unwrap_or(path).into()
 }
@@ -138,8 +138,8 @@ fn argument(what: &str, path: &Path) -> String {
 }
 
 /// Appends advice on sending the file at `path`. The advice names the entry of the working directory that contains the file.
-fn advise(path: &Path, what: String) -> (String, String) {
-    let near = shown(path);
+fn with_advice(path: &Path, what: String) -> (String, String) {
+    let near = display_path(path);
     // A file inside a listed directory was excluded on purpose, and is sent only if it is listed itself.
     let is_alone = near.is_absolute() || trees::named_files().iter().any(|it| path.starts_with(it));
     let name = near.iter().next().filter(|_| !is_alone).map_or(near.as_path(), Path::new);

@@ -27,10 +27,10 @@ pub(super) enum Arrival {
         batch: BatchId,
         range: TaskRange,
         segment: Segment,
-        named: Vec<Arc<Mapping>>,
+        arrays: Vec<Arc<Mapping>>,
     },
     /// An outcome that was asked for by itself.
-    Given(Given, Vec<Arc<Mapping>>),
+    Awaited(Given, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, End),
     /// The lookups of tasks, which must be checked before their outcomes are delivered.
@@ -38,7 +38,7 @@ pub(super) enum Arrival {
 }
 
 #[derive(Debug)]
-pub(super) enum Order {
+pub(super) enum WriterCommand {
     /// Tasks may write to these paths.
     Allow(Vec<PathBuf>),
     Open(BatchId),
@@ -50,16 +50,16 @@ pub(super) enum Order {
 pub(super) fn start(
     warnings: Arc<Warnings>,
     done: impl Fn(Arrival) + Send + 'static,
-) -> io::Result<Sender<Order>> {
+) -> io::Result<Sender<WriterCommand>> {
     let (orders, ordered) = channel();
     let serve = move || {
         let mut receiver = Receiver::default();
         for order in ordered {
             match order {
-                Order::Allow(outputs) => receiver.allow(outputs),
-                Order::Open(batch) => receiver.open(batch),
-                Order::Close(batch) => receiver.close(batch),
-                Order::Write(arrival) => done(write(&mut receiver, &warnings, arrival)),
+                WriterCommand::Allow(outputs) => receiver.allow(outputs),
+                WriterCommand::Open(batch) => receiver.open(batch),
+                WriterCommand::Close(batch) => receiver.close(batch),
+                WriterCommand::Write(arrival) => done(write(&mut receiver, &warnings, arrival)),
             }
         }
     };
@@ -69,14 +69,14 @@ pub(super) fn start(
 
 fn write(receiver: &mut Receiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
     match &mut arrival {
-        Arrival::Outcomes { batch, range, segment, named } => {
+        Arrival::Outcomes { batch, range, segment, arrays } => {
             let first = TaskId { batch: *batch, index: range.start };
-            match write_all(receiver, first, segment.clone(), named) {
+            match write_all(receiver, first, segment.clone(), arrays) {
                 Ok(written) => *segment = written,
                 Err(why) => return Arrival::End(*batch, End::Unreadable(why)),
             }
         }
-        Arrival::Given(given, named) => {
+        Arrival::Awaited(given, named) => {
             let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
             let written = outcome.and_then(|it| write_all(receiver, given.of.task, it, named));
             // The reader reports an empty segment as damaged.

@@ -13,7 +13,7 @@ pub(super) struct Plans {
     tasks: u128,
     open_ended: usize,
     /// Counts the session's jobs. It has a new one after its lease has expired.
-    job: u32,
+    generation: u32,
     /// Single calls of the jobs before.
     submitted_before: u64,
 }
@@ -22,7 +22,7 @@ pub(super) struct Plans {
 #[derive(Debug)]
 pub struct Plan {
     session: Arc<Session>,
-    job: u32,
+    generation: u32,
     tasks: Option<u64>,
 }
 
@@ -34,7 +34,7 @@ impl Plan {
             return;
         }
         let mut plans = self.session.plans();
-        if plans.job != self.job {
+        if plans.generation != self.generation {
             return;
         }
         plans.tasks =
@@ -71,19 +71,19 @@ impl Session {
 
     /// A plan of no tasks so far.
     pub fn plan(self: &Arc<Self>) -> Plan {
-        Plan { session: Arc::clone(self), job: self.plans().job, tasks: Some(0) }
+        Plan { session: Arc::clone(self), generation: self.plans().generation, tasks: Some(0) }
     }
 
     /// Starts from nothing, for a new job.
-    pub(super) fn plan_anew(&self) {
-        let submitted_before = self.submits.taken();
+    pub(super) fn reset_plans(&self) {
+        let submitted_before = self.submits.total_calls();
         let mut plans = self.plans();
-        *plans = Plans { job: plans.job + 1, submitted_before, ..Plans::default() };
+        *plans = Plans { generation: plans.generation + 1, submitted_before, ..Plans::default() };
     }
 
     /// The tasks of all plans, and the calls that were submitted one by one. `None` while a plan is unknown.
-    pub(super) fn planned(&self) -> Option<u64> {
-        let submitted = self.submits.taken();
+    pub(super) fn planned_tasks(&self) -> Option<u64> {
+        let submitted = self.submits.total_calls();
         let plans = self.plans();
         u64::try_from(plans.tasks + u128::from(submitted - plans.submitted_before))
             .ok()
@@ -101,13 +101,13 @@ mod tests {
         let (mut first, mut second) = (session.plan(), session.plan());
         first.set(Some(5000));
         second.set(None);
-        assert_eq!(session.planned(), None);
+        assert_eq!(session.planned_tasks(), None);
         second.set(Some(7));
-        assert_eq!(session.planned(), Some(5007));
+        assert_eq!(session.planned_tasks(), Some(5007));
         first.set(Some(40));
         second.set(None);
         drop((first, second));
-        assert_eq!(session.planned(), Some(40));
+        assert_eq!(session.planned_tasks(), Some(40));
     }
 
     #[test]
@@ -115,9 +115,9 @@ mod tests {
         let session = Arc::new(Session::default());
         let mut old = session.plan();
         old.set(None);
-        session.plan_anew();
+        session.reset_plans();
         old.set(Some(9));
         session.plan().set(Some(3));
-        assert_eq!(session.planned(), Some(3));
+        assert_eq!(session.planned_tasks(), Some(3));
     }
 }

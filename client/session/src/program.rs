@@ -53,9 +53,9 @@ impl Executable {
     ///
     /// # Errors
     /// The file cannot be read, or is not one that the cluster can run.
-    pub fn hashed() -> io::Result<Self> {
+    pub fn for_remote() -> io::Result<Self> {
         let mut file = match SCRIPT.get() {
-            Some(script) => file_of(script.text.as_bytes())?,
+            Some(script) => memory_file(script.text.as_bytes())?,
             None => File::open(OWN_EXECUTABLE)?,
         };
         let mut bytes = Vec::new();
@@ -66,7 +66,7 @@ impl Executable {
         };
         if let Some(appendix) = command_line::appendix() {
             bytes.extend(appendix);
-            file = file_of(&bytes)?;
+            file = memory_file(&bytes)?;
         }
         let manifest = Manifest::of(&bytes).map_err(io::Error::other)?;
         let program = program(id_of(&manifest), manifest.bytes(), glibc);
@@ -79,7 +79,7 @@ impl Executable {
     /// # Errors
     /// The file or its metadata cannot be read.
     #[cfg(feature = "embedded")]
-    pub fn named() -> io::Result<Self> {
+    pub fn for_embedded() -> io::Result<Self> {
         use std::os::unix::fs::MetadataExt;
 
         let file = File::open(OWN_EXECUTABLE)?;
@@ -113,7 +113,7 @@ impl Executable {
     }
 
     /// Keeps a copy of the file, as the base of a later upload. Blocks.
-    pub(crate) fn keep_in(&self, builds: &Builds) -> io::Result<()> {
+    pub(crate) fn save_copy(&self, builds: &Builds) -> io::Result<()> {
         builds.keep(self.program.id, &self.file)
     }
 }
@@ -130,7 +130,7 @@ pub fn own_id() -> Option<ProgramId> {
     *ID
 }
 
-fn file_of(bytes: &[u8]) -> io::Result<File> {
+fn memory_file(bytes: &[u8]) -> io::Result<File> {
     let mut file = File::from(memfd_create("allhands-program", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes)?;
     file.rewind()?;
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn executable_reassembled_from_its_chunks_has_the_expected_hash_and_size() {
-        let executable = Executable::hashed().unwrap();
+        let executable = Executable::for_remote().unwrap();
         let (id, bytes) = (executable.program.id, executable.program.bytes);
         let directory = tempfile::tempdir().unwrap();
         let builds = Builds(directory.path().join("none"));

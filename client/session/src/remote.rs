@@ -15,28 +15,28 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, ClusterId, WorkerId};
 use allhands_store::map::{FileRange, Map};
 
-use super::CannotLoad;
+use super::LoadError;
 use crate::data_plane::DataPlane;
-use crate::holdings::Received;
+use crate::holdings::ReceivedBlob;
 use crate::lineage::{Lineage, NO_LINEAGE};
 
 /// An array on a remote worker.
 #[derive(Debug)]
 pub struct RemoteArray {
     reference: BlobRef,
-    maker: Maker,
+    producer: Producer,
     /// `None` if the task cannot be rerun.
     lineage: Option<Arc<Lineage>>,
     /// Why a rerun failed to restore the array.
-    unmakeable: OnceLock<String>,
+    rerun_error: OnceLock<String>,
     data_plane: Arc<DataPlane>,
     /// Keeps the fetched chunks in the store.
-    received: Mutex<Option<Arc<Received>>>,
+    received: Mutex<Option<Arc<ReceivedBlob>>>,
 }
 
 /// The task that produced an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Maker {
+pub struct Producer {
     /// `None` for a cached result.
     pub worker: Option<WorkerId>,
     pub batch: BatchId,
@@ -47,12 +47,12 @@ impl RemoteArray {
     /// The caller must already have counted the handle with the session. Dropping the value releases it.
     pub fn new(
         reference: BlobRef,
-        maker: Maker,
+        producer: Producer,
         lineage: Option<Arc<Lineage>>,
         data_plane: Arc<DataPlane>,
     ) -> Self {
-        let (unmakeable, received) = (OnceLock::new(), Mutex::new(None));
-        Self { reference, maker, lineage, unmakeable, data_plane, received }
+        let (rerun_error, received) = (OnceLock::new(), Mutex::new(None));
+        Self { reference, producer, lineage, rerun_error, data_plane, received }
     }
 
     /// The lineage with which to rerun the task.
@@ -60,7 +60,7 @@ impl RemoteArray {
     /// # Errors
     /// The reason why the task is not rerun.
     fn lineage(&self) -> Result<&Arc<Lineage>, String> {
-        match (self.unmakeable.get(), &self.lineage) {
+        match (self.rerun_error.get(), &self.lineage) {
             (Some(why), _) => Err(why.clone()),
             (None, Some(lineage)) => Ok(lineage),
             (None, None) => Err(NO_LINEAGE.into()),
@@ -68,17 +68,17 @@ impl RemoteArray {
     }
 
     /// Records that a rerun failed to restore the array.
-    fn cannot_be_made(&self, why: &str) {
-        self.unmakeable.get_or_init(|| why.to_owned());
+    fn record_rerun_error(&self, why: &str) {
+        self.rerun_error.get_or_init(|| why.to_owned());
     }
 
-    fn with<T>(
+    fn with_loaded<T>(
         &self,
         range: &Range<u64>,
-        find: impl Fn(&Received) -> Option<T>,
+        find: impl Fn(&ReceivedBlob) -> Option<T>,
     ) -> Result<T, Cause> {
-        let unlent = |error: &dyn std::error::Error| self.unlent(&chain(error));
-        let received = self.received().map_err(|error| unlent(&error))?;
+        let download_failure = |error: &dyn std::error::Error| self.download_failure(&chain(error));
+        let received = self.received().map_err(|error| download_failure(&error))?;
         if let Some(found) = find(&received) {
             return Ok(found);
         }
@@ -86,13 +86,13 @@ impl RemoteArray {
         let lost = |why: &str| Cause::BlobLost {
             message: format!(
                 "cannot download {}: {why}. To get a new array, call the task again",
-                self.origin()
+                self.description()
             ),
             blob: Some(self.reference.id),
         };
         let loaded = match load() {
-            Err(CannotLoad::Lost(why)) => {
-                let again = self.data_plane.session().make_again(self.reference.id);
+            Err(LoadError::Lost(why)) => {
+                let again = self.data_plane.session().recompute(self.reference.id);
                 again.map_err(|not| lost(&format!("{why}. {not}")))?;
                 load()
             }
@@ -100,13 +100,13 @@ impl RemoteArray {
         };
         match loaded {
             Ok(_hold) => find(&received)
-                .ok_or_else(|| self.unlent("the local copy has disappeared: was TMPDIR cleaned?")),
-            Err(CannotLoad::Lost(why)) => Err(lost(&why)),
-            Err(CannotLoad::Now(why)) => Err(self.unlent(&why)),
+                .ok_or_else(|| self.download_failure("the local copy has disappeared: was TMPDIR cleaned?")),
+            Err(LoadError::Lost(why)) => Err(lost(&why)),
+            Err(LoadError::Transient(why)) => Err(self.download_failure(&why)),
         }
     }
 
-    fn received(&self) -> allhands_calls::error::Result<Arc<Received>> {
+    fn received(&self) -> allhands_calls::error::Result<Arc<ReceivedBlob>> {
         let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(received) = &*received {
             return Ok(Arc::clone(received));
@@ -115,14 +115,14 @@ impl RemoteArray {
         Ok(Arc::clone(received.insert(new)))
     }
 
-    fn unlent(&self, why: &str) -> Cause {
-        Cause::Unlent { message: format!("cannot download {}: {why}", self.origin()) }
+    fn download_failure(&self, why: &str) -> Cause {
+        Cause::Unlent { message: format!("cannot download {}: {why}", self.description()) }
     }
 
     /// Describes the array for error messages.
-    fn origin(&self) -> String {
+    fn description(&self) -> String {
         let bytes = self.reference.bytes;
-        let Maker { worker, batch, task } = self.maker;
+        let Producer { worker, batch, task } = self.producer;
         let Some(worker) = worker else {
             return format!("the cached array ({bytes} bytes) of execution {batch}:{task}");
         };
@@ -146,11 +146,11 @@ impl OnWorkers for RemoteArray {
     }
 
     fn load(&self, range: &Range<u64>) -> Result<Map, Cause> {
-        self.with(range, |received| received.map(range.clone()))
+        self.with_loaded(range, |received| received.map(range.clone()))
     }
 
     fn file_range(&self, range: &Range<u64>) -> Result<FileRange, Cause> {
-        self.with(range, |received| received.file_range(range.clone()))
+        self.with_loaded(range, |received| received.file_range(range.clone()))
     }
 }
 
@@ -172,8 +172,8 @@ pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<
 }
 
 /// Records that a rerun failed to restore the array `id`.
-pub(super) fn cannot_be_made(cluster: ClusterId, id: &BlobId, why: &str) {
-    with_remote(cluster, id, |remote| remote.cannot_be_made(why));
+pub(super) fn record_rerun_error(cluster: ClusterId, id: &BlobId, why: &str) {
+    with_remote(cluster, id, |remote| remote.record_rerun_error(why));
 }
 
 impl Drop for RemoteArray {

@@ -24,41 +24,41 @@ use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_protocol::{Action, Client, Config, Event, Peer};
-use calls::{Call, Replacements};
-use direct::Direct;
+use calls::{PartBatch, Replacements};
+use direct::DirectLinks;
 use lineage::{Requester, Rerun};
-use outputs::Writing;
+use outputs::OutputWriter;
 use report::Reporting;
-use single_calls::{Singles, shared_spec};
+use single_calls::{SingleCalls, shared_spec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
 use upload::Upload;
 
 use super::deliveries::Deliveries;
 use super::fetching::FetchOrder;
-use super::holdings::{Offered, Received};
+use super::holdings::{OfferGuard, ReceivedBlob};
 use super::link::LinkEvent;
 use super::program::Executable;
 use super::{NoLink, Session};
-use crate::blobs::Data;
-use crate::data_plane::DialOrder;
-use crate::direct::LinkOrder;
+use crate::blobs::SessionBlobs;
+use crate::data_plane::DialRequest;
+use crate::direct::LinkRequest;
 use crate::notice::notice;
 use crate::outputs::Arrival;
 
 /// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
 /// half of the 5 ms that a user would notice.
-const BEAT: Duration = Duration::from_micros(2_500);
+const FLUSH_INTERVAL: Duration = Duration::from_micros(2_500);
 
 /// The deadline when no timer is due.
 const NEVER: Instant = Instant(u64::MAX);
 
 /// The parameters of [`run`].
 #[derive(Debug)]
-pub struct Beginning {
+pub struct LoopParameters {
     pub config: Config,
     pub executable: Executable,
-    pub data: Data,
+    pub data: SessionBlobs,
     /// How many coordinators are dialled.
     pub peers: usize,
     pub links: UnboundedReceiver<LinkEvent>,
@@ -68,28 +68,28 @@ struct Shell {
     session: Arc<Session>,
     client: Client,
     upload: Arc<Upload>,
-    data: Data,
+    data: SessionBlobs,
     started: tokio::time::Instant,
     out: BTreeMap<Peer, UnboundedSender<FromClient>>,
-    direct: Direct,
+    direct: DirectLinks,
     reporting: Reporting,
-    batches: BTreeMap<BatchId, Opened>,
+    batches: BTreeMap<BatchId, ActiveBatch>,
     replacements: Replacements,
     /// Outcomes that wait for results on other machines.
-    deliveries: Deliveries<Arc<Received>>,
+    deliveries: Deliveries<Arc<ReceivedBlob>>,
     /// Outcomes that wait for their files to be written.
-    writing: Writing,
+    output_writer: OutputWriter,
     /// Batches whose outcomes refer to blobs on workers.
-    naming: BTreeSet<BatchId>,
+    batches_with_blobs: BTreeSet<BatchId>,
     /// Tasks being rerun for lost data, each in its own batch.
     reruns: BTreeMap<BatchId, Rerun>,
     /// The batches of finished reruns whose large result is still being fetched.
-    unread: BTreeMap<BlobId, BatchId>,
+    unfetched_reruns: BTreeMap<BlobId, BatchId>,
     /// Blobs of this process that calls made by tasks need.
-    held: BTreeMap<BlobId, Offered>,
+    held_blobs: BTreeMap<BlobId, OfferGuard>,
     /// Outboxes whose open segment is checked at the next beat.
     watched: Vec<Arc<Outbox>>,
-    beat: Option<Instant>,
+    next_flush_at: Option<Instant>,
     /// When the last `Attach` was sent.
     attach_sent: Instant,
     /// Events for the client's next step.
@@ -100,37 +100,37 @@ struct Shell {
 }
 
 /// An unfinished batch.
-enum Opened {
+enum ActiveBatch {
     /// All or part of one call.
-    Call(Call),
+    Call(PartBatch),
     /// Calls of one task each.
-    Singles(Singles),
+    Singles(SingleCalls),
 }
 
 /// Caps the measured round trip. A slower response was delayed by something else, such as an election.
 const ROUND_TRIP_US_MAX: u64 = 500_000;
 
 /// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
-pub async fn run(session: Arc<Session>, beginning: Beginning) {
-    let (mut shell, mut links) = Shell::new(session, beginning);
+pub async fn run(session: Arc<Session>, parameters: LoopParameters) {
+    let (mut shell, mut links) = Shell::new(session, parameters);
     let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
     // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set again.
     let mut armed = Instant(0);
     while shell.end.is_none() {
         tokio::select! {
-            () = shell.session.bell.notified() => {
+            () = shell.session.wake_loop.notified() => {
                 shell.poll_callers();
                 shell.step();
             }
             Some(event) = links.recv() => {
-                shell.link(event);
+                shell.on_link_event(event);
                 while let Ok(event) = links.try_recv() {
-                    shell.link(event);
+                    shell.on_link_event(event);
                 }
                 shell.step();
             }
             () = &mut alarm, if armed != NEVER => {
-                shell.pass_time();
+                shell.on_alarm();
                 shell.step();
                 armed = NEVER;
             }
@@ -138,7 +138,7 @@ pub async fn run(session: Arc<Session>, beginning: Beginning) {
         // The alarm is only moved earlier. If it rings too early it is set again, so postponing a deadline costs nothing.
         let next = shell.next_alarm();
         if next < armed {
-            shell.set(alarm.as_mut(), next);
+            shell.set_alarm(alarm.as_mut(), next);
             armed = next;
         }
     }
@@ -149,15 +149,15 @@ impl Drop for Shell {
     fn drop(&mut self) {
         let mut state = self.session.state();
         let end = state.ended.insert(self.end.take().unwrap_or(End::Closed)).clone();
-        let notes = std::mem::take(&mut state.notes);
+        let notes = std::mem::take(&mut state.changed_outboxes);
         let unseen = (std::mem::take(&mut state.lost), std::mem::take(&mut state.written));
         drop(state);
         drop(unseen);
         self.session.attached.notify_all();
         self.session.listeners.end();
-        self.session.submits_ended(&end);
-        self.session.detached.ended(&end);
-        self.session.asking.ended(&end);
+        self.session.close_submits(&end);
+        self.session.detached.close(&end);
+        self.session.cache_requests.close(&end);
         for opened in std::mem::take(&mut self.batches).into_values() {
             opened.end(&end);
         }
@@ -168,31 +168,31 @@ impl Drop for Shell {
 }
 
 impl Shell {
-    fn new(session: Arc<Session>, beginning: Beginning) -> (Self, UnboundedReceiver<LinkEvent>) {
-        let Beginning { config, executable, data, peers, links } = beginning;
+    fn new(session: Arc<Session>, parameters: LoopParameters) -> (Self, UnboundedReceiver<LinkEvent>) {
+        let LoopParameters { config, executable, data, peers, links } = parameters;
         {
             let mut state = session.state();
-            (state.causes, state.coordinators) = (vec![None; peers], peers);
+            (state.link_errors, state.coordinators) = (vec![None; peers], peers);
         }
         session.begin_submits(config.cluster, config.session);
         let shell = Self {
-            writing: Writing::new(config.session, config.job_kind),
+            output_writer: OutputWriter::new(config.session, config.job_kind),
             client: Client::new(config, Instant(0)),
             upload: Upload::new(executable),
             data,
             started: tokio::time::Instant::now(),
             out: BTreeMap::new(),
-            direct: Direct::default(),
+            direct: DirectLinks::default(),
             reporting: Reporting::default(),
             batches: BTreeMap::new(),
             replacements: Replacements::new(),
             deliveries: Deliveries::default(),
-            naming: BTreeSet::new(),
+            batches_with_blobs: BTreeSet::new(),
             reruns: BTreeMap::new(),
-            unread: BTreeMap::new(),
-            held: BTreeMap::new(),
+            unfetched_reruns: BTreeMap::new(),
+            held_blobs: BTreeMap::new(),
             watched: Vec::new(),
-            beat: None,
+            next_flush_at: None,
             attach_sent: Instant(0),
             events: Vec::new(),
             actions: Vec::new(),
@@ -209,10 +209,10 @@ impl Shell {
     fn next_alarm(&self) -> Instant {
         let deadline = self.client.next_deadline().into_iter();
         let submits = self.session.submits_due_at();
-        deadline.chain(self.beat).chain(submits).chain(self.reporting.due()).min().unwrap_or(NEVER)
+        deadline.chain(self.next_flush_at).chain(submits).chain(self.reporting.due_at()).min().unwrap_or(NEVER)
     }
 
-    fn set(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
+    fn set_alarm(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
         alarm.reset(self.started + Duration::from_micros(at.0));
     }
 
@@ -222,7 +222,7 @@ impl Shell {
             let now = self.now();
             self.prepare_batches();
             self.client.handle(now, self.events.drain(..), &mut self.actions);
-            self.act();
+            self.run_actions();
         }
         self.report_plan();
     }
@@ -230,22 +230,22 @@ impl Shell {
     /// Turns the callers' changes into events.
     fn poll_callers(&mut self) {
         let mut state = self.session.state();
-        let notes = std::mem::take(&mut state.notes);
+        let notes = std::mem::take(&mut state.changed_outboxes);
         let offers = std::mem::take(&mut state.offers);
-        let wants = std::mem::take(&mut state.wants);
+        let wants = std::mem::take(&mut state.holder_queries);
         let fetched = std::mem::take(&mut state.fetched);
         let lost = std::mem::take(&mut state.lost);
         let written = std::mem::take(&mut state.written);
-        let keeps = std::mem::take(&mut state.keeps);
+        let pins = std::mem::take(&mut state.pins);
         let unpins = std::mem::take(&mut state.unpins);
         let direct = std::mem::take(&mut state.direct);
         let (closing, exit) = (state.closing, state.exit.take());
         let probes = std::mem::take(&mut state.probes);
         drop(state);
         probes.into_iter().for_each(|stamp| self.probe(stamp));
-        direct.into_iter().for_each(|(link, event)| self.take_direct(link, event));
+        direct.into_iter().for_each(|(link, event)| self.on_direct_event(link, event));
         self.events.extend(self.session.detached.take_events());
-        self.events.extend(self.session.asking.take_events());
+        self.events.extend(self.session.cache_requests.take_events());
         for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
             let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
             self.events.push(match blobs.is_empty() {
@@ -254,20 +254,20 @@ impl Shell {
             });
         }
         self.events.extend(wants);
-        if !keeps.is_empty() {
-            self.events.push(Event::Pin { blobs: keeps });
+        if !pins.is_empty() {
+            self.events.push(Event::Pin { blobs: pins });
         }
         if !unpins.is_empty() {
             self.events.push(Event::Unpin { blobs: unpins });
         }
-        self.take_results(fetched);
+        self.on_fetches_finished(fetched);
         self.take_written(written);
-        for (blob, tell) in lost {
-            self.make_again(blob, Requester::Caller(tell));
+        for (blob, reply) in lost {
+            self.recompute(blob, Requester::Caller(reply));
         }
         for outbox in notes {
             let taken = outbox.take();
-            self.take(outbox, taken);
+            self.handle_outbox(outbox, taken);
         }
         self.take_submits();
         if closing {
@@ -284,20 +284,20 @@ impl Shell {
         self.events.splice(..0, submits);
     }
 
-    fn take(&mut self, outbox: Arc<Outbox>, mut taken: Taken) {
+    fn handle_outbox(&mut self, outbox: Arc<Outbox>, mut taken: Taken) {
         if taken.watched && !outbox.is_beating() {
             outbox.set_beating(true);
             self.watched.push(Arc::clone(&outbox));
-            let beat = self.now() + BEAT;
-            self.beat.get_or_insert(beat);
+            let beat = self.now() + FLUSH_INTERVAL;
+            self.next_flush_at.get_or_insert(beat);
         }
         if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.client.has_leader())
             && let Some(cut) = taken.segments.pop()
         {
-            return self.join_singles(outbox, &spec, cut);
+            return self.add_single_call(outbox, &spec, cut);
         }
         if let Some((spec, context)) = taken.open.take() {
-            let call = Call::new(Arc::clone(&outbox), Arc::new(spec), context, self.now());
+            let call = PartBatch::new(Arc::clone(&outbox), Arc::new(spec), context, self.now());
             let Some(batch) = self.open_call(call) else { return };
             outbox.set_destination(Destination::Whole(batch));
         }
@@ -305,38 +305,38 @@ impl Shell {
             (Some(batches), _) => self.feed(&outbox, &batches, taken),
             (None, Some(Destination::Whole(batch))) => self.feed(&outbox, &[batch], taken),
             (None, Some(Destination::Task(batch, task))) if taken.cancel.is_some() => {
-                self.leave_singles(batch, task);
+                self.cancel_single_call(batch, task);
             }
             (None, Some(Destination::Task(..)) | None) => {}
         }
     }
 
-    fn pass_time(&mut self) {
+    fn on_alarm(&mut self) {
         let now = self.now();
         self.session.seal_idle_submits(now);
-        if self.beat.is_some_and(|beat| beat <= now) {
+        if self.next_flush_at.is_some_and(|beat| beat <= now) {
             for outbox in std::mem::take(&mut self.watched) {
                 let taken = outbox.take_beat();
                 outbox.set_beating(false);
-                self.take(outbox, taken);
+                self.handle_outbox(outbox, taken);
             }
-            self.beat = (!self.watched.is_empty()).then(|| now + BEAT);
+            self.next_flush_at = (!self.watched.is_empty()).then(|| now + FLUSH_INTERVAL);
         }
         self.take_submits();
         self.events.push(Event::Tick);
     }
 
-    fn link(&mut self, event: LinkEvent) {
+    fn on_link_event(&mut self, event: LinkEvent) {
         match event {
             LinkEvent::Up { peer, coordinator, out } => {
                 self.reporting.link_up(peer);
                 self.out.insert(peer, out);
-                self.note_cause(peer, None);
+                self.set_link_error(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
             LinkEvent::Received { peer, message: ToClient::Tree(worker, received) } => {
                 if let Some(response) =
-                    self.data.data_plane().and_then(|it| it.hear(worker, received))
+                    self.data.data_plane().and_then(|it| it.handle_tree_message(worker, received))
                 {
                     self.send(peer, FromClient::Tree(Some(worker), response));
                 }
@@ -353,29 +353,29 @@ impl Shell {
             }
             LinkEvent::Down { peer, why } => {
                 self.out.remove(&peer);
-                self.note_cause(peer, Some(why));
+                self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
             LinkEvent::Lost { cause } => self.end = Some(End::Lost(cause)),
-            LinkEvent::Count(coordinators) => self.session.state().coordinators = coordinators,
+            LinkEvent::CoordinatorCount(coordinators) => self.session.state().coordinators = coordinators,
         }
     }
 
-    fn note_cause(&self, peer: Peer, cause: Option<NoLink>) {
+    fn set_link_error(&self, peer: Peer, cause: Option<NoLink>) {
         let mut state = self.session.state();
-        if state.causes.len() <= peer.0 {
-            state.causes.resize(peer.0 + 1, None);
+        if state.link_errors.len() <= peer.0 {
+            state.link_errors.resize(peer.0 + 1, None);
         }
-        let place = &mut state.causes[peer.0];
+        let place = &mut state.link_errors[peer.0];
         // Keep a coordinator's fatal error: it says more than the failed connections that follow.
-        let last_messages = place.take().and_then(|before| before.fatal_error);
+        let earlier_error = place.take().and_then(|before| before.fatal_error);
         *place =
-            cause.map(|cause| NoLink { fatal_error: cause.fatal_error.or(last_messages), ..cause });
+            cause.map(|cause| NoLink { fatal_error: cause.fatal_error.or(earlier_error), ..cause });
         drop(state);
         self.session.attached.notify_all();
     }
 
-    fn act(&mut self) {
+    fn run_actions(&mut self) {
         for action in std::mem::take(&mut self.actions) {
             match action {
                 Action::Send { peer, message } => {
@@ -384,15 +384,15 @@ impl Shell {
                     }
                     self.send(peer, message);
                 }
-                Action::Deliver { batch, range, segment } => self.came(batch, range, segment),
+                Action::Deliver { batch, range, segment } => self.on_outcomes(batch, range, segment),
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
-                        Some(Opened::Call(Call { outbox, first, .. })) => {
+                        Some(ActiveBatch::Call(PartBatch { outbox, first, .. })) => {
                             outbox.inbox.commit(outbox.part, tasks.saturating_add(*first));
                         }
                         // A call of one task never waits for room for another.
-                        Some(Opened::Singles(_)) => {}
-                        None => self.session.submits_committed(batch, tasks),
+                        Some(ActiveBatch::Singles(_)) => {}
+                        None => self.session.on_submits_committed(batch, tasks),
                     }
                 }
                 Action::End { batch, end: End::Leaderless { waited, reached, .. } } => {
@@ -405,7 +405,7 @@ impl Shell {
                 }
                 Action::End { batch, end: end @ End::Complete { .. } } => {
                     self.session.close_batch(batch);
-                    self.arrive(Arrival::End(batch, end));
+                    self.route_arrival(Arrival::End(batch, end));
                 }
                 Action::End { batch, end } => self.end_in_order(batch, end),
                 Action::Slots(slots) => {
@@ -416,45 +416,45 @@ impl Shell {
                         self.session.attached.notify_all();
                     }
                 }
-                Action::Notes(notes) => self.hear(notes),
-                Action::Workers(names) => self.session.workers().learn(names),
+                Action::Notes(notes) => self.on_notes(notes),
+                Action::Workers(names) => self.session.workers().update(names),
                 Action::BlobWanted { by: node, .. } => {
-                    self.session.order_dial(DialOrder { node, link: None })
+                    self.session.request_dial(DialRequest { node, link: None })
                 }
                 Action::Dial { job, worker: node } => {
                     let worker = node.node.name.clone();
-                    self.dial(node, LinkOrder { job, worker, is_relayed: false });
+                    self.dial(node, LinkRequest { job, worker, is_relayed: false });
                 }
                 Action::DialRelay { job, relay, worker } => {
-                    self.dial(relay, LinkOrder { job, worker, is_relayed: true })
+                    self.dial(relay, LinkRequest { job, worker, is_relayed: true })
                 }
                 Action::SendToWorker { link, message } => self.direct.send(link, message),
                 Action::Holders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
-                    _ = self.session.order(FetchOrder::Holders { blob, holders });
+                    _ = self.session.send_to_fetcher(FetchOrder::Holders { blob, holders });
                 }
                 Action::CacheHits { batch, range, segment } => {
                     self.session.settle_cache_hits(batch, range, segment);
                 }
                 Action::CacheResponse { request_id, response } => {
-                    self.session.asking.deliver(request_id, response);
+                    self.session.cache_requests.deliver(request_id, response);
                 }
-                Action::BlobLost(blob) => self.make_again(blob, Requester::Task),
-                Action::AwaitedOutcomes(given) => self.given(given),
-                Action::Value(id, value) => self.session.value_came(id, value),
-                Action::JobOpen(attached) => self.session.detached.job_is(Ok(attached)),
-                Action::ProgramStored(by) => self.session.detached.program_held(by),
-                Action::JobRefused(reason) => self.session.detached.job_is(Err(reason)),
-                Action::JobSummary(summary) => self.session.detached.job_seen(summary),
-                Action::PlacementsChanged(news) => self.session.placed(news),
+                Action::BlobLost(blob) => self.recompute(blob, Requester::Task),
+                Action::AwaitedOutcomes(given) => self.deliver_awaited(given),
+                Action::Value(id, value) => self.session.on_value_fetched(id, value),
+                Action::JobOpen(attached) => self.session.detached.set_job(Ok(attached)),
+                Action::ProgramStored(by) => self.session.detached.set_program_copies(by),
+                Action::JobRefused(reason) => self.session.detached.set_job(Err(reason)),
+                Action::JobSummary(summary) => self.session.detached.set_summary(summary),
+                Action::PlacementsChanged(news) => self.session.record_placements(news),
                 Action::Hold { blobs, held } => self.hold(blobs, held),
                 Action::SessionReplaced(session) => {
-                    self.session.submits_renamed(session);
-                    self.session.plan_anew();
+                    self.session.replace_session_id(session);
+                    self.session.reset_plans();
                     self.events.extend(self.session.persist_again());
-                    self.submit_again();
+                    self.resubmit();
                 }
-                Action::BlobRequestsResent => _ = self.session.order(FetchOrder::AskedAnew),
+                Action::BlobRequestsResent => _ = self.session.send_to_fetcher(FetchOrder::RequestsResent),
                 Action::NoWorkers => notice(
                     "no worker is connected, so calls are waiting: start `allhands worker` on \
                      some machine, unless `allhands scale` does that (`allhands status` lists the workers)",
@@ -476,22 +476,22 @@ impl Shell {
     }
 
     fn end(&mut self, batch: BatchId, end: End) {
-        if self.rerun_ended(batch, &end) {
+        if self.on_rerun_ended(batch, &end) {
             return;
         }
         self.session.close_batch(batch);
         match self.forget(&batch) {
-            Some(Opened::Call(call)) if !self.ends_part(&call.outbox, batch, &end) => {}
+            Some(ActiveBatch::Call(call)) if !self.ends_part(&call.outbox, batch, &end) => {}
             Some(opened) => opened.end(&end),
             None => {
-                self.session.detached.end(batch, &end);
-                self.session.submits_end(batch, &end);
+                self.session.detached.push_end(batch, &end);
+                self.session.end_kept_batch(batch, &end);
             }
         }
     }
 }
 
-impl Opened {
+impl ActiveBatch {
     /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as consuming.
     fn deliver(
         &mut self,
@@ -501,7 +501,7 @@ impl Opened {
         match self {
             Self::Singles(singles) => {
                 singles.deliver(range, &outcomes)?;
-                Ok(Some(singles.held))
+                Ok(Some(singles.delivered))
             }
             Self::Call(call) => Ok(call.deliver(range, outcomes)),
         }
@@ -510,7 +510,7 @@ impl Opened {
     fn end(self, end: &End) {
         match self {
             Self::Singles(singles) => singles.end(end),
-            Self::Call(Call { outbox, .. }) => {
+            Self::Call(PartBatch { outbox, .. }) => {
                 outbox.stop();
                 outbox.inbox.end(outbox.part, end.clone());
             }

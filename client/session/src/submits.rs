@@ -35,61 +35,61 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 use allhands_protocol::BatchIdGenerator;
 use allhands_protocol::{Event, KEPT_BATCHES_MAX};
-use batch::Submitted;
+use batch::KeptBatch;
 use bytes::Bytes;
 
-use self::resident::Unfetched;
-use self::unobserved::Unobserved;
+use self::resident::UnfetchedValues;
+use self::unobserved::UnobservedFailures;
 use super::Session;
 use crate::notice::notice;
 
-pub(super) use batch::string_of;
-use requested::Foreign;
+pub(super) use batch::copy_or_share;
+use requested::RequestedOutcomes;
 use open_batches::OpenBatch;
 
 /// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
-const AHEAD_CALLS_MAX: usize = 1 << 17;
+const UNCOMMITTED_CALLS_MAX: usize = 1 << 17;
 
 /// The submitted calls of a session.
 #[derive(Debug, Default)]
 pub struct Submits {
     table: Mutex<Table>,
     /// Wakes threads that wait for calls to be committed, or for room.
-    room: Condvar,
+    room_available: Condvar,
     /// Wakes threads that wait for all calls to end, or for cache hits to end.
-    ended: Condvar,
+    calls_ended: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     /// Known once the session has begun.
-    names: Option<BatchIdGenerator>,
+    batch_ids: Option<BatchIdGenerator>,
     /// The kept batches.
-    batches: BTreeMap<BatchId, Submitted>,
+    batches: BTreeMap<BatchId, KeptBatch>,
     /// Batches that calls may join, oldest first.
     open: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
     /// Whether the loop was already woken, or will poll when its pause ends.
-    noted: bool,
+    is_notified: bool,
     pause_ends: Option<allhands_common::time::Instant>,
     /// Outcomes that were requested individually.
-    foreign: Foreign,
+    requested: RequestedOutcomes,
     /// Large results being fetched, and the promises that wait for each.
     fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
-    unfetched: Unfetched,
-    unobserved: Unobserved,
+    unfetched: UnfetchedValues,
+    unobserved: UnobservedFailures,
     /// Bytes of uncommitted calls.
-    ahead_bytes: usize,
-    ahead_calls: usize,
+    uncommitted_bytes: usize,
+    uncommitted_calls: usize,
     /// Batches that are not over.
-    unfinished: usize,
+    unfinished_batches: usize,
     /// Calls that have not ended.
-    running: usize,
+    running_calls: usize,
     /// All calls so far.
-    taken: u64,
+    total_calls: u64,
     /// The number of threads that wait on `Submits::room`.
-    waiting: usize,
+    waiting_for_room: usize,
     /// Whether the user was told that a call waits for batches to end.
     has_warned: bool,
     /// The number of threads that wait on `Submits::ended`.
@@ -105,20 +105,20 @@ impl Submits {
     }
 
     /// How many calls were submitted so far.
-    pub(super) fn taken(&self) -> u64 {
-        self.table().taken
+    pub(super) fn total_calls(&self) -> u64 {
+        self.table().total_calls
     }
 
     /// Allocates the next batch's id and sequence number. Returns `None` before `begin_submits`.
-    pub(super) fn name_batch(&self) -> Option<(BatchId, u32)> {
-        self.table().names.as_mut().map(BatchIdGenerator::next_batch)
+    pub(super) fn next_batch_id(&self) -> Option<(BatchId, u32)> {
+        self.table().batch_ids.as_mut().map(BatchIdGenerator::next_batch)
     }
 
     /// Waits until there is room for a call of `bytes` bytes, or the session ends.
-    fn with_room(&self, bytes: usize) -> MutexGuard<'_, Table> {
+    fn wait_for_room(&self, bytes: usize) -> MutexGuard<'_, Table> {
         let mut table = self.table();
         while table.ended.is_none() && !table.has_room(bytes) {
-            if table.unfinished >= KEPT_BATCHES_MAX
+            if table.unfinished_batches >= KEPT_BATCHES_MAX
                 && !std::mem::replace(&mut table.has_warned, true)
             {
                 notice(format_args!(
@@ -128,9 +128,9 @@ impl Submits {
                      batch"
                 ));
             }
-            table.waiting += 1;
-            table = self.room.wait(table).unwrap_or_else(PoisonError::into_inner);
-            table.waiting -= 1;
+            table.waiting_for_room += 1;
+            table = self.room_available.wait(table).unwrap_or_else(PoisonError::into_inner);
+            table.waiting_for_room -= 1;
         }
         table
     }
@@ -142,15 +142,15 @@ impl Submits {
     fn wait_committed(&self, timeout: Duration) -> Result<(), usize> {
         let until = std::time::Instant::now() + timeout;
         let mut table = self.table();
-        while table.ahead_calls > 0 {
+        while table.uncommitted_calls > 0 {
             let left = until.saturating_duration_since(std::time::Instant::now());
             if left.is_zero() || table.ended.is_some() {
-                return Err(table.ahead_calls);
+                return Err(table.uncommitted_calls);
             }
-            table.waiting += 1;
-            let waited = self.room.wait_timeout(table, left);
+            table.waiting_for_room += 1;
+            let waited = self.room_available.wait_timeout(table, left);
             table = waited.unwrap_or_else(PoisonError::into_inner).0;
-            table.waiting -= 1;
+            table.waiting_for_room -= 1;
         }
         Ok(())
     }
@@ -159,18 +159,18 @@ impl Submits {
     fn wait_ended(&self) {
         let mut table = self.table();
         table.waiting_for_all += 1;
-        while table.running > 0 && table.ended.is_none() {
-            table = self.ended.wait(table).unwrap_or_else(PoisonError::into_inner);
+        while table.running_calls > 0 && table.ended.is_none() {
+            table = self.calls_ended.wait(table).unwrap_or_else(PoisonError::into_inner);
         }
         table.waiting_for_all -= 1;
     }
 
-    fn ring(&self, table: MutexGuard<'_, Table>) {
+    fn notify_if_room(&self, table: MutexGuard<'_, Table>) {
         let rings =
-            table.waiting > 0 && (table.ended.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
+            table.waiting_for_room > 0 && (table.ended.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
         drop(table);
         if rings {
-            self.room.notify_all();
+            self.room_available.notify_all();
         }
     }
 }
@@ -178,22 +178,22 @@ impl Submits {
 impl Table {
     /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is accepted alone.
     const fn has_room(&self, bytes: usize) -> bool {
-        let alone = self.ahead_calls == 0;
+        let alone = self.uncommitted_calls == 0;
         let fits =
-            self.ahead_bytes + bytes <= SUBMIT_BYTES_MAX && self.ahead_calls < AHEAD_CALLS_MAX;
-        (alone || fits) && self.unfinished < KEPT_BATCHES_MAX
+            self.uncommitted_bytes + bytes <= SUBMIT_BYTES_MAX && self.uncommitted_calls < UNCOMMITTED_CALLS_MAX;
+        (alone || fits) && self.unfinished_batches < KEPT_BATCHES_MAX
     }
 
     /// Counts `calls` calls as ended. Returns whether a thread may wait for that.
     const fn end_calls(&mut self, calls: usize) -> bool {
-        self.running -= calls;
-        self.running == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
+        self.running_calls -= calls;
+        self.running_calls == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
     }
 
     /// Releases a sealed batch that has no promise left, and forgets it once it is over too.
-    fn tidy(&mut self, id: BatchId) {
+    fn release_if_unused(&mut self, id: BatchId) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
-        if batch.is_open || batch.alive > 0 {
+        if batch.is_open || batch.live_promises > 0 {
             return;
         }
         if !batch.is_released {
@@ -223,58 +223,58 @@ impl Session {
     /// Waits until the cache hits that were delivered early are committed too. Returns `false` after `timeout`.
     pub(super) fn wait_for_hits(&self, timeout: Duration) -> bool {
         let mut table = self.submits.table();
-        let early = table.batches.iter().flat_map(|(id, of)| of.early.iter().map(|run| (*id, run)));
+        let early = table.batches.iter().flat_map(|(id, of)| of.uncommitted_hits.iter().map(|run| (*id, run)));
         let early: Vec<(BatchId, TaskRange)> = early.collect();
         let is_open = |table: &mut Table| {
             early.iter().any(|(id, run)| {
-                table.batches.get(id).is_some_and(|of| of.early.intersection(*run).next().is_some())
+                table.batches.get(id).is_some_and(|of| of.uncommitted_hits.intersection(*run).next().is_some())
             })
         };
         table.waiting_for_hits += 1;
-        let waited = self.submits.ended.wait_timeout_while(table, timeout, is_open);
+        let waited = self.submits.calls_ended.wait_timeout_while(table, timeout, is_open);
         let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         table.waiting_for_hits -= 1;
         !waited.timed_out()
     }
 
     /// The number of submitted calls that have not ended, and were not cancelled here.
-    pub(super) fn left_running(&self) -> usize {
+    pub(super) fn count_running(&self) -> usize {
         let table = self.submits.table();
-        table.batches.values().filter(|batch| !batch.is_over).map(Submitted::left_running).sum()
+        table.batches.values().filter(|batch| !batch.is_over).map(KeptBatch::count_running).sum()
     }
 
     /// Marks all submitted calls as cancelled.
-    pub(super) fn submits_unwanted(&self) {
-        self.submits.table().batches.values_mut().for_each(Submitted::want_none);
+    pub(super) fn mark_submits_cancelled(&self) {
+        self.submits.table().batches.values_mut().for_each(KeptBatch::mark_all_cancelled);
     }
 
     /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
     pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
-        self.submits.table().names.get_or_insert_with(|| BatchIdGenerator::new(cluster, session));
+        self.submits.table().batch_ids.get_or_insert_with(|| BatchIdGenerator::new(cluster, session));
     }
 
     /// Wakes the loop, unless it was already woken.
-    fn note_submits(&self, mut table: MutexGuard<'_, Table>) {
-        let first = !std::mem::replace(&mut table.noted, true);
+    fn notify_loop(&self, mut table: MutexGuard<'_, Table>) {
+        let first = !std::mem::replace(&mut table.is_notified, true);
         drop(table);
         if first {
-            self.bell.notify_one();
+            self.wake_loop.notify_one();
         }
     }
 
     /// Adds a call to a kept batch. Blocks while too many calls are uncommitted.
-    pub(super) fn take_call(
+    pub(super) fn submit_call(
         self: &Arc<Self>,
         mut call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, End> {
         let bytes = call.bytes();
-        let mut table = self.submits.with_room(bytes);
+        let mut table = self.submits.wait_for_room(bytes);
         if let Some(end) = table.ended.clone() {
             return Err(end);
         }
-        let cluster = table.names.as_ref().ok_or(End::Closed)?.cluster();
-        let task = table.join(&mut call, spec, true).ok_or(End::Closed)?;
+        let cluster = table.batch_ids.as_ref().ok_or(End::Closed)?.cluster();
+        let task = table.add_call(&mut call, spec, true).ok_or(End::Closed)?;
         let batch = table.batches.get_mut(&task.batch).ok_or(End::Closed)?;
         let promise = Promise::new(Beginning {
             of: Awaited { task, follow: false },
@@ -288,33 +288,33 @@ impl Session {
             comes: true,
         });
         batch.push(&promise, bytes, call.needs, call.keep_alives);
-        call.needs.iter().for_each(|named| table.leave_value(named.promise.of().task));
-        table.ahead_calls += 1;
-        table.ahead_bytes += bytes;
-        table.running += 1;
-        table.taken += 1;
-        self.note_submits(table);
+        call.needs.iter().for_each(|named| table.cancel_prefetch(named.promise.of().task));
+        table.uncommitted_calls += 1;
+        table.uncommitted_bytes += bytes;
+        table.running_calls += 1;
+        table.total_calls += 1;
+        self.notify_loop(table);
         Ok(promise)
     }
 
     /// The arguments of a submitted task without an outcome, if they are still here.
-    pub(super) fn submits_called(&self, task: TaskId) -> Option<Called> {
-        self.submits.table().batches.get(&task.batch)?.called(task.index)
+    pub(super) fn submitted_arguments(&self, task: TaskId) -> Option<Called> {
+        self.submits.table().batches.get(&task.batch)?.arguments_of(task.index)
     }
 
     /// Whether this is a kept batch.
-    pub(super) fn has_submitted(&self, id: BatchId) -> bool {
+    pub(super) fn is_kept_batch(&self, id: BatchId) -> bool {
         self.submits.table().batches.contains_key(&id)
     }
 
     /// Records that the first `tasks` tasks of a batch are committed.
-    pub(super) fn submits_committed(&self, id: BatchId, tasks: u32) {
+    pub(super) fn on_submits_committed(&self, id: BatchId, tasks: u32) {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return };
         let committed = batch.commit(tasks);
-        table.ahead_calls -= committed.calls;
-        table.ahead_bytes -= committed.bytes;
-        self.submits.ring(table);
+        table.uncommitted_calls -= committed.calls;
+        table.uncommitted_bytes -= committed.bytes;
+        self.submits.notify_if_room(table);
         // This may drop the last reference to a promise, which takes the lock again.
         drop(committed);
     }
@@ -333,7 +333,7 @@ impl Session {
     }
 
     /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived in total.
-    pub(super) fn submits_came(
+    pub(super) fn settle_outcomes(
         &self,
         id: BatchId,
         range: TaskRange,
@@ -343,60 +343,60 @@ impl Session {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
         batch.delivered += 1;
-        let (delivered, mut came) = (batch.delivered, batch.came(id, range, segment, &arrays));
+        let (delivered, mut arrived) = (batch.delivered, batch.record_outcomes(id, range, segment, &arrays));
         let is_awaited = table.end_calls(range.len() as usize);
-        table.unobserved.add_all(std::mem::take(&mut came.unobserved));
-        table.unobserved.observe(&came.roots);
+        table.unobserved.add_all(std::mem::take(&mut arrived.unobserved));
+        table.unobserved.observe(&arrived.root_causes);
         let events = table.events.len();
-        table.events.append(&mut came.dropped);
-        for (promise, settled) in &came.settled {
+        table.events.append(&mut arrived.dropped);
+        for (promise, settled) in &arrived.settled {
             table.expect_value(promise, settled, !promise.is_passed());
         }
         match table.events.len() > events {
-            true => self.note_submits(table),
+            true => self.notify_loop(table),
             false => drop(table),
         }
         if is_awaited {
-            self.submits.ended.notify_all();
+            self.submits.calls_ended.notify_all();
         }
-        came.take_same().iter().for_each(|promise| self.await_outcome(promise));
-        came.settle();
+        arrived.take_merged().iter().for_each(|promise| self.await_outcome(promise));
+        arrived.settle();
         delivered
     }
 
     /// Takes the record of failed calls that had no handle.
-    pub(super) fn unobserved(&self) -> Unobserved {
+    pub(super) fn take_unobserved(&self) -> UnobservedFailures {
         std::mem::take(&mut self.submits.table().unobserved)
     }
 
     /// Ends a batch, and settles its remaining promises with `end`.
-    pub(super) fn submits_end(&self, id: BatchId, end: &End) {
+    pub(super) fn end_kept_batch(&self, id: BatchId, end: &End) {
         let mut table = self.submits.table();
         table.close(id);
         let Some(batch) = table.batches.get_mut(&id) else { return };
         let first = !batch.is_over;
         let without_outcome = if first { (batch.tasks - batch.ended) as usize } else { 0 };
         let ended = batch.end();
-        table.unfinished -= usize::from(first);
-        table.ahead_calls -= ended.committed.calls;
-        table.ahead_bytes -= ended.committed.bytes;
-        table.tidy(id);
-        let noted = std::mem::replace(&mut table.noted, true);
+        table.unfinished_batches -= usize::from(first);
+        table.uncommitted_calls -= ended.committed.calls;
+        table.uncommitted_bytes -= ended.committed.bytes;
+        table.release_if_unused(id);
+        let was_notified = std::mem::replace(&mut table.is_notified, true);
         let is_awaited = table.end_calls(without_outcome);
-        self.submits.ring(table);
+        self.submits.notify_if_room(table);
         if is_awaited {
-            self.submits.ended.notify_all();
+            self.submits.calls_ended.notify_all();
         }
-        if !noted {
-            self.bell.notify_one();
+        if !was_notified {
+            self.wake_loop.notify_one();
         }
         ended.settle(end);
     }
 
     /// Switches to a new session id after the lease has expired. All unfinished batches end as `Expired`.
-    pub(super) fn submits_renamed(&self, session: SessionId) {
+    pub(super) fn replace_session_id(&self, session: SessionId) {
         let mut table = self.submits.table();
-        if let Some(names) = &mut table.names {
+        if let Some(names) = &mut table.batch_ids {
             names.set_session(session);
         }
         // The other queued events use ids of the old session.
@@ -404,22 +404,22 @@ impl Session {
         let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);
-        open.into_iter().for_each(|id| self.submits_end(id, &End::Expired));
+        open.into_iter().for_each(|id| self.end_kept_batch(id, &End::Expired));
     }
 
     /// Ends all batches, promises and waits, because the loop has ended.
-    pub(super) fn submits_ended(&self, end: &End) {
+    pub(super) fn close_submits(&self, end: &End) {
         let mut table = self.submits.table();
         table.ended = Some(end.clone());
         table.events.clear();
         let ids: Vec<BatchId> = table.batches.keys().copied().collect();
-        let foreign = table.foreign.take_all();
+        let foreign = table.requested.take_all();
         let fetching = std::mem::take(&mut table.fetching).into_values().flatten();
         let fetching = fetching.chain(table.unfetched.take_all());
         drop(table);
-        self.submits.room.notify_all();
-        self.submits.ended.notify_all();
-        ids.into_iter().for_each(|id| self.submits_end(id, end));
+        self.submits.room_available.notify_all();
+        self.submits.calls_ended.notify_all();
+        ids.into_iter().for_each(|id| self.end_kept_batch(id, end));
         for promise in foreign.iter().filter_map(Weak::upgrade) {
             promise.settle(Settled::Ended(end.clone()));
         }
@@ -435,10 +435,10 @@ impl Session {
             let dropped = batch.remove_promise(task);
             let events = table.events.len();
             table.events.extend(dropped);
-            table.leave_value(task);
-            table.tidy(task.batch);
+            table.cancel_prefetch(task);
+            table.release_if_unused(task.batch);
             if table.events.len() > events {
-                self.note_submits(table);
+                self.notify_loop(table);
             }
         }
     }
@@ -446,13 +446,13 @@ impl Session {
     /// Cancels a task, unless it has ended.
     pub fn cancel_task(&self, task: TaskId) {
         let mut table = self.submits.table();
-        table.cut(task.batch);
+        table.flush_segment(task.batch);
         let range = TaskRange::new(task.index, task.index + 1);
         if let Some(batch) = table.batches.get_mut(&task.batch) {
             batch.settled.insert(range);
         }
         table.events.push(Event::CancelTasks { batch: task.batch, range });
-        self.note_submits(table);
+        self.notify_loop(table);
     }
 
     /// Cancels the unfinished calls of a group, including those that tasks have made.
@@ -463,14 +463,14 @@ impl Session {
         let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
         for id in theirs {
             // The cluster cannot cancel calls that it has not received, so they are cancelled by range.
-            table.cut(id);
+            table.flush_segment(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
-            batch.want_none();
+            batch.mark_all_cancelled();
             let range = TaskRange::new(0, batch.tasks);
             table.events.push(Event::CancelTasks { batch: id, range });
         }
         table.events.push(Event::CancelGroup { group: group.into() });
-        self.note_submits(table);
+        self.notify_loop(table);
     }
 
     /// Returns the existing promise for `of`. Otherwise the error says whether a new one is counted.

@@ -21,25 +21,25 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::data_plane::DataPlane;
 use super::program::{Executable, JOB_NAME, SCRIPT, program_name};
-use super::{Beginning, EmbeddedConfig, Session, link, run};
-use crate::blobs::Data;
+use super::{LoopParameters, EmbeddedConfig, Session, link, run};
+use crate::blobs::SessionBlobs;
 use crate::notice::notice;
 
 /// How long a call waits for a leader before it fails. This is longer than any failover, but short enough for a waiting user.
 pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the last handle waits for the thread to detach and end its executors.
-const GOODBYE: Duration = Duration::from_secs(3);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The same for an interpreter, whose executors run exit handlers.
 #[cfg(feature = "embedded")]
-const GOODBYE_OF_SCRIPT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
+const SCRIPT_SHUTDOWN_TIMEOUT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
 #[cfg(not(feature = "embedded"))]
-const GOODBYE_OF_SCRIPT: Duration = GOODBYE;
+const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 
 /// Where the coordinators are.
 #[derive(Debug)]
-pub enum Source {
+pub enum ClusterLocation {
     /// At these addresses, for the holder of this identity.
     Remote { identity: Identity, places: Vec<Place>, job: JobSpec },
     /// In this process.
@@ -51,24 +51,24 @@ pub enum Source {
 pub struct JobSpec {
     /// The job's name. Defaults to the program's name.
     pub name: Option<String>,
-    pub purpose: JobKind,
+    pub job_kind: JobKind,
 }
 
 impl JobSpec {
     /// A job of its own.
-    pub const ATTACHED: Self = Self { name: None, purpose: JobKind::Ordinary };
+    pub const ORDINARY: Self = Self { name: None, job_kind: JobKind::Ordinary };
 }
 
 /// How long a session may be without a leader.
 #[derive(Debug, Clone, Copy)]
-pub struct Absence {
+pub struct SessionTimeouts {
     /// How long its calls wait for a leader.
     pub leader_timeout: Duration,
     /// How long the cluster keeps its calls. `None` selects the default.
     pub lease: Option<Duration>,
 }
 
-impl Default for Absence {
+impl Default for SessionTimeouts {
     fn default() -> Self {
         Self { leader_timeout: LEADER_TIMEOUT, lease: None }
     }
@@ -76,21 +76,21 @@ impl Default for Absence {
 
 /// A session whose thread runs; dropping it ends both.
 #[derive(Debug)]
-pub struct Running {
+pub struct RunningSession {
     pub session: Arc<Session>,
     /// The session's blobs.
-    pub data: Data,
-    pub absence: Absence,
+    pub data: SessionBlobs,
+    pub timeouts: SessionTimeouts,
     /// The session of its named runs, which ends with it. Arrays in their results need it until then.
-    runs: Mutex<Option<Arc<Self>>>,
+    named_runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
 }
 
 /// The sessions of this process.
-static SESSIONS: Mutex<Vec<Weak<Running>>> = Mutex::new(Vec::new());
+static SESSIONS: Mutex<Vec<Weak<RunningSession>>> = Mutex::new(Vec::new());
 
-fn all_sessions() -> MutexGuard<'static, Vec<Weak<Running>>> {
+fn all_sessions() -> MutexGuard<'static, Vec<Weak<RunningSession>>> {
     SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -105,9 +105,9 @@ pub fn has_sessions() -> bool {
 }
 
 /// This process's session with the cluster `id`. A zero id matches if all sessions are with one cluster.
-pub fn session_with(id: ClusterId) -> Option<Arc<Running>> {
+pub fn session_with(id: ClusterId) -> Option<Arc<RunningSession>> {
     // Collected first: this may drop the last handle of a session, which must not happen under the lock.
-    let all: Vec<Arc<Running>> = all_sessions().iter().filter_map(Weak::upgrade).collect();
+    let all: Vec<Arc<RunningSession>> = all_sessions().iter().filter_map(Weak::upgrade).collect();
     if id == ClusterId::default() {
         // A task does not know its cluster's id. If there is only one cluster, it must be that one.
         let mut clusters = all.iter().map(|connected| connected.data.cluster());
@@ -122,41 +122,41 @@ pub fn session_with(id: ClusterId) -> Option<Arc<Running>> {
 /// # Errors
 /// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are not an error here: see
 /// [`Session::wait_attached`].
-pub fn start(source: Source, absence: Absence) -> Result<Running, Error> {
+pub fn start(source: ClusterLocation, timeouts: SessionTimeouts) -> Result<RunningSession, Error> {
     let session = Arc::new(Session::default());
-    let (begun, begins) = mpsc::sync_channel(1);
+    let (started, begins) = mpsc::sync_channel(1);
     let (alive, ended) = mpsc::sync_channel(1);
     let own = Arc::clone(&session);
     std::thread::Builder::new()
         .name("allhands-session".into())
         .spawn(move || {
-            live(own, source, absence, begun);
+            run_thread(own, source, timeouts, started);
             drop(alive);
         })
         .map_err(Error::thread)?;
     match begins.recv() {
-        Ok(begun) => begun.map(|data| Running::new(session, data, absence, ended)),
+        Ok(started) => started.map(|data| RunningSession::new(session, data, timeouts, ended)),
         Err(mpsc::RecvError) => Err(Error::thread(std::io::Error::other("it panicked"))),
     }
 }
 
-impl Running {
+impl RunningSession {
     const fn new(
         session: Arc<Session>,
-        data: Data,
-        absence: Absence,
+        data: SessionBlobs,
+        timeouts: SessionTimeouts,
         ended: mpsc::Receiver<()>,
     ) -> Self {
-        Self { session, data, absence, runs: Mutex::new(None), ended: Mutex::new(ended) }
+        Self { session, data, timeouts, named_runs: Mutex::new(None), ended: Mutex::new(ended) }
     }
 
     /// The session of its named runs, if there was one.
-    pub fn runs(&self) -> MutexGuard<'_, Option<Arc<Self>>> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn named_runs(&self) -> MutexGuard<'_, Option<Arc<Self>>> {
+        self.named_runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers the session, so that [`session_with`] finds it.
-    pub fn listed(self) -> Arc<Self> {
+    pub fn register(self) -> Arc<Self> {
         let running = Arc::new(self);
         let mut sessions = all_sessions();
         sessions.retain(|other| other.strong_count() > 0);
@@ -167,8 +167,8 @@ impl Running {
 
     /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
-        let runs = self.runs().take();
-        runs.iter().for_each(|runs| runs.end());
+        let named_runs = self.named_runs().take();
+        named_runs.iter().for_each(|named_runs| named_runs.end());
         // A program that has said how it ends reads nothing more.
         if crate::plan::exit().is_none() {
             self.session.fetch_unread();
@@ -186,39 +186,39 @@ impl Running {
                 "unfinished executions were cancelled: {left}. Wait for them with {how}"
             ));
         }
-        if let Some((calls, first)) = self.session.unobserved().first() {
+        if let Some((calls, first)) = self.session.take_unobserved().first() {
             notice(format_args!(
                 "calls that failed and were never awaited: {calls}; the first: {first}"
             ));
         }
         // Whether the thread has ended or the wait timed out, nothing is left to do.
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        _ = ended.recv_timeout(if SCRIPT.get().is_some() { GOODBYE_OF_SCRIPT } else { GOODBYE });
+        _ = ended.recv_timeout(if SCRIPT.get().is_some() { SCRIPT_SHUTDOWN_TIMEOUT } else { SHUTDOWN_TIMEOUT });
         drop(ended);
         self.data.end();
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningSession {
     fn drop(&mut self) {
         self.end();
     }
 }
 
-fn live(
+fn run_thread(
     session: Arc<Session>,
-    source: Source,
-    absence: Absence,
-    begun: mpsc::SyncSender<Result<Data, Error>>,
+    source: ClusterLocation,
+    timeouts: SessionTimeouts,
+    started: mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
     open_files::allow(open_files::OF_PROGRAM);
-    let tell = begun.clone();
+    let tell = started.clone();
     let lived = local::run(async move {
         match source {
-            Source::Remote { identity, places, job } => {
-                remote(session, identity, places, job, absence, &begun).await;
+            ClusterLocation::Remote { identity, places, job } => {
+                run_remote(session, identity, places, job, timeouts, &started).await;
             }
-            Source::Embedded(config) => embedded(session, config, absence, &begun).await,
+            ClusterLocation::Embedded(config) => embedded(session, config, timeouts, &started).await,
         }
     });
     if let Err(error) = lived {
@@ -227,35 +227,35 @@ fn live(
     }
 }
 
-async fn remote(
+async fn run_remote(
     session: Arc<Session>,
     identity: Identity,
     places: Vec<Place>,
     job: JobSpec,
-    absence: Absence,
-    begun: &mpsc::SyncSender<Result<Data, Error>>,
+    timeouts: SessionTimeouts,
+    started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
     let prepared =
-        config(identity.own().cluster, job, absence, Executable::hashed()).and_then(|prepared| {
+        config(identity.own().cluster, job, timeouts, Executable::for_remote()).and_then(|prepared| {
             let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), places.clone());
-            let data = Data::remote(data_plane);
+            let data = SessionBlobs::remote(data_plane);
             let bound = Endpoint::bind_to_dial(identity, &places);
             Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
         });
     let ((config, executable), data, endpoint) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
-            _ = begun.send(Err(error));
+            _ = started.send(Err(error));
             return;
         }
     };
-    session.purpose.get_or_init(|| config.job_kind);
+    session.job_kind.get_or_init(|| config.job_kind);
     let (events, links) = unbounded_channel();
     let peers = places.len();
-    let dialled = link::Links::begin(endpoint.clone(), places, events);
+    let dialled = link::Links::start(endpoint.clone(), places, events);
     session.begin_submits(config.cluster, config.session);
-    _ = begun.send(Ok(data.clone()));
-    run(session, Beginning { config, executable, data, peers, links }).await;
+    _ = started.send(Ok(data.clone()));
+    run(session, LoopParameters { config, executable, data, peers, links }).await;
     dialled.end().await;
     _ = tokio::time::timeout(
         Duration::from_millis(500),
@@ -268,35 +268,35 @@ async fn remote(
 async fn embedded(
     session: Arc<Session>,
     embedded: EmbeddedConfig,
-    absence: Absence,
-    begun: &mpsc::SyncSender<Result<Data, Error>>,
+    timeouts: SessionTimeouts,
+    started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
     let slots = session.wanted_slots.subscribe();
-    let prepared = config(embedded.cluster, JobSpec::ATTACHED, absence, Executable::named())
+    let prepared = config(embedded.cluster, JobSpec::ORDINARY, timeouts, Executable::for_embedded())
         .and_then(|prepared| Ok((prepared, super::embedded::start(embedded, slots)?)));
     let ((config, executable), (cluster, client, why)) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
-            _ = begun.send(Err(error));
+            _ = started.send(Err(error));
             return;
         }
     };
-    let data = Data::local(config.cluster, cluster.blobs());
+    let data = SessionBlobs::local(config.cluster, cluster.blobs());
     session.lookup.get_or_init(|| cluster.lookup());
     session.has_own_history.get_or_init(|| cluster.has_history());
     session.begin_submits(config.cluster, config.session);
-    _ = begun.send(Ok(data.clone()));
-    beside(session, config, executable, data, client, why).await;
+    _ = started.send(Ok(data.clone()));
+    run_over_channel(session, config, executable, data, client, why).await;
     cluster.end().await;
 }
 
 /// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends unexpectedly.
 #[cfg(any(feature = "embedded", test, feature = "played"))]
-async fn beside(
+async fn run_over_channel(
     session: Arc<Session>,
     config: Config,
     executable: Executable,
-    data: Data,
+    data: SessionBlobs,
     client: link::ClientChannel,
     why: std::rc::Rc<std::cell::OnceCell<String>>,
 ) {
@@ -307,15 +307,15 @@ async fn beside(
             _ = events.send(link::LinkEvent::Lost { cause });
         }
     });
-    run(session, Beginning { config, executable, data, peers: 1, links }).await;
+    run(session, LoopParameters { config, executable, data, peers: 1, links }).await;
 }
 
 /// Starts a session against a coordinator that a test plays.
 #[cfg(any(test, feature = "played"))]
 #[expect(clippy::unwrap_used, reason = "a test that cannot set up its session fails")]
-pub fn start_beside<F: Future<Output = ()> + 'static>(
+pub fn start_with_fake<F: Future<Output = ()> + 'static>(
     coordinator: impl FnOnce(Channel<ToClient, FromClient>) -> F + Send + 'static,
-) -> Running {
+) -> RunningSession {
     use super::blobs::NoWorker;
 
     let session = Arc::new(Session::default());
@@ -327,24 +327,24 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
         local::run(async move {
             let (client, theirs) = Channel::pair();
             tokio::task::spawn_local(coordinator(theirs));
-            let executable = Executable::hashed();
+            let executable = Executable::for_remote();
             let (config, executable) =
-                config(cluster, JobSpec::ATTACHED, Absence::default(), executable).unwrap();
-            let data = Data::local(cluster, NoWorker);
-            beside(own, config, executable, data, client, Default::default()).await;
+                config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), executable).unwrap();
+            let data = SessionBlobs::local(cluster, NoWorker);
+            run_over_channel(own, config, executable, data, client, Default::default()).await;
         })
         .unwrap();
         drop(alive);
     });
-    Running::new(session, Data::local(cluster, NoWorker), Absence::default(), ended)
+    RunningSession::new(session, SessionBlobs::local(cluster, NoWorker), SessionTimeouts::default(), ended)
 }
 
 #[cfg(not(feature = "embedded"))]
 async fn embedded(
     _session: Arc<Session>,
     _embedded: EmbeddedConfig,
-    _absence: Absence,
-    begun: &mpsc::SyncSender<Result<Data, Error>>,
+    _absence: SessionTimeouts,
+    begun: &mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
     _ = begun.send(Err(Error::no_embedded()));
 }
@@ -352,16 +352,16 @@ async fn embedded(
 pub(super) fn config(
     cluster: ClusterId,
     job: JobSpec,
-    absence: Absence,
+    timeouts: SessionTimeouts,
     executable: std::io::Result<Executable>,
 ) -> Result<(Config, Executable), Error> {
     let executable = executable.map_err(Error::executable)?;
     let session = SessionId(random_id().map_err(Error::thread)?);
     let program = executable.program.clone();
-    let JobSpec { name, purpose } = job;
+    let JobSpec { name, job_kind } = job;
     let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
-    let Absence { leader_timeout, lease } = absence;
-    let config = Config { cluster, session, program, name, job_kind: purpose, leader_timeout, lease, batches_max };
+    let SessionTimeouts { leader_timeout, lease } = timeouts;
+    let config = Config { cluster, session, program, name, job_kind, leader_timeout, lease, batches_max };
     Ok((config, executable))
 }

@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::lookups::{Kind, Lookup};
 
-use crate::lookups::{judge, judge_variable};
+use crate::lookups::{file_warning, variable_warning};
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
@@ -17,8 +17,8 @@ const WARNINGS_MAX: usize = 16;
 /// Most variables that are checked in a session.
 const VARIABLES_MAX: usize = 4096;
 
-static WAITING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
-static HAS_ANY: AtomicBool = AtomicBool::new(false);
+static PENDING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
+static HAS_PENDING: AtomicBool = AtomicBool::new(false);
 
 /// What a session has warned about.
 #[derive(Debug, Default)]
@@ -37,17 +37,17 @@ enum Pending {
 impl Warnings {
     /// Warns, unless the subject `about` has had its warning.
     pub(crate) fn warn(&self, about: String, text: String) {
-        if is_new(&self.subjects, about, WARNINGS_MAX) {
+        if insert_bounded(&self.subjects, about, WARNINGS_MAX) {
             add(Pending::Warning(text));
         }
     }
 
     /// Takes the lookups of variables out of an executor's note, and returns those of files.
-    pub(crate) fn sort(&self, note: &str) -> Vec<Lookup> {
+    pub(crate) fn split_lookups(&self, note: &str) -> Vec<Lookup> {
         let mut all: Vec<_> = note.lines().filter_map(Lookup::decode).collect();
         for variable in all.extract_if(.., |lookup| lookup.kind == Kind::Variable) {
             let name = variable.path.display().to_string();
-            if is_new(&self.variables, name.clone(), VARIABLES_MAX) {
+            if insert_bounded(&self.variables, name.clone(), VARIABLES_MAX) {
                 add(Pending::Variable(name));
             }
         }
@@ -56,7 +56,7 @@ impl Warnings {
 
     /// Warns of the files that only this program has. `is_output` knows the named outputs. Blocks.
     pub(crate) fn check(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
-        let warnings = lookups.iter().filter_map(|lookup| judge(lookup, &is_output));
+        let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
         warnings.for_each(|(about, text)| self.warn(about, text));
     }
 }
@@ -65,12 +65,12 @@ impl Pending {
     fn into_text(self) -> Option<String> {
         match self {
             Self::Warning(text) => Some(text),
-            Self::Variable(name) => judge_variable(&name),
+            Self::Variable(name) => variable_warning(&name),
         }
     }
 }
 
-fn is_new(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
+fn insert_bounded(all: &Mutex<BTreeSet<String>>, one: String, most: usize) -> bool {
     let mut all = lock(all);
     all.len() < most && all.insert(one)
 }
@@ -79,14 +79,14 @@ fn add(pending: Pending) {
     if SCRIPT.get().is_none() {
         return pending.into_text().into_iter().for_each(notice);
     }
-    lock(&WAITING).push(pending);
-    HAS_ANY.store(true, Ordering::Release);
+    lock(&PENDING).push(pending);
+    HAS_PENDING.store(true, Ordering::Release);
 }
 
 /// The warnings since the last call. They arrive before the outcomes of their tasks.
 pub fn take() -> Vec<String> {
     let waiting =
-        HAS_ANY.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&WAITING)));
+        HAS_PENDING.swap(false, Ordering::Acquire).then(|| std::mem::take(&mut *lock(&PENDING)));
     waiting.into_iter().flatten().filter_map(Pending::into_text).collect()
 }
 

@@ -9,7 +9,7 @@ use allhands_common::net::host_port::cache_directory;
 use allhands_os::machine;
 use allhands_session::EmbeddedConfig;
 use allhands_session::thread::LEADER_TIMEOUT;
-use allhands_session::thread::{Absence, Source, random_id, start};
+use allhands_session::thread::{SessionTimeouts, ClusterLocation, random_id, start};
 
 use super::Cluster;
 use crate::init_check;
@@ -66,7 +66,7 @@ impl EmbeddedBuilder {
             cache: self.cache.unwrap_or_else(cache_directory),
             cache_bytes: self.cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT),
         };
-        let running = start(Source::Embedded(config), Absence::default())?;
+        let running = start(ClusterLocation::Embedded(config), SessionTimeouts::default())?;
         // The embedded coordinator leads from the start. Its first message reports the slots.
         _ = running.session.wait_attached(LEADER_TIMEOUT);
         Ok(Cluster::from_session(running))

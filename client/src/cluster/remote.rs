@@ -8,7 +8,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_session::notice::notice;
 use allhands_session::thread::LEADER_TIMEOUT;
-use allhands_session::thread::{Absence, JobSpec, Source, start};
+use allhands_session::thread::{SessionTimeouts, JobSpec, ClusterLocation, start};
 
 use super::{CONNECT_TIMEOUT, Cluster, resolve};
 use crate::init_check;
@@ -57,8 +57,8 @@ impl RemoteBuilder {
         })?;
         let names: Vec<String> = places.iter().map(|place| place.name().to_owned()).collect();
         let least = self.lease.map_or(LEADER_TIMEOUT, |lease| lease.max(LEADER_TIMEOUT));
-        let timeouts = Absence { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
-        let running = start(Source::Remote { identity, places, job: JobSpec::ATTACHED }, timeouts)?;
+        let timeouts = SessionTimeouts { leader_timeout: self.patience.unwrap_or(least), lease: self.lease };
+        let running = start(ClusterLocation::Remote { identity, places, job: JobSpec::ORDINARY }, timeouts)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
             // Followers name the others, among them the leader.

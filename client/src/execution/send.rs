@@ -63,7 +63,7 @@ pub(super) fn into_error(reason: Reason) -> Error {
 
 /// Sends `call` to `cluster` or, with `None`, to the worker of this thread's task.
 pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise>> {
-    if let Some(JobKind::Attach(job)) = cluster.map(|cluster| cluster.session().purpose()) {
+    if let Some(JobKind::Attach(job)) = cluster.map(|cluster| cluster.session().job_kind()) {
         return Err(Error::new(ErrorKind::OthersJob { job }));
     }
     call.check_options().map_err(|wrong| into_error(Reason::InvalidOption(wrong)))?;

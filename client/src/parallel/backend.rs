@@ -11,7 +11,7 @@ use allhands_calls::inbox::{Inbox, Mail, Wanted};
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
 use allhands_executor as executor;
-use allhands_session::blobs::Data;
+use allhands_session::blobs::SessionBlobs;
 
 use super::Options;
 use super::run::Run;
@@ -59,7 +59,7 @@ impl Backend {
     }
 
     /// The store for arrays and large arguments. It is `None` in a task, because the worker stores the arrays of a task and of its calls.
-    pub(super) fn data(&self) -> Option<&Data> {
+    pub(super) fn data(&self) -> Option<&SessionBlobs> {
         self.cluster.as_ref().map(Cluster::data)
     }
 

@@ -20,7 +20,7 @@ use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
-use allhands_session::blobs::Data;
+use allhands_session::blobs::SessionBlobs;
 use allhands_session::plan;
 use bytes::Bytes;
 
@@ -424,7 +424,7 @@ impl Run {
         if let Some(data) = data {
             named.iter().try_for_each(|named| data.provide(&named.mapping)).map_err(cluster_reason)?;
         }
-        let data_plane = data.and_then(Data::data_plane);
+        let data_plane = data.and_then(SessionBlobs::data_plane);
         if let Some(data_plane) = data_plane {
             data_plane.session().persist(named, (&[], &[])).map_err(cluster_reason)?;
         }

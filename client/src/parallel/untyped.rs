@@ -10,7 +10,7 @@ use std::time::Duration;
 use allhands_calls::arrays::handles;
 use allhands_calls::inbox::{Arrived, Wanted};
 use allhands_common::caching::CacheKey;
-use allhands_session::blobs::Data;
+use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
 
 use super::gather::WINDOW_BYTES;
@@ -93,7 +93,7 @@ impl UntypedRun {
         let shared = MapContext { context, arrays, label: Some(label), canonical: Vec::new() };
         written.map_err(|source| run_error(Reason::Context { source }))?;
         let mut defaults = PartDefaults::clone(&self.base);
-        let plane = self.outcomes.run.backend.data().and_then(Data::data_plane);
+        let plane = self.outcomes.run.backend.data().and_then(SessionBlobs::data_plane);
         defaults.options.extend(env);
         let persisted = plane.map(|plane| plane.complete_trees(&mut defaults.options.trees));
         persisted.transpose().map_err(|error| run_error(Reason::Cluster(error.into())))?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
-use allhands_session::blobs::Data;
+use allhands_session::blobs::SessionBlobs;
 use allhands_session::notice::notice;
 
 use crate::error::Result;
@@ -74,7 +74,7 @@ impl Offloader {
     /// Stores a call's large arguments, each only once.
     pub(super) fn offload<'a>(
         &mut self,
-        data: &Data,
+        data: &SessionBlobs,
         arguments: &'a Arguments,
         entry: &'static Entry,
     ) -> Result<OffloadedArguments<'a>> {

@@ -18,7 +18,7 @@ use allhands_executor::calls::{caller, park};
 use allhands_executor::program::{Begin, CallFn, CallStatus, Callable, Codec, Program};
 use allhands_executor::{enter_if_executor, is_executor};
 use allhands_session::EmbeddedConfig;
-use allhands_session::thread::{Absence, Source, random_id, start};
+use allhands_session::thread::{SessionTimeouts, ClusterLocation, random_id, start};
 use bytes::Bytes;
 
 const CODEC: Codec = Codec::Described;
@@ -162,7 +162,7 @@ fn program_and_task_run_submit_cancel_and_detach_calls_in_bytes() {
         cache_bytes: 1 << 20,
         arguments: ["--exact", name].into_iter().chain(flags).map(Into::into).collect(),
     };
-    let running = start(Source::Embedded(cluster), Absence::default()).unwrap();
+    let running = start(ClusterLocation::Embedded(cluster), SessionTimeouts::default()).unwrap();
     let session: Arc<dyn Caller> = Arc::clone(&running.session) as _;
     let files = ["program", "task"].map(|name| directory.path().join(name));
     let [of_program, of_task] = files.each_ref().map(|file| file.as_os_str().as_encoded_bytes());

@@ -22,7 +22,7 @@ use allhands_os::machine;
 use allhands_store::tree::{pack, stamp};
 
 use super::DataPlane;
-use crate::holdings::{HoldError, NotPut, Offered};
+use crate::holdings::{HoldError, LocalPutError, OfferGuard};
 use progress::Progress;
 use sources::Source;
 pub(crate) use sources::named_files;
@@ -35,17 +35,17 @@ const TREES_MAX: usize = 8;
 const THREADS_MAX: usize = 4;
 
 /// How long to wait for each worker's response to a probe.
-const PROBE_MAX: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The trees that a session serves.
 #[derive(Debug, Default)]
 pub(super) struct Trees {
     /// The most recently used is last.
-    served: Mutex<VecDeque<Arc<Served>>>,
+    served: Mutex<VecDeque<Arc<ServedTree>>>,
 }
 
 #[derive(Debug)]
-struct Served {
+struct ServedTree {
     source: Arc<Source>,
     state: Mutex<State>,
     /// In a detached job: the listing that workers keep, if they need one.
@@ -54,9 +54,9 @@ struct Served {
 
 #[derive(Debug, Default)]
 struct State {
-    asked: BTreeSet<PackId>,
-    unpacked: VecDeque<PackId>,
-    blobs: BTreeMap<PackId, (BlobRef, Arc<Offered>)>,
+    requested: BTreeSet<PackId>,
+    to_pack: VecDeque<PackId>,
+    blobs: BTreeMap<PackId, (BlobRef, Arc<OfferGuard>)>,
     failure: Option<String>,
     threads: usize,
     progress: Progress,
@@ -65,14 +65,14 @@ struct State {
 }
 
 impl Trees {
-    fn get(&self, tree: TreeId) -> Option<Arc<Served>> {
+    fn get(&self, tree: TreeId) -> Option<Arc<ServedTree>> {
         let mut all = self.served.lock().unwrap_or_else(PoisonError::into_inner);
         let position = all.iter().position(|served| served.source.id == tree);
         let served = match position.and_then(|at| all.remove(at)) {
             Some(served) => served,
             None => {
                 let (source, state) = (sources::get(tree)?, Mutex::default());
-                Arc::new(Served { source, state, persisted: OnceLock::new() })
+                Arc::new(ServedTree { source, state, persisted: OnceLock::new() })
             }
         };
         all.push_back(Arc::clone(&served));
@@ -85,7 +85,7 @@ impl Trees {
     pub(super) fn end(&self) {
         for served in self.served.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             let mut state = served.state();
-            state.unpacked.clear();
+            state.to_pack.clear();
             state.progress.end();
         }
     }
@@ -93,7 +93,7 @@ impl Trees {
 
 impl DataPlane {
     /// Handles a worker's message without blocking, and returns the response.
-    pub(crate) fn hear(
+    pub(crate) fn handle_tree_message(
         self: &Arc<Self>,
         worker: WorkerId,
         message: ToProgram,
@@ -113,17 +113,17 @@ impl DataPlane {
         };
         let mut state = served.state();
         if packs != [LISTING] {
-            state.progress.note(served.source.name(), worker, missing_bytes);
+            state.progress.update(served.source.name(), worker, missing_bytes);
         }
         for pack in &packs {
-            if state.asked.insert(*pack) {
-                state.unpacked.push_back(*pack);
+            if state.requested.insert(*pack) {
+                state.to_pack.push_back(*pack);
             }
         }
-        while state.threads < threads().min(state.unpacked.len()) && state.failure.is_none() {
+        while state.threads < pack_threads().min(state.to_pack.len()) && state.failure.is_none() {
             let (served, plane) = (Arc::clone(&served), Arc::clone(self));
             let thread = std::thread::Builder::new().name("allhands-pack".into());
-            match thread.spawn(move || served.work(&plane)) {
+            match thread.spawn(move || served.pack_queued(&plane)) {
                 Ok(_) => state.threads += 1,
                 Err(error) => {
                     state.failure = Some(format!(
@@ -147,7 +147,7 @@ impl DataPlane {
     /// A file cannot be read, or there is no room for the blobs.
     pub fn complete_trees(&self, trees: &mut options::Trees) -> Result<(), Error> {
         trees.libraries.stamp = sources::libraries()?;
-        if !self.session().purpose().opens_detached() {
+        if !self.session().job_kind().opens_detached() {
             return Ok(());
         }
         for options::Tree { stamp, listing } in
@@ -167,15 +167,15 @@ impl DataPlane {
     }
 }
 
-impl Served {
+impl ServedTree {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Makes blobs until none is waited for.
-    fn work(&self, plane: &DataPlane) {
+    fn pack_queued(&self, plane: &DataPlane) {
         let mut state = self.state();
-        while let Some(id) = state.unpacked.pop_front() {
+        while let Some(id) = state.to_pack.pop_front() {
             drop(state);
             let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
                 Some(entries) => {
@@ -194,10 +194,10 @@ impl Served {
 
     /// Whether there are workers, and all of them see the program's own files.
     fn is_shared(&self, plane: &DataPlane, stamp: &str) -> bool {
-        let (tell, told) = channel();
-        self.state().probe = Some(tell);
+        let (sender, receiver) = channel();
+        self.state().probe = Some(sender);
         plane.session().probe(stamp.to_owned());
-        let responses = (1..).zip(std::iter::from_fn(|| told.recv_timeout(PROBE_MAX).ok()));
+        let responses = (1..).zip(std::iter::from_fn(|| receiver.recv_timeout(PROBE_TIMEOUT).ok()));
         let mut same =
             responses.map_while(|(count, (is_shared, all))| is_shared.then_some(count >= all));
         plane.session().slots() > 0 && same.any(|is_last| is_last)
@@ -208,11 +208,11 @@ impl Served {
         let scan = self.source.scan()?;
         let mut state = self.state();
         let new: Vec<_> = scan.packs.keys().filter(|id| !state.blobs.contains_key(id)).collect();
-        state.unpacked.extend(new);
-        state.threads += threads();
+        state.to_pack.extend(new);
+        state.threads += pack_threads();
         drop(state);
         std::thread::scope(|scope| {
-            (0..threads()).for_each(|_| _ = scope.spawn(|| self.work(plane)))
+            (0..pack_threads()).for_each(|_| _ = scope.spawn(|| self.pack_queued(plane)))
         });
         let state = self.state();
         let blobs = scan.listing.packs.iter().map(|pack| state.blobs.get(&pack.id).cloned());
@@ -231,15 +231,15 @@ impl Served {
     }
 }
 
-fn threads() -> usize {
+fn pack_threads() -> usize {
     THREADS_MAX.min(machine::cores() as usize)
 }
 
-fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<Offered>), String> {
+fn put(plane: &DataPlane, blob: impl Read + Send) -> Result<(BlobRef, Arc<OfferGuard>), String> {
     let holdings = plane.holdings().map_err(|error| chain(&error))?;
     let offered = holdings.put(|store| store.put(blob)).map_err(|error| match &error {
         // The cause names the file.
-        HoldError::Put(NotPut::Other(error)) => {
+        HoldError::Put(LocalPutError::Other(error)) => {
             std::error::Error::source(error).map_or_else(|| chain(error), chain)
         }
         error => chain(error),

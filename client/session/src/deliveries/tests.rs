@@ -33,18 +33,18 @@ fn add(queue: &mut Queue, batch: BatchId, task: u32, names: &[u8]) {
 }
 
 fn start(queue: &mut Queue) -> Vec<u8> {
-    queue.start().into_iter().map(|reference| reference.id.0[0]).collect()
+    queue.start_fetches().into_iter().map(|reference| reference.id.0[0]).collect()
 }
 
 /// What may be delivered once a result is here: the task and its results, or the end.
 fn here(queue: &mut Queue, number: u8) -> Vec<Shown> {
-    shown(queue.fetched(id(number), &Ok(number)))
+    shown(queue.finish_fetch(id(number), &Ok(number)))
 }
 
 fn shown(deliveries: Vec<(BatchId, Delivery<u8>)>) -> Vec<Shown> {
     let show = |(batch, delivery)| match delivery {
         Delivery::Outcomes(ready) => {
-            let stored = ready.stored.into_iter().map(|(_, result)| result.unwrap());
+            let stored = ready.fetched.into_iter().map(|(_, result)| result.unwrap());
             (batch, Some((ready.range.start, stored.collect())))
         }
         Delivery::End(_) => (batch, None),
@@ -102,9 +102,9 @@ fn failed_download_is_delivered_as_an_error_along_with_the_other_results() {
     add(&mut queue, A, 0, &[1, 2]);
     here(&mut queue, 1);
     let why = Err("its worker is gone".to_owned());
-    let mut delivered = queue.fetched(id(2), &why);
+    let mut delivered = queue.finish_fetch(id(2), &why);
     let Some((A, Delivery::Outcomes(ready))) = delivered.pop() else { panic!("{delivered:?}") };
-    assert_eq!(ready.stored, [(id(1), Ok(1)), (id(2), why)]);
+    assert_eq!(ready.fetched, [(id(1), Ok(1)), (id(2), why)]);
 }
 
 #[test]
@@ -154,11 +154,11 @@ fn abandoning_a_batch_cancels_the_downloads_that_only_it_needs() {
     assert_eq!(start(&mut queue), [1, 2]);
     add(&mut queue, A, 2, &[3]);
     assert_eq!(queue.forget(&A), [id(1)], "the other batch wants 2, and 3 was not begun");
-    assert_eq!((queue.fetching, queue.fetching_bytes), (1, 8 * MIB));
+    assert_eq!((queue.active_fetches, queue.fetching_bytes), (1, 8 * MIB));
     assert!(start(&mut queue).is_empty(), "3 is not begun any more");
     assert_eq!(here(&mut queue, 1), [], "it came all the same");
     assert_eq!(here(&mut queue, 2), [(B, Some((0, vec![2])))]);
-    assert_eq!((queue.fetching, queue.fetching_bytes, queue.blobs.len()), (0, 0, 0));
+    assert_eq!((queue.active_fetches, queue.fetching_bytes, queue.blobs.len()), (0, 0, 0));
     assert_eq!(queue.forget(&A), []);
 }
 
@@ -173,7 +173,7 @@ fn failure_that_ended_a_batch_is_delivered_after_its_results_have_been_downloade
         tries: 1,
     };
     queue.end(A, End::Complete { rest: Some(failed.clone()) });
-    let delivered = queue.fetched(id(1), &Ok(1));
+    let delivered = queue.finish_fetch(id(1), &Ok(1));
     let Some((_, Delivery::End(end))) = delivered.into_iter().last() else { panic!("no end") };
     assert_eq!(end, End::Complete { rest: Some(failed) });
 }

@@ -13,54 +13,54 @@ use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
 use allhands_common::wire::client::{PersistRequest, Placement};
 use allhands_protocol::{Event, JobKind};
 
-use super::{Session, Unknown};
+use super::{Session, JobRequestError};
 
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
 pub(super) struct Persistence {
     blobs: BTreeMap<BlobId, PersistedBlob>,
     /// How many of the blobs workers keep.
-    kept: usize,
+    kept_count: usize,
 }
 
 #[derive(Debug)]
 struct PersistedBlob {
-    order: PersistRequest,
+    request: PersistRequest,
     /// `None` until a leader reports it.
     placement: Option<Placement>,
     /// Keeps the blob offered until workers have it.
-    held: Vec<KeepAlive>,
+    keep_alive: Vec<KeepAlive>,
 }
 
 /// Why this process cannot leave its job yet.
 #[derive(Debug)]
-pub enum Unplaced {
+pub enum PlacementError {
     /// These blobs are still on their way to workers.
-    Coming(Vec<(BlobId, Placement)>),
+    InTransit(Vec<(BlobId, Placement)>),
     /// These blobs are not with workers, and are not expected to get there.
     Stuck(Vec<(BlobId, Placement)>),
     /// The status is unknown.
-    Unknown(Unknown),
+    Unknown(JobRequestError),
 }
 
 impl Persistence {
     /// The blobs that failed to reach workers. With `at_once`, only those for which waiting cannot help.
-    fn stuck(&self, at_once: bool) -> Vec<(BlobId, Placement)> {
+    fn stuck(&self, only_permanent: bool) -> Vec<(BlobId, Placement)> {
         let is_stuck = |placement: &Placement| match placement {
             Placement::Refused(_) | Placement::TooMany => true,
-            Placement::NoWorker | Placement::Lost => !at_once,
+            Placement::NoWorker | Placement::Lost => !only_permanent,
             Placement::Kept | Placement::Coming => false,
         };
         let placements =
-            self.blobs.iter().filter_map(|(id, given)| Some((*id, given.placement.clone()?)));
+            self.blobs.iter().filter_map(|(id, persisted)| Some((*id, persisted.placement.clone()?)));
         placements.filter(|(_, placement)| is_stuck(placement)).collect()
     }
 
     /// The blobs that are on their way to workers, or have no status yet.
-    fn coming(&self) -> Vec<(BlobId, Placement)> {
+    fn in_transit(&self) -> Vec<(BlobId, Placement)> {
         let waits =
-            |given: &PersistedBlob| matches!(given.placement, None | Some(Placement::Coming));
-        let coming = self.blobs.iter().filter(|(_, given)| waits(given));
+            |persisted: &PersistedBlob| matches!(persisted.placement, None | Some(Placement::Coming));
+        let coming = self.blobs.iter().filter(|(_, persisted)| waits(persisted));
         coming.map(|(id, _)| (*id, Placement::Coming)).collect()
     }
 }
@@ -75,7 +75,7 @@ impl Session {
         named: &[NamedArray],
         (large, held): (&[BlobRef], &[KeepAlive]),
     ) -> Result<(), Error> {
-        if !self.purpose().opens_detached() {
+        if !self.job_kind().opens_detached() {
             return Ok(());
         }
         let arrays = named.iter().filter_map(|NamedArray { mapping, .. }| {
@@ -83,7 +83,7 @@ impl Session {
             Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
         });
         let large = large.iter().map(|blob| (*blob, None, held.to_vec()));
-        for (blob, replicas, held) in arrays.chain(large) {
+        for (blob, replicas, keep_alive) in arrays.chain(large) {
             let mut table = self.detached.table();
             if table.persistence.blobs.contains_key(&blob.id) {
                 continue;
@@ -91,11 +91,11 @@ impl Session {
             if table.persistence.blobs.len() >= JOB_BLOBS_MAX {
                 return Err(Error::new(ErrorKind::TooManyPersisted));
             }
-            let order = PersistRequest { blob, replicas: replicas.unwrap_or(JOB_REPLICAS) };
-            table.persistence.blobs.insert(blob.id, PersistedBlob { order, placement: None, held });
-            table.events.push(Event::Persist { blobs: vec![order] });
+            let request = PersistRequest { blob, replicas: replicas.unwrap_or(JOB_REPLICAS) };
+            table.persistence.blobs.insert(blob.id, PersistedBlob { request, placement: None, keep_alive });
+            table.events.push(Event::Persist { blobs: vec![request] });
             drop(table);
-            self.bell.notify_one();
+            self.wake_loop.notify_one();
         }
         Ok(())
     }
@@ -103,22 +103,22 @@ impl Session {
     /// What the next job of named runs needs to go on without this process.
     pub(crate) fn persist_again(&self) -> Option<Event> {
         let table = self.detached.table();
-        let blobs: Vec<_> = table.persistence.blobs.values().map(|given| given.order).collect();
+        let blobs: Vec<_> = table.persistence.blobs.values().map(|persisted| persisted.request).collect();
         drop(table);
-        (self.purpose() == JobKind::NamedRuns && !blobs.is_empty()).then_some(Event::Persist { blobs })
+        (self.job_kind() == JobKind::NamedRuns && !blobs.is_empty()).then_some(Event::Persist { blobs })
     }
 
     /// Records the status of blobs, as reported by the leader.
-    pub(crate) fn placed(&self, news: Vec<(BlobId, Placement)>) {
+    pub(crate) fn record_placements(&self, news: Vec<(BlobId, Placement)>) {
         let mut free = Vec::new();
         self.detached.change(|table| {
             for (blob, placement) in news {
-                let Some(given) = table.persistence.blobs.get_mut(&blob) else { continue };
-                if placement == Placement::Kept && given.placement != Some(Placement::Kept) {
-                    free.append(&mut given.held);
-                    table.persistence.kept += 1;
+                let Some(persisted) = table.persistence.blobs.get_mut(&blob) else { continue };
+                if placement == Placement::Kept && persisted.placement != Some(Placement::Kept) {
+                    free.append(&mut persisted.keep_alive);
+                    table.persistence.kept_count += 1;
                 }
-                given.placement = Some(placement);
+                persisted.placement = Some(placement);
             }
         });
         // Dropping these may take other locks.
@@ -129,30 +129,30 @@ impl Session {
     ///
     /// # Errors
     /// Workers do not keep all of them.
-    pub fn wait_placed(&self, timeout: Duration) -> Result<(), Unplaced> {
+    pub fn wait_placed(&self, timeout: Duration) -> Result<(), PlacementError> {
         loop {
-            let before = self.detached.table().persistence.kept;
+            let before = self.detached.table().persistence.kept_count;
             let waited = self.detached.wait(Some(timeout), |table| {
                 let stuck = table.persistence.stuck(true);
                 match stuck.is_empty() {
-                    true if table.persistence.kept == table.persistence.blobs.len() => Some(Ok(())),
+                    true if table.persistence.kept_count == table.persistence.blobs.len() => Some(Ok(())),
                     true => None,
-                    false => Some(Err(Unplaced::Stuck(stuck))),
+                    false => Some(Err(PlacementError::Stuck(stuck))),
                 }
             });
             match waited {
                 Ok(placed) => return placed,
-                Err(Unknown::Late) => {}
-                Err(unknown) => return Err(Unplaced::Unknown(unknown)),
+                Err(JobRequestError::TimedOut) => {}
+                Err(unknown) => return Err(PlacementError::Unknown(unknown)),
             }
             let table = self.detached.table();
-            let (kept, stuck) = (table.persistence.kept, table.persistence.stuck(false));
-            let coming = table.persistence.coming();
+            let (kept, stuck) = (table.persistence.kept_count, table.persistence.stuck(false));
+            let coming = table.persistence.in_transit();
             drop(table);
             if kept == before {
                 return Err(match stuck.is_empty() {
-                    true => Unplaced::Coming(coming),
-                    false => Unplaced::Stuck(stuck),
+                    true => PlacementError::InTransit(coming),
+                    false => PlacementError::Stuck(stuck),
                 });
             }
         }

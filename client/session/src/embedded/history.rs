@@ -34,10 +34,10 @@ const DETAILS_BYTES_MAX: usize = 4 << 20;
 const QUEUED_MAX: usize = 256;
 
 /// The least pause between two interim summaries. It grows with the program's age, so that they stay few.
-const INTERIM_PAUSE: Duration = Duration::from_secs(1);
+const INTERIM_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// How long an ending program waits for the disk.
-const END_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
@@ -91,7 +91,7 @@ impl History {
         let (history, server, began) = (self.clone(), server.clone(), Instant::now());
         spawn_local(async move {
             loop {
-                sleep(INTERIM_PAUSE.max(began.elapsed() / 50)).await;
+                sleep(INTERIM_INTERVAL_MIN.max(began.elapsed() / 50)).await;
                 if history.add_interim(&server).await.is_none() {
                     return;
                 }
@@ -108,12 +108,12 @@ impl History {
             self.add(Record::End(written));
             _ = is_written.await;
         };
-        _ = timeout(END_MAX, end).await;
+        _ = timeout(FLUSH_TIMEOUT, end).await;
     }
 
     /// `None` if the job is over.
     async fn add_interim(&self, server: &ServerHandle) -> Option<()> {
-        let live = ask(server, AdminRequest::Live(OWN_JOB)).await?.into_live()?;
+        let live = query(server, AdminRequest::Live(OWN_JOB)).await?.into_live()?;
         self.add(Record::Interim(live.summary));
         Some(())
     }
@@ -142,7 +142,7 @@ impl Recorder for History {
     }
 }
 
-async fn ask(server: &ServerHandle, request: AdminRequest) -> Option<AdminResponse> {
+async fn query(server: &ServerHandle, request: AdminRequest) -> Option<AdminResponse> {
     server.ask(Requester::Operator("its user".into()), request).await
 }
 
@@ -150,7 +150,7 @@ async fn ask(server: &ServerHandle, request: AdminRequest) -> Option<AdminRespon
 async fn serve_connection(mut stream: UnixStream, server: ServerHandle) -> Option<()> {
     let mut bytes = Vec::new();
     (&mut stream).take(REQUEST_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
-    let response = ask(&server, codec::decode(&bytes).ok()?).await?;
+    let response = query(&server, codec::decode(&bytes).ok()?).await?;
     bytes.clear();
     codec::encode(&response.sent(), &mut bytes).ok()?;
     stream.write_all(&bytes).await.ok()

@@ -238,7 +238,7 @@ fn storing_data_fails_once_the_program_serves_too_many_blobs() {
 }
 
 /// Holds on to a result as if it had been fetched.
-fn received(holdings: &Holdings, blob: BlobId, bytes: &[u8]) -> Received {
+fn received(holdings: &Holdings, blob: BlobId, bytes: &[u8]) -> ReceivedBlob {
     let mut received = holdings.receive(blob);
     let stored = holdings.0.store.put_bytes(bytes).unwrap();
     assert_eq!(stored.id(), blob);

@@ -18,16 +18,16 @@ use allhands_common::time::Instant;
 use allhands_protocol::{Resubmission, Event, JobKind};
 use bytes::Bytes;
 
-use super::{Opened, Shell};
+use super::{ActiveBatch, Shell};
 use crate::append::append;
 use crate::notice::notice;
 
 /// A batch of a part.
-pub(super) struct Call {
+pub(super) struct PartBatch {
     pub(super) outbox: Arc<Outbox>,
     spec: Arc<BatchSpec>,
     context: Bytes,
-    since: Instant,
+    opened_at: Instant,
     /// The index of its first task in the part.
     pub(super) first: u32,
     /// The index of its next task in the part. `None` once it is sealed.
@@ -35,9 +35,9 @@ pub(super) struct Call {
     /// By their indices in the part.
     unfinished: RangeSet,
     /// The number of delivered outcome segments, if they count as consumed at once.
-    held: Option<u32>,
+    consumed: Option<u32>,
     /// Whether its tasks refer to executions, which end with their session.
-    has_needs: bool,
+    has_dependencies: bool,
 }
 
 /// The batches that have replaced a part's own, by the address of its outbox. An open one is last.
@@ -46,24 +46,24 @@ pub(super) type Replacements = BTreeMap<usize, Vec<BatchId>>;
 /// Argument segments, each with its number of tasks.
 type Segments = Vec<(u32, Bytes)>;
 
-fn address(outbox: &Arc<Outbox>) -> usize {
+fn outbox_key(outbox: &Arc<Outbox>) -> usize {
     Arc::as_ptr(outbox).addr()
 }
 
-impl Call {
+impl PartBatch {
     pub(super) fn new(
         outbox: Arc<Outbox>,
         spec: Arc<BatchSpec>,
         context: Bytes,
-        since: Instant,
+        opened_at: Instant,
     ) -> Self {
-        let (held, unfinished) = (outbox.inbox.rules().hold.then_some(0), RangeSet::new());
-        let (first, next, has_needs) = (0, Some(0), false);
-        Self { outbox, spec, context, since, first, next, unfinished, held, has_needs }
+        let (consumed, unfinished) = (outbox.inbox.rules().hold.then_some(0), RangeSet::new());
+        let (first, next, has_dependencies) = (0, Some(0), false);
+        Self { outbox, spec, context, opened_at, first, next, unfinished, consumed, has_dependencies }
     }
 
     /// The same with one unfinished task, and no more to come.
-    pub(super) fn of_one_task(self) -> Self {
+    pub(super) fn with_single_task(self) -> Self {
         Self { next: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
     }
 
@@ -75,8 +75,8 @@ impl Call {
         if self.outbox.inbox.deliver(self.outbox.part, range, outcomes) {
             self.outbox.stop();
         }
-        self.held = self.held.map(|held| held + 1);
-        self.held
+        self.consumed = self.consumed.map(|held| held + 1);
+        self.consumed
     }
 
     fn append(&mut self, cut: &Cut) {
@@ -84,7 +84,7 @@ impl Call {
             self.unfinished.insert(TaskRange::new(*next, *next + cut.tasks));
             *next += cut.tasks;
         }
-        self.has_needs |= !cut.dependencies.is_empty();
+        self.has_dependencies |= !cut.dependencies.is_empty();
     }
 
     /// The argument segments of `tasks`. `None` if some were dropped to save memory.
@@ -100,8 +100,8 @@ impl Call {
     }
 
     /// The batches that replace this one, with their arguments. `None` if it cannot be submitted again.
-    fn again(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
-        let planned = Resubmission::plan(&self.spec.policy, now - self.since, &self.unfinished, self.next);
+    fn resubmissions(&self, now: Instant) -> Option<Vec<(Self, Segments)>> {
+        let planned = Resubmission::plan(&self.spec.policy, now - self.opened_at, &self.unfinished, self.next);
         let batch = |Resubmission { tasks, policy, is_sealed }| {
             let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
             let call = Self {
@@ -109,35 +109,35 @@ impl Call {
                 next: (!is_sealed).then_some(tasks.end),
                 unfinished: RangeSet::of(tasks),
                 // The caller counts the segments of all batches together.
-                held: Some(0),
+                consumed: Some(0),
                 ..Self::new(Arc::clone(&self.outbox), spec, self.context.clone(), now)
             };
             Some((call, self.arguments(tasks)?))
         };
-        planned.filter(|_| !self.has_needs)?.into_iter().map(batch).collect()
+        planned.filter(|_| !self.has_dependencies)?.into_iter().map(batch).collect()
     }
 }
 
 impl Shell {
     /// Opens the batch of `call`.
-    pub(super) fn open_call(&mut self, call: Call) -> Option<BatchId> {
-        let (batch, sequence) = self.session.submits.name_batch()?;
+    pub(super) fn open_call(&mut self, call: PartBatch) -> Option<BatchId> {
+        let (batch, sequence) = self.session.submits.next_batch_id()?;
         let (spec, context) = (Arc::clone(&call.spec), call.context.clone());
         let number = call.outbox.inbox.number_call(sequence);
         self.events.push(Event::Open { batch, sequence, call: number, spec, context, kept: false });
-        self.batches.insert(batch, Opened::Call(call));
+        self.batches.insert(batch, ActiveBatch::Call(call));
         Some(batch)
     }
 
     /// The batches of a part that was submitted again.
     pub(super) fn replacements_of(&self, outbox: &Arc<Outbox>) -> Option<Vec<BatchId>> {
-        self.replacements.get(&address(outbox)).cloned()
+        self.replacements.get(&outbox_key(outbox)).cloned()
     }
 
     /// Passes a caller's changes on to the `batches` of its part.
     pub(super) fn feed(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: Taken) {
         if let Some(&batch) = batches.last()
-            && let Some(Opened::Call(call)) = self.batches.get_mut(&batch)
+            && let Some(ActiveBatch::Call(call)) = self.batches.get_mut(&batch)
         {
             taken.segments.iter().for_each(|cut| call.append(cut));
             self.events.extend(taken.segments.into_iter().map(|cut| append(batch, cut)));
@@ -148,12 +148,12 @@ impl Shell {
         }
         if let [batch] = *batches
             && taken.consumed > 0
-            && !self.replacements.contains_key(&address(outbox))
+            && !self.replacements.contains_key(&outbox_key(outbox))
         {
             self.events.push(Event::Consumed { batch, segments: taken.consumed });
         }
         if let Some(reason) = taken.cancel {
-            self.replacements.remove(&address(outbox));
+            self.replacements.remove(&outbox_key(outbox));
             self.cancel_all(batches, &reason);
         }
     }
@@ -167,10 +167,10 @@ impl Shell {
 
     /// Notes the end of one of a part's batches. Returns whether the part ends with it.
     pub(super) fn ends_part(&mut self, outbox: &Arc<Outbox>, batch: BatchId, end: &End) -> bool {
-        let Some(mut others) = self.replacements.remove(&address(outbox)) else { return true };
+        let Some(mut others) = self.replacements.remove(&outbox_key(outbox)) else { return true };
         others.retain(|other| *other != batch);
         if *end == (End::Complete { rest: None }) && !others.is_empty() {
-            self.replacements.insert(address(outbox), others);
+            self.replacements.insert(outbox_key(outbox), others);
             return false;
         }
         self.cancel_all(&others, "other tasks of the same `Parallel` failed or were cancelled");
@@ -178,30 +178,30 @@ impl Shell {
     }
 
     /// Submits the unfinished calls of all `Parallel`s to the new session, or ends them if that is not allowed.
-    pub(super) fn submit_again(&mut self) {
-        let mut parts: BTreeMap<usize, Vec<Call>> = BTreeMap::new();
+    pub(super) fn resubmit(&mut self) {
+        let mut parts: BTreeMap<usize, Vec<PartBatch>> = BTreeMap::new();
         for batch in self.batches.keys().copied().collect::<Vec<_>>() {
             let calls = match self.forget(&batch) {
-                Some(Opened::Call(call)) => vec![call],
-                Some(Opened::Singles(singles)) => singles.into_calls(self.now()),
+                Some(ActiveBatch::Call(call)) => vec![call],
+                Some(ActiveBatch::Singles(singles)) => singles.into_calls(self.now()),
                 None => continue,
             };
-            calls.into_iter().for_each(|it| parts.entry(address(&it.outbox)).or_default().push(it));
+            calls.into_iter().for_each(|it| parts.entry(outbox_key(&it.outbox)).or_default().push(it));
         }
         self.replacements.clear();
         // A detached job goes on, and takes no more calls.
-        let is_allowed = matches!(self.session.purpose(), JobKind::Ordinary | JobKind::NamedRuns);
+        let is_allowed = matches!(self.session.job_kind(), JobKind::Ordinary | JobKind::NamedRuns);
         let mut tasks = 0;
         for (address, mut calls) in parts {
             calls.sort_by_key(|call| call.first);
             let outbox = Arc::clone(&calls[0].outbox);
-            let again = calls.iter().map(|call| call.again(self.now()).filter(|_| is_allowed));
+            let again = calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
             let end = match again.collect::<Option<Vec<_>>>() {
                 None => End::Expired,
                 Some(again) if again.iter().all(Vec::is_empty) => End::Complete { rest: None },
                 Some(again) => {
                     tasks += calls.iter().map(|call| u64::from(call.unfinished.len())).sum::<u64>();
-                    let opened = again.into_iter().flatten().filter_map(|it| self.open_again(it));
+                    let opened = again.into_iter().flatten().filter_map(|it| self.open_resubmission(it));
                     let opened = opened.collect();
                     self.replacements.insert(address, opened);
                     continue;
@@ -218,7 +218,7 @@ impl Shell {
         }
     }
 
-    fn open_again(&mut self, (call, arguments): (Call, Segments)) -> Option<BatchId> {
+    fn open_resubmission(&mut self, (call, arguments): (PartBatch, Segments)) -> Option<BatchId> {
         let is_sealed = call.next.is_none();
         let batch = self.open_call(call)?;
         for (tasks, segment) in arguments {

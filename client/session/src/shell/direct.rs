@@ -10,19 +10,19 @@ use allhands_protocol::{Event, WorkerEvent, WorkerLink};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::Shell;
-use crate::data_plane::DialOrder;
-use crate::direct::{DirectEvent, LinkOrder};
+use crate::data_plane::DialRequest;
+use crate::direct::{DirectEvent, LinkRequest};
 
 /// What the loop holds for direct links.
 #[derive(Debug, Default)]
-pub(super) struct Direct {
+pub(super) struct DirectLinks {
     /// The send queue of each link. It has at most one answer for each of the worker's requests.
     out: BTreeMap<WorkerLink, UnboundedSender<ClientToWorker>>,
     /// The number of the last piece of each stream that executors print.
     printed: BTreeMap<u64, u64>,
 }
 
-impl Direct {
+impl DirectLinks {
     pub(super) fn send(&self, link: WorkerLink, message: ClientToWorker) {
         if let Some(out) = self.out.get(&link) {
             // A closed link is reported by its own event.
@@ -32,7 +32,7 @@ impl Direct {
 }
 
 impl Shell {
-    pub(super) fn take_direct(&mut self, link: WorkerLink, event: DirectEvent) {
+    pub(super) fn on_direct_event(&mut self, link: WorkerLink, event: DirectEvent) {
         let event = match event {
             DirectEvent::Up { worker, out, round_trip, is_relayed } => {
                 self.direct.out.insert(link, out);
@@ -64,12 +64,12 @@ impl Shell {
     }
 
     /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the bytes.
-    pub(super) fn dial(&self, node: Holder, link: LinkOrder) {
+    pub(super) fn dial(&self, node: Holder, link: LinkRequest) {
         match self.data.data_plane().map(|data_plane| data_plane.holdings()) {
             Some(Err(error)) => {
                 tracing::warn!(error = chain(&error), "cannot open a direct connection to a worker")
             }
-            Some(Ok(_)) | None => self.session.order_dial(DialOrder { node, link: Some(link) }),
+            Some(Ok(_)) | None => self.session.request_dial(DialRequest { node, link: Some(link) }),
         }
     }
 }

@@ -25,8 +25,8 @@ use allhands_common::segment::{ERROR, Segment};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::{Opened, Shell};
-use crate::Remade;
+use super::{ActiveBatch, Shell};
+use crate::RecomputeResult;
 use crate::lineage::{Lineage, NO_LINEAGE};
 use crate::remote;
 
@@ -47,47 +47,47 @@ pub(super) enum Requester {
     /// A task. It retries the lookup by itself.
     Task,
     /// A caller that waits on this channel.
-    Caller(SyncSender<Remade>),
+    Caller(SyncSender<RecomputeResult>),
     /// Queued outcomes, with the reason why the fetch failed.
     Outcomes(String),
 }
 
 impl Shell {
     /// The lineage of a task whose outcome this process has not delivered yet.
-    pub(super) fn lineage_of(&self, task: TaskId) -> Option<Lineage> {
+    pub(super) fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
-            Some(Opened::Call(call)) => call.outbox.called(call.first + task.index),
-            Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
-            None => self.session.submits_called(task),
+            Some(ActiveBatch::Call(call)) => call.outbox.called(call.first + task.index),
+            Some(ActiveBatch::Singles(singles)) => singles.call(task.index)?.called(0),
+            None => self.session.submitted_arguments(task),
         };
         let (spec, context) = self.client.spec_and_context(&task.batch)?;
-        Lineage::new(&self.session.budget, spec, context, called?)
+        Lineage::new(&self.session.lineage_budget, spec, context, called?)
     }
 
     /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
-    fn lineage_for(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
+    fn blob_lineage(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
         if let Some(lineage) = remote::lineage_for(self.data.cluster(), blob) {
             return lineage.map(|lineage| (lineage, false));
         }
-        let made = self.deliveries.made_by(blob);
+        let made = self.deliveries.producer(blob);
         let lineage =
-            made.and_then(|(task, alone)| Some((Arc::new(self.lineage_of(task)?), alone)));
+            made.and_then(|(task, alone)| Some((Arc::new(self.task_lineage(task)?), alone)));
         lineage.ok_or_else(|| NO_LINEAGE.into())
     }
 
     /// Reruns the task that produced the lost `blob`, unless a rerun is under way.
-    pub(super) fn make_again(&mut self, blob: BlobId, requester: Requester) {
+    pub(super) fn recompute(&mut self, blob: BlobId, requester: Requester) {
         if let Some(running) = self.reruns.values_mut().find(|running| running.blob == blob) {
             return running.waiting.push(requester);
         }
-        let (lineage, is_unread) = match self.lineage_for(&blob) {
+        let (lineage, is_unread) = match self.blob_lineage(&blob) {
             Ok(found) => found,
-            Err(why) => return self.not_again(blob, vec![requester], &why),
+            Err(why) => return self.fail_recompute(blob, vec![requester], &why),
         };
         // Cannot fail: `begin_submits` runs before the loop.
-        let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
+        let Some((batch, sequence)) = self.session.submits.next_batch_id() else { return };
         tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
-        let (spec, context, segment) = lineage.call();
+        let (spec, context, segment) = lineage.rerun_batch();
         let (call, dependencies) = (sequence, lineage.dependencies());
         self.events.extend([
             Event::Open { batch, sequence, call, spec, context, kept: false },
@@ -99,44 +99,44 @@ impl Shell {
     }
 
     /// Handles the outcome of a rerun. Returns `false` if `batch` is not a rerun.
-    pub(super) fn remade(&mut self, batch: BatchId, segment: &Bytes) -> bool {
+    pub(super) fn on_rerun_outcome(&mut self, batch: BatchId, segment: &Bytes) -> bool {
         let Some(rerun) = self.reruns.remove(&batch) else { return false };
         let Rerun { blob, waiting, is_unread, _lineage } = rerun;
         let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
         let Some(outcome) = outcome else {
-            self.not_again(blob, waiting, "An automatic rerun returned an unreadable result");
+            self.fail_recompute(blob, waiting, "An automatic rerun returned an unreadable result");
             return true;
         };
-        let (made, by) = made_in(&outcome);
+        let (made, by) = produced_blobs(&outcome);
         let result = result_of(&outcome, 0);
         if made.contains(&blob) {
             // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
             // them.
             self.events.extend(made.into_iter().map(|blob| Event::Recomputed { blob, by }));
             let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
-            waiting.into_iter().for_each(|requester| requester.tell(Ok(())));
+            waiting.into_iter().for_each(|requester| requester.notify(Ok(())));
             match result.filter(|_| is_fetched) {
                 Some(result) => {
-                    self.unread.insert(blob, batch);
+                    self.unfetched_reruns.insert(blob, batch);
                     self.fetch(result);
                 }
                 None => self.events.push(Event::Consumed { batch, segments: 1 }),
             }
         } else if is_unread && waiting.iter().all(Requester::is_outcomes) {
-            self.replace(blob, batch, outcome);
+            self.replace_outcome(blob, batch, outcome);
             match result.filter(|result| self.is_awaited(&result.id)) {
-                Some(result) => _ = self.unread.insert(result.id, batch),
+                Some(result) => _ = self.unfetched_reruns.insert(result.id, batch),
                 None => self.events.push(Event::Consumed { batch, segments: 1 }),
             }
         } else {
             self.events.push(Event::Consumed { batch, segments: 1 });
-            self.not_again(blob, waiting, &why_not(&outcome));
+            self.fail_recompute(blob, waiting, &rerun_failure_reason(&outcome));
         }
         true
     }
 
     /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
-    pub(super) fn rerun_ended(&mut self, batch: BatchId, end: &End) -> bool {
+    pub(super) fn on_rerun_ended(&mut self, batch: BatchId, end: &End) -> bool {
         let Some(Rerun { blob, waiting, .. }) = self.reruns.remove(&batch) else {
             return false;
         };
@@ -145,39 +145,39 @@ impl Shell {
             (_, Some(error)) => chain(&error),
             (_, None) => "the cluster sent neither a result nor an error".into(),
         };
-        self.not_again(blob, waiting, &format!("An automatic rerun failed: {why}"));
+        self.fail_recompute(blob, waiting, &format!("An automatic rerun failed: {why}"));
         true
     }
 
     /// Gives up on a lost blob, and tells the requesters why.
-    fn not_again(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
-        remote::cannot_be_made(self.data.cluster(), &blob, why);
+    fn fail_recompute(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
+        remote::record_rerun_error(self.data.cluster(), &blob, why);
         self.events.push(Event::Recomputed { blob, by: None });
         for requester in waiting {
             match requester {
-                Requester::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}. {why}"))),
-                requester => requester.tell(Err(why.to_owned())),
+                Requester::Outcomes(lost) => self.complete_fetch(blob, &Err(format!("{lost}. {why}"))),
+                requester => requester.notify(Err(why.to_owned())),
             }
         }
     }
 
     /// Replaces a task's outcome by that of its rerun. This is for a lost large result that had no reader.
-    fn replace(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
+    fn replace_outcome(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
         let replaced = self
-            .keep_named(batch, TaskRange::new(0, 1), outcome)
+            .pin_arrays(batch, TaskRange::new(0, 1), outcome)
             .and_then(|(outcome, named)| self.deliveries.replace(&blob, &outcome, named));
         match replaced {
-            Ok(ready) => self.hand_on(ready),
+            Ok(ready) => self.deliver_ready(ready),
             Err(error) => {
                 let why = format!("an automatic rerun returned an unusable result: {error}");
-                self.result_is(blob, &Err(why));
+                self.complete_fetch(blob, &Err(why));
             }
         }
     }
 
     /// Releases the rerun's batch once its result is fetched or no longer wanted. Returns whether `blob` came from a rerun.
-    pub(super) fn was_remade(&mut self, blob: &BlobId) -> bool {
-        let batch = self.unread.remove(blob);
+    pub(super) fn release_rerun(&mut self, blob: &BlobId) -> bool {
+        let batch = self.unfetched_reruns.remove(blob);
         self.events.extend(batch.map(|batch| Event::Consumed { batch, segments: 1 }));
         batch.is_some()
     }
@@ -188,16 +188,16 @@ impl Requester {
         matches!(self, Self::Outcomes(_))
     }
 
-    fn tell(self, remade: Remade) {
-        if let Self::Caller(tell) = self {
+    fn notify(self, result: RecomputeResult) {
+        if let Self::Caller(reply) = self {
             // The caller may have stopped waiting.
-            _ = tell.try_send(remade);
+            _ = reply.try_send(result);
         }
     }
 }
 
 /// The blobs that a task has left with its worker, and that worker.
-fn made_in(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
+fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
     let Some(Ok(names)) = outcome.names(0).map(Names::read) else { return (Vec::new(), None) };
     let arrays = names.contents.iter().filter_map(|(content, made)| match content {
         Content::Blob { id, .. } if *made => Some(*id),
@@ -208,7 +208,7 @@ fn made_in(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
 }
 
 /// Explains why the outcome of a rerun did not restore the blob.
-fn why_not(outcome: &Segment) -> String {
+fn rerun_failure_reason(outcome: &Segment) -> String {
     let failed = match outcome.value(0) {
         Some((ERROR, text)) => codec::decode::<Failed>(text).ok(),
         _ => None,

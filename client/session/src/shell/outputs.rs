@@ -14,42 +14,42 @@ use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
 
 use super::Shell;
-use crate::outputs::{self, Arrival, Order};
+use crate::outputs::{self, Arrival, WriterCommand};
 use crate::warnings::Warnings;
 
 /// The loop's side of that thread.
 #[derive(Debug)]
-pub(super) struct Writing {
+pub(super) struct OutputWriter {
     /// The value of [`SESSION`].
     session: String,
     /// `None` until the thread is needed.
-    orders: Option<Sender<Order>>,
+    commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
     /// How many arrivals of each batch are with the thread.
     waiting: BTreeMap<BatchId, usize>,
     /// How many lists of lookups are.
-    lookups: usize,
+    pending_lookups: usize,
     /// The number of each executor's next list.
     next_lists: BTreeMap<u64, u64>,
     warnings: Arc<Warnings>,
 }
 
-impl Writing {
+impl OutputWriter {
     pub(super) fn new(session: SessionId, purpose: JobKind) -> Self {
         let end = if purpose == JobKind::Ordinary { "" } else { DETACHED };
         Self {
             session: format!("{session}{end}"),
-            orders: None,
+            commands: None,
             has_outputs: false,
             waiting: BTreeMap::new(),
-            lookups: 0,
+            pending_lookups: 0,
             next_lists: BTreeMap::new(),
             warnings: Arc::default(),
         }
     }
 
     pub(super) fn close(&self, batch: BatchId) {
-        self.orders.iter().for_each(|orders| _ = orders.send(Order::Close(batch)));
+        self.commands.iter().for_each(|commands| _ = commands.send(WriterCommand::Close(batch)));
     }
 
     /// Whether a list of lookups with this value of [`LOOKUPS_FIELD`] has arrived before. It must not be checked again: a file that its task did not find may have arrived as an output since.
@@ -76,102 +76,102 @@ impl Shell {
             // One that is submitted again has it.
             if spec.options.variable(SESSION).is_none() {
                 let spec = Arc::make_mut(spec);
-                spec.options.env.push((SESSION.into(), self.writing.session.clone()));
+                spec.options.env.push((SESSION.into(), self.output_writer.session.clone()));
                 spec.isolate_outputs();
             }
             if let (batch, Some(outputs)) = (*batch, spec.options.outputs.clone()) {
                 self.allow_outputs(&outputs);
-                self.order(Order::Open(batch));
+                self.send_to_writer(WriterCommand::Open(batch));
             }
         }
     }
 
     /// Lets tasks write to the paths in this list.
     pub(super) fn allow_outputs(&mut self, list: &str) {
-        self.writing.has_outputs = true;
-        self.order(Order::Allow(hex::decode_paths(list)));
+        self.output_writer.has_outputs = true;
+        self.send_to_writer(WriterCommand::Allow(hex::decode_paths(list)));
     }
 
-    fn order(&mut self, order: Order) {
-        if self.writing.orders.is_none() {
+    fn send_to_writer(&mut self, order: WriterCommand) {
+        if self.output_writer.commands.is_none() {
             let (session, warnings) =
-                (Arc::clone(&self.session), Arc::clone(&self.writing.warnings));
-            match outputs::start(warnings, move |arrival| session.written(arrival)) {
-                Ok(orders) => self.writing.orders = Some(orders),
+                (Arc::clone(&self.session), Arc::clone(&self.output_writer.warnings));
+            match outputs::start(warnings, move |arrival| session.report_written(arrival)) {
+                Ok(commands) => self.output_writer.commands = Some(commands),
                 Err(error) => {
                     let why = format!("cannot start the thread that writes outputs: {error}");
                     self.end = Some(End::Unreadable(why));
                 }
             }
         }
-        if let Some(orders) = &self.writing.orders {
-            _ = orders.send(order);
+        if let Some(commands) = &self.output_writer.commands {
+            _ = commands.send(order);
         }
     }
 
     /// Handles notes from tasks. Notes about a task's environment become warnings, and do not reach callbacks.
-    pub(super) fn hear(&mut self, mut notes: Vec<Note>) {
+    pub(super) fn on_notes(&mut self, mut notes: Vec<Note>) {
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };
             if let Some(about) = note.field(ABOUT).next() {
-                self.writing.warnings.warn(about.into(), line.text.clone());
+                self.output_writer.warnings.warn(about.into(), line.text.clone());
             } else if let Some(list) = note.field(LOOKUPS_FIELD).next() {
-                let lookups = self.writing.warnings.sort(&line.text);
-                if !lookups.is_empty() && !self.writing.is_repeated(list) {
-                    self.writing.lookups += 1;
-                    self.order(Order::Write(Arrival::Lookups(lookups)));
+                let lookups = self.output_writer.warnings.split_lookups(&line.text);
+                if !lookups.is_empty() && !self.output_writer.is_repeated(list) {
+                    self.output_writer.pending_lookups += 1;
+                    self.send_to_writer(WriterCommand::Write(Arrival::Lookups(lookups)));
                 }
             } else {
                 return true;
             }
             false
         });
-        self.session.listeners.tell(notes);
+        self.session.listeners.dispatch(notes);
     }
 
     /// Hands `arrival` to its caller, once its files and those of earlier outcomes are in place.
-    pub(super) fn arrive(&mut self, arrival: Arrival) {
+    pub(super) fn route_arrival(&mut self, arrival: Arrival) {
         let has_files = |segment: &Segment| Outputs::all(segment).next().is_some();
         let (batch, has_files) = match &arrival {
             Arrival::Outcomes { batch, segment, .. } => (Some(*batch), has_files(segment)),
             Arrival::End(batch, _) => (Some(*batch), false),
             Arrival::Lookups(_) => (None, false),
-            Arrival::Given(given, _) => {
+            Arrival::Awaited(given, _) => {
                 (None, Segment::parse(given.outcome.bytes.clone()).is_ok_and(|it| has_files(&it)))
             }
         };
-        let is_behind = batch.is_some_and(|batch| self.writing.is_waiting(&batch));
-        if !has_files && !is_behind && self.writing.lookups == 0 {
-            return self.hand_over(arrival);
+        let is_behind = batch.is_some_and(|batch| self.output_writer.is_waiting(&batch));
+        if !has_files && !is_behind && self.output_writer.pending_lookups == 0 {
+            return self.deliver_arrival(arrival);
         }
-        batch.into_iter().for_each(|batch| *self.writing.waiting.entry(batch).or_default() += 1);
-        self.order(Order::Write(arrival));
+        batch.into_iter().for_each(|batch| *self.output_writer.waiting.entry(batch).or_default() += 1);
+        self.send_to_writer(WriterCommand::Write(arrival));
     }
 
     /// Takes arrivals back from the thread.
     pub(super) fn take_written(&mut self, written: Vec<Arrival>) {
-        if self.writing.has_outputs && !written.is_empty() {
+        if self.output_writer.has_outputs && !written.is_empty() {
             // A call that is made after these files have arrived may replace them, so it needs a newer batch.
             self.session.seal_submits();
         }
         for arrival in written {
             if let Arrival::Outcomes { batch, .. } | Arrival::End(batch, _) = &arrival
-                && let Some(count) = self.writing.waiting.remove(batch).filter(|count| *count > 1)
+                && let Some(count) = self.output_writer.waiting.remove(batch).filter(|count| *count > 1)
             {
-                self.writing.waiting.insert(*batch, count - 1);
+                self.output_writer.waiting.insert(*batch, count - 1);
             }
-            self.hand_over(arrival);
+            self.deliver_arrival(arrival);
         }
     }
 
-    fn hand_over(&mut self, arrival: Arrival) {
+    fn deliver_arrival(&mut self, arrival: Arrival) {
         match arrival {
-            Arrival::Outcomes { batch, range, segment, named } => {
-                self.pass_on(batch, range, segment, named);
+            Arrival::Outcomes { batch, range, segment, arrays } => {
+                self.route_outcomes(batch, range, segment, arrays);
             }
-            Arrival::Given(given, named) => self.session.submits_given(vec![(given, named)]),
+            Arrival::Awaited(given, named) => self.session.settle_requested(vec![(given, named)]),
             Arrival::End(batch, end) => self.end_in_order(batch, end),
-            Arrival::Lookups(_) => self.writing.lookups -= 1,
+            Arrival::Lookups(_) => self.output_writer.pending_lookups -= 1,
         }
     }
 }

@@ -15,10 +15,10 @@ use allhands_common::segment::{Segment, SegmentError};
 use allhands_common::wire::client::Keep;
 use allhands_protocol::Event;
 
-use super::{Opened, Shell};
+use super::{ActiveBatch, Shell};
 use crate::lineage::Lineage;
 use crate::outputs::Arrival;
-use crate::remote::{Maker, RemoteArray};
+use crate::remote::{Producer, RemoteArray};
 
 impl Shell {
     /// Keeps the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot
@@ -26,13 +26,13 @@ impl Shell {
     ///
     /// # Errors
     /// The rewritten segment is invalid.
-    pub(super) fn keep_named(
+    pub(super) fn pin_arrays(
         &mut self,
         batch: BatchId,
         range: TaskRange,
         segment: Segment,
     ) -> Result<(Segment, Vec<Arc<Mapping>>), SegmentError> {
-        let (mut named, mut keeps) = (Vec::new(), Vec::new());
+        let (mut arrays, mut pins) = (Vec::new(), Vec::new());
         let mut lost = BTreeMap::new();
         let rows = segment.naming().flat_map(|rows| rows.start..rows.end);
         for row in rows {
@@ -40,64 +40,64 @@ impl Shell {
             // An unrecorded handle is not found when it is decoded, which is an error of its task.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
-            let maker = Maker { worker: names.worker, batch, task: task.index };
+            let producer = Producer { worker: names.worker, batch, task: task.index };
             // The large result of an execution passes between tasks like an array.
-            let is_kept = || self.data.data_plane().is_some() && self.session.has_submitted(batch);
+            let is_kept = || self.data.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A task that gets only the result could not find the arrays in it.
             let is_left = || self.leaves_large_results(batch) && names.contents.is_empty();
             let large = result_of(&segment, row).filter(|_| is_kept() || is_left());
             let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);
             let lineage = match made_any && !names.has_called {
-                true => self.lineage_of(task).map(Arc::new),
+                true => self.task_lineage(task).map(Arc::new),
                 false => None,
             };
             for (content, made) in names.contents {
-                match self.keep_one(content, made, maker, lineage.as_ref(), &mut keeps) {
-                    Ok(mapping) => named.extend(mapping),
+                match self.pin_array(content, made, producer, lineage.as_ref(), &mut pins) {
+                    Ok(mapping) => arrays.extend(mapping),
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
             // If the limit of handles is reached, the worker still keeps the result as long as the execution exists.
             let large = large.map(|large| large.content());
             let kept =
-                large.map(|large| self.keep_one(large, true, maker, lineage.as_ref(), &mut keeps));
-            named.extend(kept.and_then(Result::ok).flatten());
+                large.map(|large| self.pin_array(large, true, producer, lineage.as_ref(), &mut pins));
+            arrays.extend(kept.and_then(Result::ok).flatten());
         }
-        if !keeps.is_empty() {
-            self.events.push(Event::Pin { blobs: keeps });
+        if !pins.is_empty() {
+            self.events.push(Event::Pin { blobs: pins });
         }
         if lost.is_empty() {
-            return Ok((segment, named));
+            return Ok((segment, arrays));
         }
-        Ok((without(&segment, |row, _, _| lost.get(&row).cloned())?, named))
+        Ok((without(&segment, |row, _, _| lost.get(&row).cloned())?, arrays))
     }
 
     /// Delivers outcomes that were requested individually, and keeps their arrays.
-    pub(super) fn given(&mut self, given: Vec<Given>) {
+    pub(super) fn deliver_awaited(&mut self, given: Vec<Given>) {
         for mut given in given {
             let task = given.of.task;
             let range = TaskRange::new(task.index, task.index.saturating_add(1));
             let kept = Segment::parse(given.outcome.bytes.clone())
-                .and_then(|segment| self.keep_named(task.batch, range, segment));
-            let named = match kept {
-                Ok((segment, named)) => {
+                .and_then(|segment| self.pin_arrays(task.batch, range, segment));
+            let arrays = match kept {
+                Ok((segment, arrays)) => {
                     given.outcome = segment.bytes().clone().into();
-                    named
+                    arrays
                 }
                 // The reader will report the damage.
                 Err(_) => Vec::new(),
             };
-            self.arrive(Arrival::Given(given, named));
+            self.route_arrival(Arrival::Awaited(given, arrays));
         }
     }
 
-    fn keep_one(
+    fn pin_array(
         &self,
         content: Content,
         made: bool,
-        maker: Maker,
+        producer: Producer,
         lineage: Option<&Arc<Lineage>>,
-        keeps: &mut Vec<Keep>,
+        pins: &mut Vec<Keep>,
     ) -> Result<Option<Arc<Mapping>>, String> {
         // This process may already hold the array: it passed it to the task, or got it from another task.
         let held = mapping::held_for(self.data.cluster(), content);
@@ -107,18 +107,18 @@ impl Shell {
         }
         let blob = BlobRef { id, bytes };
         let Some(data_plane) = self.data.data_plane() else {
-            return Ok(self.data.adopt(TaskId { batch: maker.batch, index: maker.task }, &id));
+            return Ok(self.data.claim_array(TaskId { batch: producer.batch, index: producer.task }, &id));
         };
-        if !self.session.may_keep() {
+        if !self.session.try_count_pin() {
             return Err(mapping::too_many_kept());
         }
-        let replicas = self.replicas_of(maker.batch, maker.task);
+        let replicas = self.replicas_of(producer.batch, producer.task);
         let lineage = lineage.filter(|_| made).cloned();
         let again = lineage.is_some();
-        keeps.push(Keep { blob, replicas, at: maker.worker.filter(|_| made), again });
+        pins.push(Keep { blob, replicas, at: producer.worker.filter(|_| made), again });
         Ok(Some(Mapping::remote(Box::new(RemoteArray::new(
             blob,
-            maker,
+            producer,
             lineage,
             Arc::clone(data_plane),
         )))))
@@ -127,14 +127,14 @@ impl Shell {
     /// Whether the caller of `batch` leaves its large results on workers, and handles them as arrays.
     pub(super) fn leaves_large_results(&self, batch: BatchId) -> bool {
         let opened = self.batches.get(&batch);
-        matches!(opened, Some(Opened::Call(call)) if call.outbox.inbox.leaves_large_on_workers())
+        matches!(opened, Some(ActiveBatch::Call(call)) if call.outbox.inbox.leaves_large_on_workers())
     }
 
     /// How many workers keep the arrays that a task has left.
     fn replicas_of(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
-            Some(Opened::Call(call)) => call.outbox.replicas(),
-            Some(Opened::Singles(singles)) => singles.call(task).map_or(1, |call| call.replicas()),
+            Some(ActiveBatch::Call(call)) => call.outbox.replicas(),
+            Some(ActiveBatch::Singles(singles)) => singles.call(task).map_or(1, |call| call.replicas()),
             None => 1,
         }
     }

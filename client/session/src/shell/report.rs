@@ -13,24 +13,24 @@ use allhands_protocol::Peer;
 use super::Shell;
 
 /// The minimum interval between two checks of the plans. Plans are only displayed, and must not slow down short calls.
-const EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct Reporting {
     /// The last plan that was sent, and to which leader.
-    told: Option<((Peer, Term), Option<u64>)>,
+    last_sent: Option<((Peer, Term), Option<u64>)>,
     next_check_at: Option<Instant>,
     /// Whether a check was skipped, and must be made at `next_check_at`.
-    is_behind: bool,
+    is_check_pending: bool,
 }
 
 impl Reporting {
     pub(super) fn link_up(&mut self, peer: Peer) {
-        self.told.take_if(|((to, _), _)| *to == peer);
+        self.last_sent.take_if(|((to, _), _)| *to == peer);
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.next_check_at.filter(|_| self.is_behind)
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        self.next_check_at.filter(|_| self.is_check_pending)
     }
 }
 
@@ -44,28 +44,28 @@ impl Shell {
 
     /// Sends the plan if the leader lacks it. Called after each step: those of heartbeats find what has changed quietly.
     pub(super) fn report_plan(&mut self) {
-        self.reporting.is_behind = false;
-        let Some(leader) = self.reader_of_reports() else { return };
+        self.reporting.is_check_pending = false;
+        let Some(leader) = self.leader_with_history() else { return };
         let now = self.now();
         if self.reporting.next_check_at.is_some_and(|next| now < next) {
-            self.reporting.is_behind = true;
+            self.reporting.is_check_pending = true;
             return;
         }
-        self.reporting.next_check_at = Some(now + EVERY);
-        let planned = self.session.planned();
-        if self.reporting.told.replace((leader, planned)) != Some((leader, planned)) {
+        self.reporting.next_check_at = Some(now + CHECK_INTERVAL);
+        let planned = self.session.planned_tasks();
+        if self.reporting.last_sent.replace((leader, planned)) != Some((leader, planned)) {
             self.send(leader.0, FromClient::Expect(planned));
         }
     }
 
     pub(super) fn report_exit(&self, exit: &Exit) {
-        if let Some((peer, _)) = self.reader_of_reports() {
+        if let Some((peer, _)) = self.leader_with_history() {
             self.send(peer, FromClient::Exit(exit.cut(TEXT_BYTES_MAX)));
         }
     }
 
     /// The leader, if it has a history.
-    fn reader_of_reports(&self) -> Option<(Peer, Term)> {
+    fn leader_with_history(&self) -> Option<(Peer, Term)> {
         if self.session.has_own_history.get() != Some(&true) {
             self.data.data_plane()?;
         }

@@ -14,91 +14,91 @@ use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::lineage::Requester;
-use super::{Opened, Shell};
+use super::{ActiveBatch, Shell};
 use crate::deliveries::Delivery;
-use crate::fetching::{CannotLoad, FetchOrder, FetchedResult};
-use crate::holdings::Received;
+use crate::fetching::{LoadError, FetchOrder, FetchedResult};
+use crate::holdings::ReceivedBlob;
 use crate::outputs::Arrival;
 
 impl Shell {
     /// Handles the next outcomes of a batch.
-    pub(super) fn came(&mut self, batch: BatchId, range: TaskRange, segment: Bytes) {
-        if !self.reruns.is_empty() && self.remade(batch, &segment) {
+    pub(super) fn on_outcomes(&mut self, batch: BatchId, range: TaskRange, segment: Bytes) {
+        if !self.reruns.is_empty() && self.on_rerun_outcome(batch, &segment) {
             return;
         }
         let called = self.batches.contains_key(&batch);
-        if !called && !self.session.has_submitted(batch) && !self.session.detached.reads(&batch) {
+        if !called && !self.session.is_kept_batch(batch) && !self.session.detached.is_reading(&batch) {
             return;
         }
         let segment = match Segment::parse(segment) {
             Ok(segment) if segment.tasks() == range.len() => segment,
             Ok(_) => {
                 return self
-                    .unreadable(batch, "the number of results does not match the number of tasks");
+                    .fail_unreadable(batch, "the number of results does not match the number of tasks");
             }
-            Err(error) => return self.unreadable(batch, &error.to_string()),
+            Err(error) => return self.fail_unreadable(batch, &error.to_string()),
         };
-        self.session.has_run.store(true, Ordering::Relaxed);
+        self.session.has_task_ended.store(true, Ordering::Relaxed);
         // Before any acknowledgement: arrays that are not kept are released with the batch.
-        let (segment, named) = match self.keep_named(batch, range, segment) {
+        let (segment, arrays) = match self.pin_arrays(batch, range, segment) {
             Ok(kept) => kept,
-            Err(error) => return self.unreadable(batch, &error.to_string()),
+            Err(error) => return self.fail_unreadable(batch, &error.to_string()),
         };
-        if called && !named.is_empty() {
-            self.naming.insert(batch);
+        if called && !arrays.is_empty() {
+            self.batches_with_blobs.insert(batch);
         }
-        self.arrive(Arrival::Outcomes { batch, range, segment, named });
+        self.route_arrival(Arrival::Outcomes { batch, range, segment, arrays });
     }
 
     /// Passes outcomes to the reader of their batch, once their large results are fetched.
-    pub(super) fn pass_on(
+    pub(super) fn route_outcomes(
         &mut self,
         batch: BatchId,
         range: TaskRange,
         segment: Segment,
-        named: Vec<Arc<Mapping>>,
+        arrays: Vec<Arc<Mapping>>,
     ) {
         let called = self.batches.contains_key(&batch);
-        if !called && self.session.has_submitted(batch) {
-            let segments = self.session.submits_came(batch, range, &segment, named);
+        if !called && self.session.is_kept_batch(batch) {
+            let segments = self.session.settle_outcomes(batch, range, &segment, arrays);
             return self.events.push(Event::Consumed { batch, segments });
         }
         if !called {
-            return self.session.detached.came(batch, range, segment, named);
+            return self.session.detached.push_outcomes(batch, range, segment, arrays);
         }
         let mut names = Outcomes::names(&segment);
         if self.leaves_large_results(batch) {
-            names.retain(|large| !named.iter().any(|left| left.content() == large.content()));
+            names.retain(|large| !arrays.iter().any(|left| left.content() == large.content()));
         }
         if !names.is_empty() {
-            self.naming.insert(batch);
+            self.batches_with_blobs.insert(batch);
         }
         if self.data.data_plane().is_none() {
             let outcomes = Outcomes::claimed(segment, |row, id| {
                 self.data.claim(TaskId { batch, index: range.start + row }, id)
             });
-            return self.deliver(batch, range, Ok(outcomes.naming(named)));
+            return self.deliver(batch, range, Ok(outcomes.naming(arrays)));
         }
         if names.is_empty() && !self.deliveries.is_waiting(&batch) {
-            return self.deliver(batch, range, Ok(Outcomes::plain(segment).naming(named)));
+            return self.deliver(batch, range, Ok(Outcomes::plain(segment).naming(arrays)));
         }
-        self.deliveries.add(batch, range, (segment, named), names);
+        self.deliveries.add(batch, range, (segment, arrays), names);
         self.fetch_more();
     }
 
     /// Handles finished fetches.
-    pub(super) fn take_results(
+    pub(super) fn on_fetches_finished(
         &mut self,
-        fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
+        fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
     ) {
         for (blob, result) in fetched {
             // Rerun only once: a worker that was unreachable would be unreachable again.
-            let was_remade = self.was_remade(&blob);
+            let was_recomputed = self.release_rerun(&blob);
             match result {
-                Err(CannotLoad::Lost(why)) if !was_remade && self.is_awaited(&blob) => {
-                    self.make_again(blob, Requester::Outcomes(why));
+                Err(LoadError::Lost(why)) if !was_recomputed && self.is_awaited(&blob) => {
+                    self.recompute(blob, Requester::Outcomes(why));
                 }
-                result => self.result_is(blob, &result.map_err(CannotLoad::into_text)),
+                result => self.complete_fetch(blob, &result.map_err(LoadError::into_text)),
             }
         }
     }
@@ -109,34 +109,34 @@ impl Shell {
         for blob in blobs {
             let offered = holdings.as_ref().filter(|_| held).and_then(|here| here.hold(blob));
             match offered {
-                Some(offered) => self.held.insert(blob, offered),
-                None => self.held.remove(&blob),
+                Some(offered) => self.held_blobs.insert(blob, offered),
+                None => self.held_blobs.remove(&blob),
             };
         }
     }
 
     /// Whether outcomes or promises wait for this large result.
     pub(super) fn is_awaited(&self, blob: &BlobId) -> bool {
-        self.deliveries.awaits(blob) || self.session.submits_fetch(blob)
+        self.deliveries.awaits(blob) || self.session.has_waiting_promise(blob)
     }
 
     /// Passes a finished fetch to the promises and outcomes that wait for it.
-    pub(super) fn result_is(&mut self, blob: BlobId, result: &FetchedResult) {
-        self.session.submits_fetched(blob, result);
-        let ready = self.deliveries.fetched(blob, result);
-        self.hand_on(ready);
+    pub(super) fn complete_fetch(&mut self, blob: BlobId, result: &FetchedResult) {
+        self.session.deliver_to_promises(blob, result);
+        let ready = self.deliveries.finish_fetch(blob, result);
+        self.deliver_ready(ready);
     }
 
     /// Delivers `ready`, and starts further fetches.
-    pub(super) fn hand_on(&mut self, ready: Vec<(BatchId, Delivery<Arc<Received>>)>) {
+    pub(super) fn deliver_ready(&mut self, ready: Vec<(BatchId, Delivery<Arc<ReceivedBlob>>)>) {
         for (batch, delivery) in ready {
             match delivery {
                 Delivery::Outcomes(ready) => {
-                    let (segment, named) = ready.outcomes;
+                    let (segment, arrays) = ready.outcomes;
                     let stored =
-                        ready.stored.into_iter().map(|(id, result)| (id, result.map(|it| it as _)));
+                        ready.fetched.into_iter().map(|(id, result)| (id, result.map(|it| it as _)));
                     let outcomes = Outcomes::received(segment, stored);
-                    let outcomes = outcomes.map(|outcomes| outcomes.naming(named));
+                    let outcomes = outcomes.map(|outcomes| outcomes.naming(arrays));
                     self.deliver(batch, ready.range, outcomes);
                 }
                 Delivery::End(end) => self.end(batch, end),
@@ -148,7 +148,7 @@ impl Shell {
     /// Starts as many fetches as the limits allow.
     fn fetch_more(&mut self) {
         loop {
-            let start = self.deliveries.start();
+            let start = self.deliveries.start_fetches();
             if start.is_empty() {
                 return;
             }
@@ -160,7 +160,7 @@ impl Shell {
         let fetched = self.data.data_plane().map(|data_plane| data_plane.fetch(result));
         if let Some(Err(error)) = fetched {
             let why = allhands_common::chain::chain(&error);
-            self.result_is(result.id, &Err(why));
+            self.complete_fetch(result.id, &Err(why));
         }
     }
 
@@ -171,17 +171,17 @@ impl Shell {
         outcomes: Result<Outcomes, SegmentError>,
     ) {
         let Some(opened) = self.batches.get_mut(&batch) else { return };
-        if self.naming.contains(&batch) {
+        if self.batches_with_blobs.contains(&batch) {
             self.events.push(Event::Fetched { batch, tasks: range });
         }
         match outcomes.and_then(|outcomes| opened.deliver(range, outcomes)) {
             Ok(Some(segments)) => self.events.push(Event::Consumed { batch, segments }),
             Ok(None) => {}
-            Err(error) => self.unreadable(batch, &error.to_string()),
+            Err(error) => self.fail_unreadable(batch, &error.to_string()),
         }
     }
 
-    fn unreadable(&mut self, batch: BatchId, why: &str) {
+    fn fail_unreadable(&mut self, batch: BatchId, why: &str) {
         self.end(batch, End::Unreadable(why.to_owned()));
         self.events.push(Event::Cancel {
             batch,
@@ -201,17 +201,17 @@ impl Shell {
     }
 
     /// Removes a batch, and cancels the fetches that only it needed.
-    pub(super) fn forget(&mut self, batch: &BatchId) -> Option<Opened> {
+    pub(super) fn forget(&mut self, batch: &BatchId) -> Option<ActiveBatch> {
         let opened = self.batches.remove(batch);
-        self.naming.remove(batch);
-        self.writing.close(*batch);
+        self.batches_with_blobs.remove(batch);
+        self.output_writer.close(*batch);
         let unneeded = self.deliveries.forget(batch);
         let unneeded: Vec<BlobId> =
-            unneeded.into_iter().filter(|blob| !self.session.submits_fetch(blob)).collect();
+            unneeded.into_iter().filter(|blob| !self.session.has_waiting_promise(blob)).collect();
         for blob in &unneeded {
-            self.was_remade(blob);
+            self.release_rerun(blob);
             // If the fetcher has ended, there is nothing to cancel.
-            _ = self.session.order(FetchOrder::Cancel(*blob));
+            _ = self.session.send_to_fetcher(FetchOrder::Cancel(*blob));
         }
         if !unneeded.is_empty() {
             self.fetch_more();

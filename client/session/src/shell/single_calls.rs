@@ -18,18 +18,18 @@ use allhands_common::time::Instant;
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::calls::Call;
-use super::{Opened, Shell};
+use super::calls::PartBatch;
+use super::{ActiveBatch, Shell};
 
 /// The calls of one batch that wait for their outcomes.
 #[derive(Debug)]
-pub(super) struct Singles {
+pub(super) struct SingleCalls {
     spec: Arc<BatchSpec>,
     /// By task index, from `first` on.
     calls: VecDeque<Option<Arc<Outbox>>>,
     first: u32,
     /// The number of delivered outcome segments.
-    pub(super) held: u32,
+    pub(super) delivered: u32,
 }
 
 /// The specification of the shared batch that this call can join, or `None` if it needs its own. Concurrency, range size and
@@ -54,19 +54,19 @@ pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
     Some(BatchSpec { policy, ..spec.clone() })
 }
 
-impl Singles {
+impl SingleCalls {
     fn new(spec: &BatchSpec) -> Self {
-        Self { spec: Arc::new(spec.clone()), calls: VecDeque::new(), first: 0, held: 0 }
+        Self { spec: Arc::new(spec.clone()), calls: VecDeque::new(), first: 0, delivered: 0 }
     }
 
     /// The remaining calls, as if each had a batch of its own.
-    pub(super) fn into_calls(self, now: Instant) -> Vec<Call> {
-        let call = |outbox| Call::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
-        self.calls.into_iter().flatten().map(call).map(Call::of_one_task).collect()
+    pub(super) fn into_calls(self, now: Instant) -> Vec<PartBatch> {
+        let call = |outbox| PartBatch::new(outbox, Arc::clone(&self.spec), Bytes::new(), now);
+        self.calls.into_iter().flatten().map(call).map(PartBatch::with_single_task).collect()
     }
 
     /// Removes a call, with or without its outcome. Returns `None` if it was already removed.
-    fn leave(&mut self, task: u32) -> Option<Arc<Outbox>> {
+    fn remove(&mut self, task: u32) -> Option<Arc<Outbox>> {
         let at = task.checked_sub(self.first)? as usize;
         let call = self.calls.get_mut(at)?.take();
         while let Some(None) = self.calls.front() {
@@ -91,14 +91,14 @@ impl Singles {
         range: TaskRange,
         outcomes: &Outcomes,
     ) -> Result<(), SegmentError> {
-        self.held += 1;
+        self.delivered += 1;
         for (row, task) in (range.start..range.end).enumerate() {
             let row = u32::try_from(row).unwrap_or(u32::MAX);
             let one = match range.len() {
                 1 => outcomes.clone(),
                 _ => outcomes.one(row)?,
             };
-            if let Some(call) = self.leave(task) {
+            if let Some(call) = self.remove(task) {
                 call.inbox.finish(call.part, one);
             }
         }
@@ -115,7 +115,7 @@ impl Singles {
 
 impl Shell {
     /// Adds the single call in `cut` to the open batch for `spec`.
-    pub(super) fn join_singles(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: Cut) {
+    pub(super) fn add_single_call(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: Cut) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
             let end = End::Unreadable(
                 "the call was never sent, because a bug in allhands damaged its arguments".into(),
@@ -130,20 +130,20 @@ impl Shell {
             ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
         // Cannot fail: `begin_submits` runs before the loop.
-        let Some(task) = self.session.join(submission, &|| spec.clone()) else { return };
+        let Some(task) = self.session.add_unkept_call(submission, &|| spec.clone()) else { return };
         call.set_destination(Destination::Task(task.batch, task.index));
         let opened = self.batches.entry(task.batch);
-        if let Opened::Singles(singles) =
-            opened.or_insert_with(|| Opened::Singles(Singles::new(spec)))
+        if let ActiveBatch::Singles(singles) =
+            opened.or_insert_with(|| ActiveBatch::Singles(SingleCalls::new(spec)))
         {
             singles.calls.push_back(Some(call));
         }
     }
 
     /// Cancels one single call.
-    pub(super) fn leave_singles(&mut self, batch: BatchId, task: u32) {
-        if let Some(Opened::Singles(singles)) = self.batches.get_mut(&batch)
-            && singles.leave(task).is_some()
+    pub(super) fn cancel_single_call(&mut self, batch: BatchId, task: u32) {
+        if let Some(ActiveBatch::Singles(singles)) = self.batches.get_mut(&batch)
+            && singles.remove(task).is_some()
         {
             let range = TaskRange::new(task, task + 1);
             self.events.push(Event::CancelTasks { batch, range });

@@ -9,19 +9,19 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::*;
 use crate::submits::tests::{spec, submit};
-use crate::thread::{Absence, JobSpec, config};
+use crate::thread::{SessionTimeouts, JobSpec, config};
 
 /// A session that is about to begin with `peers` coordinators, and what it hears of its links.
-fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {
+fn beginning(peers: usize) -> (LoopParameters, UnboundedSender<LinkEvent>) {
     let (events, links) = unbounded_channel();
     let cluster = allhands_common::id::ClusterId([9; 16]);
     let (config, executable) =
-        config(cluster, JobSpec::ATTACHED, Absence::default(), Executable::hashed()).unwrap();
+        config(cluster, JobSpec::ORDINARY, SessionTimeouts::default(), Executable::for_remote()).unwrap();
     (
-        Beginning {
+        LoopParameters {
             config,
             executable,
-            data: Data::local(cluster, crate::blobs::NoWorker),
+            data: SessionBlobs::local(cluster, crate::blobs::NoWorker),
             peers,
             links,
         },
@@ -129,7 +129,7 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
     ));
     let push = |needs| _ = outbox.push(1, 0, (1, 0), ([&b"7"[..]].into_iter(), needs), false);
     push(&[]);
-    session.note(&outbox);
+    session.queue_outbox(&outbox);
     shell.poll_callers();
     shell.events.clear();
 
@@ -138,8 +138,8 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let needs = [NamedExecution { promise, need: Need::Value, place: 0 }];
     push(&needs);
     for _ in 0..2 {
-        shell.beat = Some(Instant(0));
-        shell.pass_time();
+        shell.next_flush_at = Some(Instant(0));
+        shell.on_alarm();
     }
     let appended = shell.events.iter().filter_map(|event| match event {
         Event::Append { batch, .. } => Some(Destination::Whole(*batch)),

@@ -21,12 +21,12 @@ const SILENT_BYTES_MAX: u64 = 32 << 20;
 pub(super) struct Upload {
     executable: Executable,
     sent_bytes: AtomicU64,
-    is_kept: AtomicBool,
+    has_saved_copy: AtomicBool,
 }
 
 impl Upload {
     pub(super) fn new(executable: Executable) -> Arc<Self> {
-        Arc::new(Self { executable, sent_bytes: 0.into(), is_kept: false.into() })
+        Arc::new(Self { executable, sent_bytes: 0.into(), has_saved_copy: false.into() })
     }
 
     /// Sends a piece soon. The coordinator asks for few at a time.
@@ -45,21 +45,21 @@ impl Upload {
         }
         match self.executable.read(piece, &builds) {
             Ok(bytes) => {
-                self.count(bytes.len() as u64);
+                self.record_sent(bytes.len() as u64);
                 send(FromClient::ProgramPiece { program, piece, bytes: bytes.into() });
             }
             Err(error) => tracing::error!(%error, "cannot upload the program's executable"),
         }
         if matches!(piece, Piece::Compressed { .. })
-            && !self.is_kept.swap(true, Ordering::Relaxed)
-            && let Err(error) = self.executable.keep_in(&builds)
+            && !self.has_saved_copy.swap(true, Ordering::Relaxed)
+            && let Err(error) = self.executable.save_copy(&builds)
         {
             let folder = builds.0.display();
             tracing::info!(%error, %folder, "cannot keep a copy of the executable, so the next build is uploaded whole");
         }
     }
 
-    fn count(&self, bytes: u64) {
+    fn record_sent(&self, bytes: u64) {
         let before = self.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         if (before..before + bytes).contains(&SILENT_BYTES_MAX) {
             notice(format_args!(

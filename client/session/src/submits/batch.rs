@@ -22,7 +22,7 @@ use allhands_common::segment::{SAME, Segment, is_value};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
-use super::unobserved::{Unobserved, root_of};
+use super::unobserved::{UnobservedFailures, root_cause};
 
 /// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another would leave hundreds of large results in the cluster.
 const RESULT_BYTES_MAX: u64 = 4 << 20;
@@ -32,7 +32,7 @@ const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
 #[derive(Debug)]
-pub(super) struct Submitted {
+pub(super) struct KeptBatch {
     pub(super) group: Option<String>,
     /// Its tasks so far.
     pub(super) tasks: u32,
@@ -44,7 +44,7 @@ pub(super) struct Submitted {
     first: u32,
     keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
     /// Uncommitted calls, in order.
-    ahead: VecDeque<Ahead>,
+    uncommitted: VecDeque<UncommittedCall>,
     committed: u32,
     /// Outcome segments that have come.
     pub(super) delivered: u32,
@@ -53,11 +53,11 @@ pub(super) struct Submitted {
     /// Tasks whose outcome is here, or that this process has cancelled.
     pub(super) settled: RangeSet,
     /// Tasks whose outcome came from the cache, and that have not ended for the cluster.
-    pub(super) early: RangeSet,
+    pub(super) uncommitted_hits: RangeSet,
     /// The number of live counted promises.
-    pub(super) alive: usize,
+    pub(super) live_promises: usize,
     /// The same for each task.
-    alive_by_task: Vec<u32>,
+    live_promises_by_task: Vec<u32>,
     /// The bytes that each task has left on workers, until its last promise is dropped.
     bytes_on_workers: BTreeMap<u32, u64>,
     /// Calls may join it.
@@ -70,18 +70,18 @@ pub(super) struct Submitted {
 
 /// A call that is not committed.
 #[derive(Debug)]
-struct Ahead {
+struct UncommittedCall {
     bytes: usize,
     /// The call's dependencies, kept alive until the commit. After that the replicated state keeps them.
-    named: Vec<Arc<Promise>>,
+    dependencies: Vec<Arc<Promise>>,
 }
 
 /// Calls that no longer take room. Drop this while no lock is held: it may hold the last reference to a promise.
 #[derive(Debug, Default)]
-pub(super) struct Committed {
+pub(super) struct CommittedCalls {
     pub(super) calls: usize,
     pub(super) bytes: usize,
-    named: Vec<Arc<Promise>>,
+    dependencies: Vec<Arc<Promise>>,
 }
 
 /// Outcomes that have arrived. Their promises are settled after the lock is released.
@@ -91,25 +91,25 @@ pub(super) struct Settlements {
     /// An event for each large value that has no promise left.
     pub(super) dropped: Vec<Event>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
-    same: Vec<Arc<Promise>>,
+    merged: Vec<Arc<Promise>>,
     keep_alives: Vec<KeepAlive>,
-    pub(super) unobserved: Unobserved,
+    pub(super) unobserved: UnobservedFailures,
     /// Failed calls that are reported through the failure of a dependent call.
-    pub(super) roots: Vec<TaskId>,
+    pub(super) root_causes: Vec<TaskId>,
 }
 
 /// The remains of an ended batch, to be settled after the lock is released.
 #[derive(Debug)]
 pub(super) struct EndedBatch {
     promises: Vec<Arc<Promise>>,
-    pub(super) committed: Committed,
+    pub(super) committed: CommittedCalls,
     keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
 }
 
 impl Settlements {
     /// Takes the promises whose outcomes must still be requested.
-    pub(super) fn take_same(&mut self) -> Vec<Arc<Promise>> {
-        std::mem::take(&mut self.same)
+    pub(super) fn take_merged(&mut self) -> Vec<Arc<Promise>> {
+        std::mem::take(&mut self.merged)
     }
 
     pub(super) fn settle(self) {
@@ -138,7 +138,7 @@ impl EndedBatch {
     }
 }
 
-impl Submitted {
+impl KeptBatch {
     pub(super) fn new(group: Option<&str>) -> Self {
         Self {
             group: group.map(str::to_owned),
@@ -148,14 +148,14 @@ impl Submitted {
             promises: VecDeque::new(),
             first: 0,
             keep_alives: BTreeMap::new(),
-            ahead: VecDeque::new(),
+            uncommitted: VecDeque::new(),
             committed: 0,
             delivered: 0,
             ended: 0,
             settled: RangeSet::new(),
-            early: RangeSet::new(),
-            alive: 0,
-            alive_by_task: Vec::new(),
+            uncommitted_hits: RangeSet::new(),
+            live_promises: 0,
+            live_promises_by_task: Vec::new(),
             bytes_on_workers: BTreeMap::new(),
             is_open: true,
             is_released: false,
@@ -179,54 +179,54 @@ impl Submitted {
         if !keep_alives.is_empty() {
             self.keep_alives.insert(self.tasks, keep_alives);
         }
-        let named = needs.iter().map(|named| Arc::clone(&named.promise)).collect();
-        self.ahead.push_back(Ahead { bytes, named });
+        let dependencies = needs.iter().map(|dependencies| Arc::clone(&dependencies.promise)).collect();
+        self.uncommitted.push_back(UncommittedCall { bytes, dependencies });
         self.promises.push_back(Arc::downgrade(promise));
         self.tasks += 1;
-        self.alive += 1;
-        self.alive_by_task.push(1);
+        self.live_promises += 1;
+        self.live_promises_by_task.push(1);
     }
 
     /// Counts a further promise of a task.
     pub(super) fn add_promise(&mut self, index: u32) {
-        self.alive += 1;
-        self.alive_by_task.get_mut(index as usize).into_iter().for_each(|alive| *alive += 1);
+        self.live_promises += 1;
+        self.live_promises_by_task.get_mut(index as usize).into_iter().for_each(|alive| *alive += 1);
     }
 
     /// Counts a promise as dropped. Returns the event that frees the task's large value, if that was its last promise.
     pub(super) fn remove_promise(&mut self, task: TaskId) -> Option<Event> {
-        self.alive -= 1;
-        let alive = self.alive_by_task.get_mut(task.index as usize)?;
+        self.live_promises -= 1;
+        let alive = self.live_promises_by_task.get_mut(task.index as usize)?;
         *alive = alive.saturating_sub(1);
         self.drop_if_unheld(task)
     }
 
     fn drop_if_unheld(&mut self, task: TaskId) -> Option<Event> {
-        self.alive_by_task.get(task.index as usize).filter(|alive| **alive == 0)?;
+        self.live_promises_by_task.get(task.index as usize).filter(|alive| **alive == 0)?;
         self.bytes_on_workers.remove(&task.index).map(|bytes| Event::DropValue { task, bytes })
     }
 
     /// Records that the first `tasks` tasks are committed.
-    pub(super) fn commit(&mut self, tasks: u32) -> Committed {
+    pub(super) fn commit(&mut self, tasks: u32) -> CommittedCalls {
         let tasks = tasks.min(self.tasks);
-        let calls = (tasks.saturating_sub(self.committed) as usize).min(self.ahead.len());
+        let calls = (tasks.saturating_sub(self.committed) as usize).min(self.uncommitted.len());
         self.committed = self.committed.max(tasks);
         self.arguments.commit(tasks, 1);
-        let mut committed = Committed { calls, ..Committed::default() };
-        for Ahead { bytes, named } in self.ahead.drain(..calls) {
+        let mut committed = CommittedCalls { calls, ..CommittedCalls::default() };
+        for UncommittedCall { bytes, dependencies } in self.uncommitted.drain(..calls) {
             committed.bytes += bytes;
-            committed.named.extend(named);
+            committed.dependencies.extend(dependencies);
         }
         committed
     }
 
     /// The number of tasks that have neither ended nor been cancelled here.
-    pub(super) fn left_running(&self) -> usize {
+    pub(super) fn count_running(&self) -> usize {
         (self.tasks - self.settled.len()) as usize
     }
 
     /// Marks all tasks as cancelled.
-    pub(super) fn want_none(&mut self) {
+    pub(super) fn mark_all_cancelled(&mut self) {
         self.settled.insert(TaskRange::new(0, self.tasks));
     }
 
@@ -240,8 +240,8 @@ impl Submitted {
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
             let promise = self.promises.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
             let (tag, string) = segment.value(row)?;
-            self.early.insert(TaskRange::new(task, task + 1));
-            let (codec, bytes) = (segment.codec(), string_of(segment, string));
+            self.uncommitted_hits.insert(TaskRange::new(task, task + 1));
+            let (codec, bytes) = (segment.codec(), copy_or_share(segment, string));
             let arrays = Arc::default();
             let error = error_text_of(segment, row);
             let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error };
@@ -251,7 +251,7 @@ impl Submitted {
     }
 
     /// The arguments of an unfinished task, if they are still here.
-    pub(super) fn called(&self, task: u32) -> Option<Called> {
+    pub(super) fn arguments_of(&self, task: u32) -> Option<Called> {
         let arguments = self.arguments.of(task)?;
         let row = task - arguments.range.start;
         Some(Called {
@@ -262,7 +262,7 @@ impl Submitted {
     }
 
     /// Records the outcomes of the tasks `range`.
-    pub(super) fn came(
+    pub(super) fn record_outcomes(
         &mut self,
         id: BatchId,
         range: TaskRange,
@@ -270,7 +270,7 @@ impl Submitted {
         arrays: &[Arc<Mapping>],
     ) -> Settlements {
         self.ended += range.len();
-        self.early.remove(range);
+        self.uncommitted_hits.remove(range);
         let large = named(segment).map(|(_, result)| result.bytes);
         let large = large.chain(arrays.iter().map(|array| array.content().bytes()));
         self.result_bytes += segment.bytes().len() as u64 + large.sum::<u64>();
@@ -278,53 +278,53 @@ impl Submitted {
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
         let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
         self.arguments.finish(range);
-        let mut came = Settlements::default();
+        let mut settlements = Settlements::default();
         let arrays: BTreeMap<_, _> = arrays.iter().map(|it| (it.content(), it)).collect();
         for (row, task) in (0u32..).zip(range.start..range.end) {
-            came.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
+            settlements.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
             let (bytes, arrays) = left_on_workers(segment, row, &arrays);
             if bytes > 0 {
                 self.bytes_on_workers.insert(task, bytes);
-                came.dropped.extend(self.drop_if_unheld(TaskId { batch: id, index: task }));
+                settlements.dropped.extend(self.drop_if_unheld(TaskId { batch: id, index: task }));
             }
             let at = task.checked_sub(self.first).map(|at| at as usize);
             let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
             let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
-                came.unobserved.note(TaskId { batch: id, index: task }, segment, row);
+                settlements.unobserved.record(TaskId { batch: id, index: task }, segment, row);
                 continue;
             };
             let settled = match segment.value(row) {
                 Some((SAME, _)) => {
-                    came.same.push(promise);
+                    settlements.merged.push(promise);
                     continue;
                 }
                 Some((tag, string)) => {
-                    came.roots.extend(root_of(tag, string));
+                    settlements.root_causes.extend(root_cause(tag, string));
                     let of = pending
                         .iter()
                         .find(|pending| !is_value(tag) && pending.range.contains(task));
                     let arguments =
                         of.map(|pending| (pending.arguments.clone(), task - pending.range.start));
-                    let bytes = string_of(segment, string);
+                    let bytes = copy_or_share(segment, string);
                     let codec = segment.codec();
                     let error = error_text_of(segment, row);
                     Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
                 }
                 None => Settled::Ended(End::Unreadable("the data is damaged".into())),
             };
-            came.settled.push((promise, settled));
+            settlements.settled.push((promise, settled));
         }
         while self.promises.pop_front_if(|promise| promise.strong_count() == 0).is_some() {
             self.first += 1;
         }
-        came
+        settlements
     }
 
     /// Ends the batch.
     pub(super) fn end(&mut self) -> EndedBatch {
         (self.is_over, self.is_open) = (true, false);
         self.ended = self.tasks;
-        self.early = RangeSet::new();
+        self.uncommitted_hits = RangeSet::new();
         let committed = self.commit(self.tasks);
         self.arguments = PendingArguments::default();
         let promises = std::mem::take(&mut self.promises);
@@ -362,7 +362,7 @@ fn left_on_workers(
 }
 
 /// Copies `string` out of `segment`. A string above [`COPIED_BYTES_MAX`] shares the segment's buffer instead.
-pub(crate) fn string_of(segment: &Segment, string: &[u8]) -> Bytes {
+pub(crate) fn copy_or_share(segment: &Segment, string: &[u8]) -> Bytes {
     match string.len() <= COPIED_BYTES_MAX {
         true => Bytes::copy_from_slice(string),
         false => segment.bytes().slice_ref(string),

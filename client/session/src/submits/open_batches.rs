@@ -15,7 +15,7 @@ use allhands_protocol::Event;
 use bytes::Bytes;
 
 use super::Table;
-use super::batch::Submitted;
+use super::batch::KeptBatch;
 use crate::Session;
 use crate::append::append;
 
@@ -24,7 +24,7 @@ pub(super) const OPEN_MAX: usize = 16;
 
 /// A batch that no call joins is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not
 /// appear to run for ever.
-pub(super) const IDLE: Duration = Duration::from_secs(1);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Far from the cluster, the loop collects calls for this part of a round trip before it sends more. Otherwise each call of a
 /// slow loop, as in Python, is an entry of the log.
@@ -45,20 +45,20 @@ pub(super) struct OpenBatch {
     id: BatchId,
     key: Box<dyn Key>,
     /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are delivered.
-    kept: bool,
+    is_kept: bool,
     writer: Writer,
     appends: u32,
     /// The number of tasks that the loop has seen, and when it first saw that many.
-    seen: Option<(u32, Instant)>,
+    last_growth: Option<(u32, Instant)>,
 }
 
 impl OpenBatch {
     fn idle_at(&self) -> Option<Instant> {
-        self.seen.map(|(_, joined)| joined + IDLE)
+        self.last_growth.map(|(_, joined)| joined + IDLE_TIMEOUT)
     }
 
     /// Whether `task` is in this batch's open segment.
-    fn is_uncut(&self, task: TaskId) -> bool {
+    fn is_in_open_segment(&self, task: TaskId) -> bool {
         self.id == task.batch && task.index >= self.writer.tasks() - self.writer.open_tasks()
     }
 }
@@ -66,7 +66,7 @@ impl OpenBatch {
 impl Table {
     /// Adds `call` to an open batch, and returns its task. `spec` is called if a batch must be opened. Returns `None` before
     /// the session has begun.
-    pub(super) fn join(
+    pub(super) fn add_call(
         &mut self,
         call: &mut Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
@@ -75,14 +75,14 @@ impl Table {
         let at = self.find_open(call.key, kept).or_else(|| self.open(call.key, spec(), kept))?;
         let id = self.open[at].id;
         if !self.open[at].writer.fits(call.codec, call.bytes(), call.needs.len()) {
-            self.cut_at(at);
+            self.flush_segment_at(at);
         }
         for named in call.needs {
             let on = named.promise.of().task;
             if on.batch != id
-                && let Some(other) = self.open.iter().position(|open| open.is_uncut(on))
+                && let Some(other) = self.open.iter().position(|open| open.is_in_open_segment(on))
             {
-                self.cut_at(other);
+                self.flush_segment_at(other);
             }
         }
         let writer = &mut self.open[at].writer;
@@ -91,49 +91,49 @@ impl Table {
         let strings = call.strings.iter().copied();
         writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
         if writer.is_due() {
-            self.cut_at(at);
+            self.flush_segment_at(at);
         }
         Some(TaskId { batch: id, index })
     }
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
     fn find_open(&mut self, key: &dyn Key, kept: bool) -> Option<usize> {
-        let at = self.open.iter().position(|open| open.kept == kept && open.key.is_same(key))?;
+        let at = self.open.iter().position(|open| open.is_kept == kept && open.key.is_same(key))?;
         let OpenBatch { id, writer, appends, .. } = &self.open[at];
         let is_full = *appends >= APPENDS_MAX
             || writer.tasks() >= TASKS_MAX
-            || self.batches.get(id).is_some_and(Submitted::has_large_results);
+            || self.batches.get(id).is_some_and(KeptBatch::has_large_results);
         if is_full {
             self.seal(at);
         }
         (!is_full).then_some(at)
     }
 
-    fn open(&mut self, key: &dyn Key, spec: BatchSpec, kept: bool) -> Option<usize> {
+    fn open(&mut self, key: &dyn Key, spec: BatchSpec, is_kept: bool) -> Option<usize> {
         if self.open.len() >= OPEN_MAX {
             self.seal(0);
         }
-        let (id, sequence) = self.names.as_mut()?.next_batch();
+        let (id, sequence) = self.batch_ids.as_mut()?.next_batch();
         let call = key.call().map_or(sequence, |call| *call.get_or_init(|| sequence));
-        if kept {
-            self.batches.insert(id, Submitted::new(key.group()));
-            self.unfinished += 1;
+        if is_kept {
+            self.batches.insert(id, KeptBatch::new(key.group()));
+            self.unfinished_batches += 1;
         }
         let (spec, context) = (Arc::new(spec), Bytes::new());
-        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept });
+        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept: is_kept });
         let (key, writer) = (key.to_box(), Writer::default());
-        self.open.push(OpenBatch { id, key, kept, writer, appends: 0, seen: None });
+        self.open.push(OpenBatch { id, key, is_kept, writer, appends: 0, last_growth: None });
         Some(self.open.len() - 1)
     }
 
     /// Queues a batch's open segment for the loop.
-    pub(super) fn cut(&mut self, id: BatchId) {
+    pub(super) fn flush_segment(&mut self, id: BatchId) {
         if let Some(at) = self.open.iter().position(|open| open.id == id) {
-            self.cut_at(at);
+            self.flush_segment_at(at);
         }
     }
 
-    fn cut_at(&mut self, at: usize) {
+    fn flush_segment_at(&mut self, at: usize) {
         let open = &mut self.open[at];
         let Some(cut) = open.writer.cut() else { return };
         open.appends += 1;
@@ -144,13 +144,13 @@ impl Table {
     }
 
     fn seal(&mut self, at: usize) {
-        self.cut_at(at);
+        self.flush_segment_at(at);
         let id = self.open.remove(at).id;
         self.events.push(Event::Seal { batch: id });
         if let Some(batch) = self.batches.get_mut(&id) {
             batch.is_open = false;
         }
-        self.tidy(id);
+        self.release_if_unused(id);
     }
 
     /// Lets no call join a batch that has ended.
@@ -161,12 +161,12 @@ impl Table {
 
 impl Session {
     /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next `take_submits`.
-    pub(crate) fn join(
+    pub(crate) fn add_unkept_call(
         &self,
         mut call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
     ) -> Option<TaskId> {
-        self.submits.table().join(&mut call, spec, false)
+        self.submits.table().add_call(&mut call, spec, false)
     }
 
     /// Lets no call join a batch that has ended.
@@ -178,15 +178,15 @@ impl Session {
     pub(crate) fn take_submits(&self, now: Instant) -> Vec<Event> {
         let mut table = self.submits.table();
         for at in 0..table.open.len() {
-            table.cut_at(at);
-            let OpenBatch { writer, seen, .. } = &mut table.open[at];
-            if seen.is_none_or(|(tasks, _)| tasks != writer.tasks()) {
-                *seen = Some((writer.tasks(), now));
+            table.flush_segment_at(at);
+            let OpenBatch { writer, last_growth, .. } = &mut table.open[at];
+            if last_growth.is_none_or(|(tasks, _)| tasks != writer.tasks()) {
+                *last_growth = Some((writer.tasks(), now));
             }
         }
         let pause = self.round_trip() / PAUSES_IN_ROUND_TRIP;
-        table.noted = pause >= PAUSE_MIN && !table.events.is_empty();
-        table.pause_ends = table.noted.then(|| now + pause);
+        table.is_notified = pause >= PAUSE_MIN && !table.events.is_empty();
+        table.pause_ends = table.is_notified.then(|| now + pause);
         std::mem::take(&mut table.events)
     }
 

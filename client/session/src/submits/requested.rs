@@ -13,14 +13,14 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_protocol::Event;
 
 use crate::Session;
-use crate::blobs::Data;
+use crate::blobs::SessionBlobs;
 use crate::fetching::FetchedResult;
 
 /// The promises that wait for each requested outcome.
 #[derive(Debug, Default)]
-pub(super) struct Foreign(BTreeMap<Awaited, Vec<Weak<Promise>>>);
+pub(super) struct RequestedOutcomes(BTreeMap<Awaited, Vec<Weak<Promise>>>);
 
-impl Foreign {
+impl RequestedOutcomes {
     /// Adds a promise. Returns whether it is the first for its outcome.
     fn add(&mut self, promise: &Arc<Promise>) -> bool {
         let waiting = self.0.entry(promise.of()).or_default();
@@ -56,26 +56,26 @@ impl Session {
             drop(table);
             return promise.settle(Settled::Ended(end));
         }
-        table.cut(promise.of().task.batch);
-        if table.foreign.add(promise) {
+        table.flush_segment(promise.of().task.batch);
+        if table.requested.add(promise) {
             table.events.push(Event::Await(vec![promise.of()]));
-            self.note_submits(table);
+            self.notify_loop(table);
         }
     }
 
     /// Withdraws the request for `of`, if its last promise was dropped.
-    pub fn unawait(&self, of: Awaited) {
+    pub fn stop_awaiting(&self, of: Awaited) {
         let mut table = self.submits.table();
-        if table.foreign.remove(of) {
+        if table.requested.remove(of) {
             table.events.push(Event::StopAwaiting(vec![of]));
-            self.note_submits(table);
+            self.notify_loop(table);
         }
     }
 
     /// Settles the promises of requested outcomes.
-    pub(crate) fn submits_given(&self, given: Vec<(Given, Vec<Arc<Mapping>>)>) {
+    pub(crate) fn settle_requested(&self, given: Vec<(Given, Vec<Arc<Mapping>>)>) {
         for (Given { of, outcome, .. }, arrays) in given {
-            let promises = self.submits.table().foreign.take(of);
+            let promises = self.submits.table().requested.take(of);
             let settled = match outcome_of(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
                 None => Settled::Ended(End::Unreadable("the data is damaged".into())),
@@ -84,7 +84,7 @@ impl Session {
                 if settled.resident().is_some() {
                     let mut table = self.submits.table();
                     table.expect_value(&promise, &settled, true);
-                    self.note_submits(table);
+                    self.notify_loop(table);
                 }
                 promise.settle(settled.clone());
             }
@@ -92,7 +92,7 @@ impl Session {
     }
 
     /// Fetches the large result `reference` into `promise`.
-    pub fn fetch_large(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
+    pub fn fetch_large(&self, data: &SessionBlobs, promise: &Arc<Promise>, reference: BlobRef) {
         let Some(data_plane) = data.data_plane() else {
             let gone = "the worker that ran the task no longer has its result";
             let here = data.result(&reference.id).map(|blob| FetchedValue::Here(blob, None));
@@ -105,17 +105,17 @@ impl Session {
         drop(table);
         if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
             let why = chain(&error);
-            self.submits_fetched(reference.id, &Err(why));
+            self.deliver_to_promises(reference.id, &Err(why));
         }
     }
 
     /// Whether a promise waits for this large result.
-    pub(crate) fn submits_fetch(&self, blob: &BlobId) -> bool {
+    pub(crate) fn has_waiting_promise(&self, blob: &BlobId) -> bool {
         self.submits.table().fetching.contains_key(blob)
     }
 
     /// Passes a finished fetch to the promises that wait for it.
-    pub(crate) fn submits_fetched(&self, blob: BlobId, result: &FetchedResult) {
+    pub(crate) fn deliver_to_promises(&self, blob: BlobId, result: &FetchedResult) {
         let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {
             promise.put_large(result.clone().and_then(|received| match received.blob().cloned() {

@@ -17,21 +17,21 @@ use super::Table;
 use crate::Session;
 
 /// A session that ends waits for unread values as long as one arrives within this time.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const FINAL_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resident values that promises lack, by task.
 #[derive(Debug, Default)]
-pub(super) struct Unfetched(BTreeMap<TaskId, Missing>);
+pub(super) struct UnfetchedValues(BTreeMap<TaskId, MissingValue>);
 
 #[derive(Debug)]
-struct Missing {
+struct MissingValue {
     value: Resident,
     promises: Vec<Weak<Promise>>,
     /// Whether a caller waits for it.
-    is_read: bool,
+    has_reader: bool,
 }
 
-impl Unfetched {
+impl UnfetchedValues {
     pub(super) fn take_all(&mut self) -> Vec<Weak<Promise>> {
         std::mem::take(&mut self.0).into_values().flat_map(|missing| missing.promises).collect()
     }
@@ -46,7 +46,7 @@ impl Table {
         is_wanted: bool,
     ) {
         let Some(value) = settled.resident() else { return };
-        let new = || Missing { value, promises: Vec::new(), is_read: false };
+        let new = || MissingValue { value, promises: Vec::new(), has_reader: false };
         self.unfetched
             .0
             .entry(value.id.task)
@@ -59,10 +59,10 @@ impl Table {
     }
 
     /// Stops fetching a value that nobody reads, after an execution of `task` was passed on or dropped.
-    pub(super) fn leave_value(&mut self, task: TaskId) {
+    pub(super) fn cancel_prefetch(&mut self, task: TaskId) {
         let Some(missing) = self.unfetched.0.get_mut(&task) else { return };
         missing.promises.retain(|promise| promise.strong_count() > 0);
-        if !missing.is_read {
+        if !missing.has_reader {
             self.events.push(Event::CancelValueFetch(missing.value.id));
         }
         if missing.promises.is_empty() {
@@ -73,20 +73,20 @@ impl Table {
 
 impl Session {
     /// Fetches a value before others, because a caller waits for it.
-    pub(crate) fn hurry_value(&self, value: Resident) {
+    pub(crate) fn fetch_value_urgently(&self, value: Resident) {
         let mut table = self.submits.table();
         if let Some(missing) = table.unfetched.0.get_mut(&value.id.task) {
-            missing.is_read = true;
+            missing.has_reader = true;
             table.events.push(Event::FetchValue { value, is_urgent: true });
-            self.note_submits(table);
+            self.notify_loop(table);
         }
     }
 
-    pub(crate) fn value_came(&self, id: ValueId, value: Result<Bytes, String>) {
+    pub(crate) fn on_value_fetched(&self, id: ValueId, value: Result<Bytes, String>) {
         let mut table = self.submits.table();
         let Some(missing) = table.unfetched.0.get(&id.task) else { return };
         // Ignore a failed prefetch: the replicas may be back by the time the value is read.
-        if value.is_err() && !missing.is_read {
+        if value.is_err() && !missing.has_reader {
             return;
         }
         let missing = table.unfetched.0.remove(&id.task);
@@ -94,17 +94,17 @@ impl Session {
         for promise in missing.iter().flat_map(|it| &it.promises).filter_map(Weak::upgrade) {
             promise.put_large(value.clone().map(FetchedValue::Bytes));
         }
-        self.submits.ended.notify_all();
+        self.submits.calls_ended.notify_all();
     }
 
     /// Fetches the values of all executions that are still held, so that they can be read after the session's end.
     pub(crate) fn fetch_unread(&self) {
         let all: Vec<_> = self.submits.table().unfetched.0.values().map(|it| it.value).collect();
-        all.iter().for_each(|value| self.hurry_value(*value));
+        all.iter().for_each(|value| self.fetch_value_urgently(*value));
         let mut table = self.submits.table();
         for value in all.iter().rev() {
             let is_missing = |table: &mut Table| table.unfetched.0.contains_key(&value.id.task);
-            let waited = self.submits.ended.wait_timeout_while(table, SILENCE_MAX, is_missing);
+            let waited = self.submits.calls_ended.wait_timeout_while(table, FINAL_FETCH_TIMEOUT, is_missing);
             let waited = waited.unwrap_or_else(PoisonError::into_inner);
             if waited.1.timed_out() {
                 return;

@@ -6,7 +6,7 @@ use allhands_common::segment::{DONE, SegmentBuilder};
 
 use allhands_common::time::Instant;
 
-use super::open_batches::{IDLE, OPEN_MAX};
+use super::open_batches::{IDLE_TIMEOUT, OPEN_MAX};
 use super::*;
 
 pub(crate) fn spec() -> BatchSpec {
@@ -45,7 +45,7 @@ fn submit_with(
     };
     let needs: Vec<NamedExecution> = names.iter().map(named).collect();
     let (key, strings) = (&BatchSpec { name: function.into(), ..spec() }, &[argument]);
-    session.take_call(Submission { needs: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
+    session.submit_call(Submission { needs: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
 }
 
 /// What the loop sees, in short.
@@ -72,7 +72,7 @@ fn client_collects_calls_for_an_eighth_of_the_network_round_trip_before_sending(
     let _more = [(); 3].map(|()| submit(&session, "one", &[]).unwrap());
     assert_eq!(seen(&session, 10_000), [("append", batch, 3)]);
     assert_eq!(seen(&session, 20_000), []);
-    assert!(!session.submits.table().noted, "the next call wakes the loop at once");
+    assert!(!session.submits.table().is_notified, "the next call wakes the loop at once");
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
 #[test]
 fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
     let session = session();
-    let join = || session.join(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap();
+    let join = || session.add_unkept_call(Submission::new(&spec(), 1, 0, &[b"7"]), &spec).unwrap();
     let batch = join().batch;
     assert_eq!(join(), TaskId { batch, index: 1 });
     let events = session.take_submits(Instant(0));
@@ -106,9 +106,9 @@ fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
         events[..],
         [Event::Open { kept: false, .. }, Event::Append { tasks: 2, .. }]
     ));
-    session.seal_idle_submits(Instant(0) + IDLE);
+    session.seal_idle_submits(Instant(0) + IDLE_TIMEOUT);
     assert_eq!(seen(&session, 0), [("seal", batch, 0)]);
-    assert!(!session.has_submitted(batch) && session.wait_committed(Duration::ZERO).is_ok());
+    assert!(!session.is_kept_batch(batch) && session.wait_committed(Duration::ZERO).is_ok());
     // The cluster may end an open batch.
     let ended = join().batch;
     session.close_batch(ended);
@@ -122,19 +122,19 @@ fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     let batch = promise.of().task.batch;
     assert_eq!(seen(&session, 5).len(), 2);
     let idle = session.submits_due_at().unwrap();
-    assert_eq!(idle, Instant(5) + IDLE);
+    assert_eq!(idle, Instant(5) + IDLE_TIMEOUT);
     // Somebody joins meanwhile.
     submit(&session, "one", &[]).unwrap();
     assert_eq!(seen(&session, 9), [("append", batch, 1)]);
     session.seal_idle_submits(idle);
     assert_eq!(seen(&session, 9), []);
-    session.seal_idle_submits(Instant(9) + IDLE);
+    session.seal_idle_submits(Instant(9) + IDLE_TIMEOUT);
     assert_eq!((seen(&session, 10), session.submits_due_at()), (vec![("seal", batch, 0)], None));
     drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
-    assert!(session.has_submitted(batch), "it is not over");
-    session.submits_end(batch, &End::Complete { rest: None });
-    assert!(!session.has_submitted(batch));
+    assert!(session.is_kept_batch(batch), "it is not over");
+    session.end_kept_batch(batch, &End::Complete { rest: None });
+    assert!(!session.is_kept_batch(batch));
     // Those that come later open another.
     let next = submit(&session, "one", &[]).unwrap();
     assert_ne!(next.of().task.batch, batch);
@@ -149,7 +149,7 @@ fn all_handles_of_a_task_receive_its_result() {
     let mut builder = SegmentBuilder::new(1);
     (0..2u8).for_each(|n| builder.push(DONE, std::iter::once(&[n][..])));
     let segment = Segment::parse(builder.finish()).unwrap();
-    assert_eq!(session.submits_came(batch, TaskRange::new(1, 3), &segment, Vec::new()), 1);
+    assert_eq!(session.settle_outcomes(batch, TaskRange::new(1, 3), &segment, Vec::new()), 1);
     let Some(Settled::Outcome(outcome)) = promises[2].settled() else { panic!() };
     assert_eq!((outcome.tag, &outcome.bytes[..]), (DONE, &[1][..]));
     assert!(promises[0].settled().is_none() && promises[1].settled().is_some());
@@ -169,7 +169,7 @@ fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cach
     session.settle_cache_hits(batch, first, segment.bytes().clone());
     assert!(promises[0].settled().is_some() && !session.wait_for_hits(Duration::ZERO));
     std::thread::scope(|scope| {
-        scope.spawn(|| session.submits_came(batch, first, &segment, Vec::new()));
+        scope.spawn(|| session.settle_outcomes(batch, first, &segment, Vec::new()));
         assert!(session.wait_for_hits(Duration::MAX), "the other call is no hit");
     });
 }
@@ -188,11 +188,11 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
     });
     let mut promises = Vec::new();
     loop {
-        while session.submits.table().waiting == 0 && !caller.is_finished() {
+        while session.submits.table().waiting_for_room == 0 && !caller.is_finished() {
             std::thread::yield_now();
         }
         promises.extend(given.try_iter());
-        let ahead = session.submits.table().ahead_bytes;
+        let ahead = session.submits.table().uncommitted_bytes;
         assert!(ahead <= SUBMIT_BYTES_MAX, "{ahead}");
         if caller.is_finished() {
             break;
@@ -200,7 +200,7 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
         session.take_submits(Instant(0));
         // All of its batch that there is.
         let batch = promises.last().map_or(BatchId([0; 16]), |promise| promise.of().task.batch);
-        session.submits_committed(batch, promises.len() as u32);
+        session.on_submits_committed(batch, promises.len() as u32);
     }
     caller.join().unwrap();
     assert_eq!(promises.len() + given.try_iter().count(), 40);
@@ -212,7 +212,7 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     let execution = submit(&session, "one", &[]).unwrap();
     session.take_submits(Instant(0));
     let unseen = submit(&session, "other", &[]).unwrap();
-    session.submits_renamed(SessionId([3; 16]));
+    session.replace_session_id(SessionId([3; 16]));
     for promise in [&execution, &unseen] {
         assert!(matches!(promise.settled(), Some(Settled::Ended(End::Expired))), "{promise:?}");
     }
@@ -226,7 +226,7 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     assert!(
         !seen.iter().any(|(what, batch, _)| *what == "append" && *batch == unseen.of().task.batch)
     );
-    session.submits_ended(&End::Closed);
+    session.close_submits(&End::Closed);
     assert!(matches!(next.settled(), Some(Settled::Ended(End::Closed))));
     let untaken = submit(&session, "one", &[]).unwrap_err();
     assert!(matches!(untaken, End::Closed));

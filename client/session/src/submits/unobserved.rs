@@ -6,25 +6,25 @@ use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, Segment, is_value};
 
 /// Most calls recorded in detail. Further ones are only counted.
-const KNOWN_MAX: usize = 64;
+const EXAMPLES_MAX: usize = 64;
 
 /// Calls that failed after their last handle was dropped.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Unobserved {
+pub(crate) struct UnobservedFailures {
     /// The first such calls, each with a description of the call and its error.
     examples: Vec<(TaskId, String)>,
-    more: usize,
+    omitted: usize,
 }
 
-impl Unobserved {
+impl UnobservedFailures {
     /// The number of calls, and the description of the first.
     pub(crate) fn first(&self) -> Option<(usize, &str)> {
         let (_, first) = self.examples.first()?;
-        Some((self.examples.len() + self.more, first))
+        Some((self.examples.len() + self.omitted, first))
     }
 
     /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
-    pub(super) fn note(&mut self, task: TaskId, segment: &Segment, row: u32) {
+    pub(super) fn record(&mut self, task: TaskId, segment: &Segment, row: u32) {
         let Some((tag, bytes)) = segment.value(row).filter(|(tag, _)| !is_value(*tag)) else {
             return;
         };
@@ -42,14 +42,14 @@ impl Unobserved {
     }
 
     fn add(&mut self, call: (TaskId, String)) {
-        match self.examples.len() < KNOWN_MAX {
+        match self.examples.len() < EXAMPLES_MAX {
             true => self.examples.push(call),
-            false => self.more += 1,
+            false => self.omitted += 1,
         }
     }
 
     pub(super) fn add_all(&mut self, others: Self) {
-        self.more += others.more;
+        self.omitted += others.omitted;
         others.examples.into_iter().for_each(|call| self.add(call));
     }
 
@@ -62,7 +62,7 @@ impl Unobserved {
 }
 
 /// The root cause of a `DependencyFailed` outcome. Returns `None` for any other outcome.
-pub(super) fn root_of(tag: u16, bytes: &[u8]) -> Option<TaskId> {
+pub(super) fn root_cause(tag: u16, bytes: &[u8]) -> Option<TaskId> {
     match codec::decode::<Failed>(bytes).ok().filter(|_| tag == ERROR)?.cause {
         Cause::DependencyFailed { root, .. } => Some(root),
         _ => None,
@@ -93,8 +93,8 @@ mod tests {
         segment.push(ERROR, [&timed_out[..], b"", b"f(3)"].into_iter());
         let segment = Segment::parse(segment.finish()).unwrap();
         let task = |index| TaskId { batch: BatchId([7; 16]), index };
-        let mut unobserved = Unobserved::default();
-        (0..4).for_each(|row| unobserved.note(task(row), &segment, row));
+        let mut unobserved = UnobservedFailures::default();
+        (0..4).for_each(|row| unobserved.record(task(row), &segment, row));
         assert_eq!(unobserved.first(), Some((2, "f(2): returned Err(no such page)")));
         unobserved.observe(&[task(2)]);
         assert_eq!(unobserved.first().unwrap().0, 1, "a call that needed it has said so");

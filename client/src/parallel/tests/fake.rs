@@ -19,7 +19,7 @@ use allhands_common::segment::{
 };
 use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_executor::panics;
-use allhands_session::thread::start_beside;
+use allhands_session::thread::start_with_fake;
 use bytes::Bytes;
 
 use crate::cluster::Cluster;
@@ -80,7 +80,7 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
     panics::install();
     let told = Arc::default();
     let hears = Arc::clone(&told);
-    let running = start_beside(move |link| async move {
+    let running = start_with_fake(move |link| async move {
         let (batches, outcomes) = (BTreeMap::new(), BTreeMap::new());
         let mut fake = Fake { manner, link, batches, outcomes, told: hears };
         // The end of the link is the end of the test.

@@ -8,17 +8,17 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use crate::notice::notice;
 
 /// Less than this is there before anybody wonders.
-const SILENT_BYTES: u64 = 32 << 20;
+const SILENT_BYTES_MAX: u64 = 32 << 20;
 
 /// It follows the first worker that lacks much. The others get their chunks from that one, or it from them.
 #[derive(Debug, Default)]
 pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 
 impl Progress {
-    pub(super) fn note(&mut self, name: &str, worker: WorkerId, missing_bytes: u64) {
+    pub(super) fn update(&mut self, name: &str, worker: WorkerId, missing_bytes: u64) {
         match &self.0 {
-            None if missing_bytes > SILENT_BYTES => {
-                self.0 = Some((worker, begin(name, missing_bytes)))
+            None if missing_bytes > SILENT_BYTES_MAX => {
+                self.0 = Some((worker, start_bar(name, missing_bytes)))
             }
             Some((followed, bar)) if *followed == worker && !bar.is_finished() => {
                 bar.set_position(bar.length().unwrap_or(0).saturating_sub(missing_bytes));
@@ -35,7 +35,7 @@ impl Progress {
     }
 }
 
-fn begin(name: &str, bytes: u64) -> ProgressBar {
+fn start_bar(name: &str, bytes: u64) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         notice(format_args!(
             "sending {name} to the workers (once for each): {}",

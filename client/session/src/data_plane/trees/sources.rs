@@ -34,12 +34,12 @@ impl Source {
     pub(super) fn name(&self) -> &'static str {
         match self.selection.library_path {
             Some(_) => "the Python environment",
-            None if self.is_of_files() => "the files",
+            None if self.is_user_files() => "the files",
             None => "the shared libraries",
         }
     }
 
-    fn is_of_files(&self) -> bool {
+    fn is_user_files(&self) -> bool {
         self.selection.roots.iter().all(|(_, kind)| matches!(kind, Kind::Own | Kind::Empty))
             && self.selection.library_path.is_none()
     }
@@ -97,7 +97,7 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
 /// The files and directories that this process has named for its tasks.
 pub(crate) fn named_files() -> BTreeSet<PathBuf> {
     let all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
-    let roots = all.iter().filter(|it| it.is_of_files()).flat_map(|it| &it.selection.roots);
+    let roots = all.iter().filter(|it| it.is_user_files()).flat_map(|it| &it.selection.roots);
     roots.filter(|(_, kind)| *kind == Kind::Own).map(|(path, _)| path.into()).collect()
 }
 
@@ -166,7 +166,7 @@ fn add(source: Source) {
     all.retain(|other| other.id != source.id);
     if all.len() == SOURCES_MAX {
         // An environment is named once, and needed to the end.
-        let oldest = all.iter().position(|other| other.is_of_files());
+        let oldest = all.iter().position(|other| other.is_user_files());
         all.remove(oldest.unwrap_or(0));
     }
     all.push_back(Arc::new(source));

@@ -24,7 +24,7 @@ use allhands_common::wire::admin::{AdminResponse, Blobs, AdminRequest};
 use allhands_coordinator::{Coordinator, RunError};
 use allhands_server::Durability;
 use allhands_session::holdings::Holdings;
-use allhands_session::thread::{Absence, JobSpec, Source, random_id, start};
+use allhands_session::thread::{SessionTimeouts, JobSpec, ClusterLocation, random_id, start};
 use allhands_store::blobs::Store;
 use allhands_test_support::eventually_async;
 use allhands_worker::blobs;
@@ -266,8 +266,8 @@ impl TestCluster {
     pub(super) fn client(&self) -> Cluster {
         let identity = identity(&self.authority, Role::Client, "client");
         let source =
-            Source::Remote { identity, places: self.places.clone(), job: JobSpec::ATTACHED };
-        let running = start(source, Absence { leader_timeout: DEADLINE, lease: None }).unwrap();
+            ClusterLocation::Remote { identity, places: self.places.clone(), job: JobSpec::ORDINARY };
+        let running = start(source, SessionTimeouts { leader_timeout: DEADLINE, lease: None }).unwrap();
         running.session.wait_attached(DEADLINE).unwrap();
         Cluster::from_session(running)
     }

@@ -9,7 +9,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::wire::client::Keep;
-use allhands_session::remote::{Maker, RemoteArray};
+use allhands_session::remote::{Producer, RemoteArray};
 use allhands_store::blobs::{BlobInfo, PutError};
 use allhands_test_support::eventually;
 
@@ -28,7 +28,7 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
     let data_plane = client.data().data_plane().unwrap();
     assert!(data_plane.session().keep(Keep { blob, replicas, at: None, again: false }));
-    let maker = Maker { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
+    let maker = Producer { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
     let mapping =
         Mapping::remote(Box::new(RemoteArray::new(blob, maker, None, Arc::clone(data_plane))));
     Shared::new(mapping, 0, &[blob.bytes]).unwrap()
