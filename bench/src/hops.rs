@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
-use allhands_common::net::endpoint::{Endpoint, Expected};
+use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
 use anyhow::{Context as _, bail};
@@ -153,7 +153,7 @@ fn bind(directory: &Path, name: &str) -> anyhow::Result<Endpoint> {
 }
 
 async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Result<Way> {
-    let expected = Expected { role: Role::Worker, name: None };
+    let expected = ExpectedPeer { role: Role::Worker, name: None };
     let connection = endpoint.connect(address, expected, CONNECT_MAX).await?;
     let (send, receive) = connection.quinn().open_bi().await?;
     Ok(Way(send, receive))

@@ -561,7 +561,7 @@ fn http_address(text: &str) -> Result<SocketAddr, &'static str> {
 
 fn address(text: &str) -> Result<String, String> {
     let text = text.trim();
-    host_port::check(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+    host_port::split_host_port(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
 /// Checks a list of addresses, or a command that prints one, and returns it unchanged.

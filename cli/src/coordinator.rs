@@ -11,7 +11,7 @@ use std::time::Duration;
 use allhands_common::id::{CoordinatorId, LogIndex};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_coordinator::{Admission, Config, Coordinator as Running, Retention};
 use allhands_server::log::Leadership;
 use anyhow::{Context, ensure};
@@ -50,7 +50,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
     let members = command
         .members
         .iter()
-        .map(|(id, name)| Ok((*id, Place::new(name)?)))
+        .map(|(id, name)| Ok((*id, HostPort::new(name)?)))
         .collect::<anyhow::Result<Vec<_>>>()?;
     ensure!(
         members.iter().any(|(id, _)| *id == command.id),
@@ -268,7 +268,7 @@ async fn count_reachable(config: &Config, coordinator: &Running) -> anyhow::Resu
     let members = coordinator.members().await?.all;
     let others = members.iter().filter(|one| one.coordinator != config.id).map(|one| {
         let given = config.members.iter().find(|(id, _)| *id == one.coordinator);
-        let place = given.map_or_else(|| Place::new(&one.place), |(_, place)| Ok(place.clone()))?;
+        let place = given.map_or_else(|| HostPort::new(&one.address), |(_, place)| Ok(place.clone()))?;
         Ok((one.coordinator, place))
     });
     let others = others.collect::<anyhow::Result<Vec<_>>>()?;

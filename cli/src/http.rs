@@ -97,7 +97,7 @@ impl Metrics {
             metrics.add_usage(&usage);
         }
         if let Some(AdminResponse::Blobs(blobs)) = observer.ask(AdminRequest::Blobs).await {
-            let all = blobs.blobs.len() as u64 + blobs.more;
+            let all = blobs.blobs.len() as u64 + blobs.omitted;
             metrics.unlabelled_gauge(
                 "blobs",
                 "Shared arrays and large values held by workers or programs",
@@ -120,7 +120,7 @@ impl Metrics {
         let states =
             states.into_iter().map(|(state, count)| (vec![("state", state.into())], count));
         self.gauge("workers", "Workers", states);
-        let refuse = status.workers.iter().filter(|worker| worker.refuses.is_some()).count();
+        let refuse = status.workers.iter().filter(|worker| worker.refusal_reason.is_some()).count();
         let help = "Workers that recently failed to run a program, or that a job has excluded: `allhands status` shows why";
         self.unlabelled_gauge("workers_refusing", help, refuse as u64);
         let connected = status.workers.iter().filter(|worker| worker.present);
@@ -133,8 +133,8 @@ impl Metrics {
         self.gauge("tasks", "Unfinished tasks; those assigned to a worker count as running", tasks);
     }
 
-    fn add_jobs(&mut self, Jobs { jobs, more }: &Jobs) {
-        let all = jobs.len() as u64 + more;
+    fn add_jobs(&mut self, Jobs { jobs, omitted }: &Jobs) {
+        let all = jobs.len() as u64 + omitted;
         self.unlabelled_gauge("jobs", "Jobs in the leader's memory, running or finished", all);
         let failed: u64 = jobs.iter().map(|job| job.failed).sum();
         let ended: u64 = jobs.iter().map(|job| job.ended).sum();

@@ -10,7 +10,7 @@ use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::issuing;
-use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN, CLIENT};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY};
 use allhands_common::net::random;
 use anyhow::{Context, ensure};
 use serde::Serialize;
@@ -109,7 +109,7 @@ const ISSUER: &str = "issuer";
 pub(crate) fn initial_identities(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
     let coordinators = (1..=coordinators).map(|n| (Role::Coordinator, coordinator_name(n)));
     let workers = (1..=workers).map(|n| (Role::Worker, worker_name(n)));
-    let people = [(Role::Client, CLIENT.to_owned()), (Role::Admin, ADMIN.to_owned())];
+    let people = [(Role::Client, CLIENT_IDENTITY.to_owned()), (Role::Admin, ADMIN_IDENTITY.to_owned())];
     coordinators.chain(workers).chain(people).collect()
 }
 
@@ -184,13 +184,13 @@ impl<'a> Issuer<'a> {
     /// Gives an identity a new certificate and key.
     pub(crate) fn reissue(&self, role: Role, name: &str) -> anyhow::Result<()> {
         let files = self.authority.issue(role, name, self.validity, self.dir.join(name))?;
-        directory::write_private(&files.place.join("key.pem"), &files.key_pem)?;
-        directory::write_private(&files.place.join("cert.pem"), &files.cert_pem)
+        directory::write_private(&files.directory.join("key.pem"), &files.key_pem)?;
+        directory::write_private(&files.directory.join("cert.pem"), &files.cert_pem)
     }
 
     /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator directories here.
     fn create_intermediate(&self) -> anyhow::Result<()> {
-        self.authority.delegate()?.save(self.dir)?;
+        self.authority.create_intermediate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
             let path = entry?.path();
             if Identity::load(&path).is_ok_and(|one| one.own().role == Role::Coordinator) {
@@ -305,7 +305,7 @@ impl Display for InitReport {
         writeln!(f, "  {}", output::export_command(&self.dir))?;
         writeln!(
             f,
-            "  (programs need the file `{ADDRESSES_FILE}` and the folder `{CLIENT}` from that directory; operators also need `{ADMIN}`)"
+            "  (programs need the file `{ADDRESSES_FILE}` and the folder `{CLIENT_IDENTITY}` from that directory; operators also need `{ADMIN_IDENTITY}`)"
         )?;
         writeln!(
             f,

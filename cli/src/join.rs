@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use allhands_common::net::identity::IdentityFiles;
-use allhands_common::net::join::{JoinToken, Newcomer};
-use allhands_common::net::host_port::{self, CLIENT};
+use allhands_common::net::join::{JoinToken, JoinClient};
+use allhands_common::net::host_port::{self, CLIENT_IDENTITY};
 use allhands_common::role::Role;
 use allhands_common::trust::NAME_BYTES_MAX;
 use anyhow::{Context, ensure};
@@ -44,7 +44,7 @@ pub(crate) fn ensure_worker_identity(command: &Worker, mode: u32, host: &str) ->
         )
     })?;
     let named = identity_name(command.name.as_deref().unwrap_or(host));
-    let newcomer = Newcomer { token, role: Role::Worker, name: named };
+    let newcomer = JoinClient { token, role: Role::Worker, name: named };
     obtain_identity(&newcomer, &command.coordinators.join(","), &directory, mode)?;
     tracing::info!(identity = %directory.display(), "obtained an identity with the token");
     Ok(directory)
@@ -65,8 +65,8 @@ pub(crate) fn run(command: &Join) -> anyhow::Result<()> {
         dir.display()
     );
     // The token determines the name.
-    let newcomer = Newcomer { token: *token, role: Role::Client, name: String::new() };
-    obtain_identity(&newcomer, coordinators, &dir.join(CLIENT), directory::PRIVATE_MODE)?;
+    let newcomer = JoinClient { token: *token, role: Role::Client, name: String::new() };
+    obtain_identity(&newcomer, coordinators, &dir.join(CLIENT_IDENTITY), directory::PRIVATE_MODE)?;
     write_addresses(dir, std::slice::from_ref(coordinators))?;
     output::print(&JoinReport { dir: dir.canonicalize()? }, *json)
 }
@@ -86,7 +86,7 @@ impl Display for JoinReport {
 /// Gets an identity and saves it in `directory`. The parent directory is created first, because a failure after joining would
 /// waste the token. A newly created parent is removed again on failure.
 fn obtain_identity(
-    newcomer: &Newcomer,
+    newcomer: &JoinClient,
     coordinators: &str,
     directory: &Path,
     mode: u32,
@@ -107,7 +107,7 @@ fn obtain_identity(
             .with_context(|| failure_message("made", &new))?;
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let files = runtime.block_on(newcomer.join(&places, directory.to_owned(), JOIN_TIMEOUT))?;
-        let files = IdentityFiles { place: new.clone(), ..files };
+        let files = IdentityFiles { directory: new.clone(), ..files };
         files.save().with_context(|| failure_message("written", &new))?;
         fs::rename(&new, directory).with_context(|| failure_message("made", directory))
     };

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::{
-    ADDRESSES_FILE, ADMIN, IDENTITY_VARIABLE, cache_directory, client_in, command_of, parse,
+    ADDRESSES_FILE, ADMIN_IDENTITY, IDENTITY_VARIABLE, cache_directory, client_identity_path, command_of, parse,
     resolve,
 };
 use allhands_common::net::tunnel::Gateway;
@@ -66,7 +66,7 @@ impl Query {
             identity_dir.display()
         );
         // A gateway may know names that this machine does not.
-        let gateways = Gateway::of(&identity, |warning| tracing::warn!("{warning}"));
+        let gateways = Gateway::load_all(&identity, |warning| tracing::warn!("{warning}"));
         let places = if gateways.is_empty() { resolve } else { parse }(&addresses)?;
         Ok(Operator::new(identity, places, self.patience)?)
     }
@@ -94,7 +94,7 @@ impl QueryCache {
 fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
     // Users may share a directory in which only root can open `admin`.
     let admin_in =
-        |directory: &Path| Some(directory.join(ADMIN)).filter(|admin| admin.read_dir().is_ok());
+        |directory: &Path| Some(directory.join(ADMIN_IDENTITY)).filter(|admin| admin.read_dir().is_ok());
     let named =
         std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
     let beside_named = || {
@@ -103,5 +103,5 @@ fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
         admin_in(identity_dir.parent()?).filter(|_| !is_admin)
     };
     let admin = directory.and_then(admin_in).or_else(beside_named);
-    admin.or(named).or_else(|| directory.map(client_in))
+    admin.or(named).or_else(|| directory.map(client_identity_path))
 }

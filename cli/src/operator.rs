@@ -10,13 +10,13 @@ use allhands_common::chain::chain;
 use allhands_common::id::{ClusterId, CoordinatorId};
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::cause::CloseCode;
-use allhands_common::net::dial::{self, Dialler, Down};
-use allhands_common::net::endpoint::{BindError, ConnectError, Endpoint, Expected};
+use allhands_common::net::dial::{self, Dialler, LinkDown};
+use allhands_common::net::endpoint::{BindError, ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::net::tunnel::Gateway;
-use allhands_common::wire::admin::{AdminResponse, InspectRequest, InspectResponse, OwnView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, InspectRequest, InspectResponse, NodeStatusView, AdminRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -38,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone)]
 pub(crate) struct Operator {
     endpoint: Endpoint,
-    coordinators: Vec<Place>,
+    coordinators: Vec<HostPort>,
     timeout: Duration,
 }
 
@@ -87,7 +87,7 @@ impl fmt::Display for WaitTime {
 #[derive(Debug, thiserror::Error)]
 enum CoordinatorError {
     #[error(transparent)]
-    Down(#[from] Down),
+    Down(#[from] LinkDown),
     #[error("the coordinator did not answer in time")]
     TimedOut,
     #[error("the coordinator is not the leader{}", LeaderHint(*leader))]
@@ -116,7 +116,7 @@ impl CoordinatorError {
     /// The error with its causes, in one line that need not name the address.
     fn text(&self) -> String {
         match self {
-            Self::Down(Down::Connect(ConnectError::Failed { source, .. })) => source.to_string(),
+            Self::Down(LinkDown::Connect(ConnectError::Failed { source, .. })) => source.to_string(),
             error => chain(error),
         }
     }
@@ -133,7 +133,7 @@ impl Operator {
     /// Must be called inside a tokio runtime.
     pub(crate) fn new(
         identity: Identity,
-        coordinators: Vec<Place>,
+        coordinators: Vec<HostPort>,
         timeout: Duration,
     ) -> Result<Self, BindError> {
         let endpoint = Endpoint::bind_to_dial(identity, &coordinators)?;
@@ -148,7 +148,7 @@ impl Operator {
 
     /// The coordinators, as they were written.
     pub(crate) fn addresses(&self) -> String {
-        let names: Vec<&str> = self.coordinators.iter().map(Place::name).collect();
+        let names: Vec<&str> = self.coordinators.iter().map(HostPort::name).collect();
         names.join(",")
     }
 
@@ -239,12 +239,12 @@ impl Operator {
     }
 
     /// Asks a follower for the current members, and adds those that `places` lacks.
-    async fn discover_members(&self, follower: Place, places: &mut Vec<Place>) {
+    async fn discover_members(&self, follower: HostPort, places: &mut Vec<HostPort>) {
         let asked = request_one(self.endpoint.clone(), follower, AdminRequest::Members).await;
         let Ok(AdminResponse::Members(members)) = asked else { return };
         for one in members.all {
-            if places.iter().all(|place| place.name() != one.place) {
-                places.extend(Place::new(&one.place));
+            if places.iter().all(|place| place.name() != one.address) {
+                places.extend(HostPort::new(&one.address));
             }
         }
     }
@@ -252,12 +252,12 @@ impl Operator {
     /// Asks the known coordinators and `others` for their views of themselves. Leaves out those that do not respond in time.
     pub(crate) async fn own_views(
         &self,
-        others: impl Iterator<Item = Place>,
+        others: impl Iterator<Item = HostPort>,
         within: Duration,
-    ) -> BTreeMap<CoordinatorId, OwnView> {
-        let responses = self.request_each(&AdminRequest::Own, others, within).await.into_iter();
+    ) -> BTreeMap<CoordinatorId, NodeStatusView> {
+        let responses = self.request_each(&AdminRequest::NodeStatus, others, within).await.into_iter();
         let views = responses.filter_map(|response| match response {
-            AdminResponse::Own(own) => Some((own.coordinator, own)),
+            AdminResponse::NodeStatus(own) => Some((own.coordinator, own)),
             _ => None,
         });
         views.collect()
@@ -267,7 +267,7 @@ impl Operator {
     pub(crate) async fn request_each(
         &self,
         request: &AdminRequest,
-        others: impl Iterator<Item = Place>,
+        others: impl Iterator<Item = HostPort>,
         within: Duration,
     ) -> Vec<AdminResponse> {
         let mut pending = JoinSet::new();
@@ -281,13 +281,13 @@ impl Operator {
 /// Returns those of `coordinators` that accept a connection.
 pub(crate) async fn reachable(
     endpoint: &Endpoint,
-    coordinators: impl IntoIterator<Item = (CoordinatorId, Place)>,
+    coordinators: impl IntoIterator<Item = (CoordinatorId, HostPort)>,
 ) -> BTreeSet<CoordinatorId> {
     let probes = coordinators.into_iter().map(|(id, place)| {
         let endpoint = endpoint.clone();
         async move {
             let addresses = place.addresses().await.unwrap_or_default();
-            let expected = Expected { role: Role::Coordinator, name: None };
+            let expected = ExpectedPeer { role: Role::Coordinator, name: None };
             let connected = dial::connect(&endpoint, &addresses, expected, PROBE_TIMEOUT).await;
             connected
                 .is_ok_and(|connection| {
@@ -300,19 +300,19 @@ pub(crate) async fn reachable(
     probes.collect::<JoinSet<_>>().join_all().await.into_iter().flatten().collect()
 }
 
-async fn request_one(endpoint: Endpoint, place: Place, request: AdminRequest) -> Result<AdminResponse, CoordinatorError> {
-    let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
+async fn request_one(endpoint: Endpoint, address: HostPort, request: AdminRequest) -> Result<AdminResponse, CoordinatorError> {
+    let dialler = Dialler { endpoint, address, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await?;
     let request = request.for_protocol(link.version());
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
-        sender.say(request).await?;
+        sender.feed_message(request).await?;
         sender.flush().await?;
-        receiver.hear().await?.ok_or(Down::Ended)
+        receiver.recv_message().await?.ok_or(LinkDown::Ended)
     };
     let response = timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| CoordinatorError::TimedOut)??;
     connection.close(CloseCode::Done, "");
-    match response.received() {
+    match response.merge_reports() {
         AdminResponse::NotLeader { leader } => Err(CoordinatorError::NotLeader { leader }),
         response => Ok(response),
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allhands_common::caching::{CacheResponse, CacheLimits, CacheRequest, CacheSelection};
 use allhands_common::id::{BatchId, JobId, TaskId};
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminResponse, InspectRequest, NotesView, AdminRequest};
 use allhands_common::wire::record::Page;
@@ -61,7 +61,7 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
         };
         // Ask at both the leader's addresses and ours: the leader's may be unreachable from here, and ours incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
-        let places: Vec<_> = addresses.filter_map(|address| Place::new(address).ok()).collect();
+        let places: Vec<_> = addresses.filter_map(|address| HostPort::new(address).ok()).collect();
         let own = operator.own_views(places.into_iter(), FOLLOWER_TIMEOUT).await;
         let selection = InspectRequest { workers: Some(true), ..InspectRequest::default() };
         // The status is worth printing even if the leader has been lost since.
@@ -225,7 +225,7 @@ pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
         (CacheResponse::Functions { functions, more, now_ms, .. }, _) => {
             output::print(&FunctionsView::new(functions, more, now_ms), json)
         }
-        (CacheResponse::Gone(gone), _) => output::print(&RemovedView { gone }, json),
+        (CacheResponse::Evicted(gone), _) => output::print(&RemovedView { gone }, json),
         (CacheResponse::Failed { cause }, Cache::Clear(_)) => anyhow::bail!(
             "cannot remove all results from the cache: {cause}. Programs can still get the \
              remaining results; check the cache's disk, and run this command again"
@@ -240,7 +240,7 @@ pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
 impl Clear {
     fn request(&self) -> anyhow::Result<CacheRequest> {
         let namespace = self.namespace.clone();
-        let which = match (&self.function, namespace) {
+        let selection = match (&self.function, namespace) {
             (Some(function), namespace) => CacheSelection::Function {
                 namespace: namespace.unwrap_or_default(),
                 function: function.clone(),
@@ -250,8 +250,8 @@ impl Clear {
         };
         let age_ms = self.older_than.map(|age| u64::try_from(age.as_millis())).transpose()?;
         let room = CacheLimits { results: self.keep, bytes: self.keep_bytes, age_ms };
-        let room = if room == CacheLimits::default() { CacheLimits::NONE } else { room };
-        Ok(CacheRequest::Reduce { which, room })
+        let limits = if room == CacheLimits::default() { CacheLimits::NONE } else { room };
+        Ok(CacheRequest::Reduce { selection, limits })
     }
 }
 

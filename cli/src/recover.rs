@@ -8,7 +8,7 @@ use std::path::Path;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_coordinator::Survivor;
 use anyhow::{Context, ensure};
 use tokio::runtime::Builder;
@@ -29,8 +29,8 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
         ensure!(!others.is_empty(), "coordinator {own} is already the cluster's only coordinator, so there is nothing to recover: start it");
 
         let places: Vec<_> =
-            others.iter().filter_map(|(id, at)| Some((*id, Place::new(at).ok()?))).collect();
-        let dialled: Vec<Place> = places.iter().map(|(_, place)| place.clone()).collect();
+            others.iter().filter_map(|(id, at)| Some((*id, HostPort::new(at).ok()?))).collect();
+        let dialled: Vec<HostPort> = places.iter().map(|(_, place)| place.clone()).collect();
         let endpoint = Endpoint::bind_to_dial(identity, &dialled)?;
         let reachable = operator::reachable(&endpoint, places).await;
         ensure!(

@@ -29,7 +29,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::{local, host_port, random, renewal};
 use allhands_common::resources::Resources;
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::measurement::PathMode;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
@@ -126,7 +126,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         tokio::spawn(systemd::report_worker(status_sender));
         let config = config(&command, scratch.path(), blobs, plane, status_requests)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
-        tokio::spawn(renewal::keep(identity.clone(), places.clone()));
+        tokio::spawn(renewal::keep_renewed(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
         let coordinators = Coordinators::Remote { endpoint, places };
         Ok(Box::pin(allhands_worker::run(config, coordinators, shutdown)).await?)
@@ -156,7 +156,7 @@ fn config(
         platform: platform::of_this_machine(),
     };
     let mut stored = Stored {
-        paths: Paths::Relocated("it was started with --relocate".into()),
+        paths: PathMode::Relocated("it was started with --relocate".into()),
         programs: command.dir.join("programs"),
         helper: helper_executable(changes_user(command))?,
         users: users(command)?,
@@ -170,7 +170,7 @@ fn config(
     if !command.relocate {
         stored.paths = stored.probe();
     }
-    if let Paths::Relocated(why) = &stored.paths {
+    if let PathMode::Relocated(why) = &stored.paths {
         tracing::info!("the files of programs get other paths on this worker, because {why}");
     }
     if !changes_user(command) && rustix::process::geteuid().is_root() {

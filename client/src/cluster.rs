@@ -20,11 +20,11 @@ use std::time::Duration;
 
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
-use allhands_common::net::host_port::{self, Place};
+use allhands_common::net::host_port::{self, HostPort};
 
 use allhands_calls::error::Error as ClusterError;
 pub use allhands_common::net::host_port::{
-    ADDRESSES_FILE, CLIENT as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
+    ADDRESSES_FILE, CLIENT_IDENTITY as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
 };
 use allhands_common::wire::note::Note;
 use allhands_protocol::JobKind;
@@ -294,12 +294,12 @@ fn parse_cluster_variables(
             file.display()
         )));
     }
-    let identity = identity.unwrap_or_else(|| host_port::client_in(directory));
+    let identity = identity.unwrap_or_else(|| host_port::client_identity_path(directory));
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 
 /// Resolves a list of addresses, unless a gateway may do that.
-fn resolve(list: &str, has_gateways: bool) -> Result<Vec<Place>> {
+fn resolve(list: &str, has_gateways: bool) -> Result<Vec<HostPort>> {
     let places = if has_gateways { host_port::parse(list) } else { host_port::resolve(list) };
     places.map_err(|error| {
         Error::new(ErrorKind::Address { text: list.to_owned(), cause: chain(&error) })
@@ -353,7 +353,7 @@ mod tests {
     #[test]
     fn address_resolution_accepts_host_port_pairs_and_reports_invalid_addresses() {
         let found = resolve("127.0.0.1:7001, localhost:7002", false).unwrap();
-        let names: Vec<_> = found.iter().map(Place::name).collect();
+        let names: Vec<_> = found.iter().map(HostPort::name).collect();
         assert_eq!(names, ["127.0.0.1:7001", "localhost:7002"]);
         for wrong in ["", "nowhere", "127.0.0.1:x"] {
             let error = resolve(wrong, false).unwrap_err().to_string();

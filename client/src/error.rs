@@ -17,7 +17,7 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use allhands_calls::error::{self, Error as ClusterError};
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;
@@ -90,7 +90,7 @@ impl Error {
 }
 
 /// The cluster error that ended a batch, if there was one.
-pub(crate) fn error_of_end(end: &End) -> Option<Error> {
+pub(crate) fn error_of_end(end: &BatchEnd) -> Option<Error> {
     error::error_of_end(end).map(Error::from)
 }
 

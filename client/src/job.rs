@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use allhands_calls::promise::{Beginning, Outcome, Promise, Returned, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
-use allhands_common::segment::{FORWARDED, SAME};
+use allhands_common::segment::{FORWARDED, MERGED};
 use allhands_common::wire;
 use allhands_protocol::{AttachedJob, JobKind};
 use allhands_session::detached::PlacementError;
@@ -166,7 +166,7 @@ impl Job {
         batches.map(|named| JobBatch {
             id: named.batch,
             name: named.name.clone(),
-            returns: named.returns.clone(),
+            returns: named.return_type.clone(),
             tasks: named.tasks,
         })
     }
@@ -280,7 +280,7 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
         Some(match tag {
             Some(FORWARDED) if self.follows => self.job.handle(task, true, None),
             // Its outcome is that of an equal call.
-            Some(SAME) => self.job.handle(task, self.follows, None),
+            Some(MERGED) => self.job.handle(task, self.follows, None),
             _ => self.job.handle(task, false, Some(settled)),
         })
     }
@@ -336,8 +336,8 @@ impl Cluster {
         let (cluster, job) = self.open_job_session(None, JobKind::Attach(id))?;
         let named = job.batches.iter();
         let returned = |named: &wire::client::JobBatch| Returned {
-            name: named.returns.as_str().into(),
-            shape: named.shape,
+            name: named.return_type.as_str().into(),
+            shape: named.shape_hash,
         };
         let returns = named.map(|named| (named.batch, returned(named))).collect();
         Ok(Job { cluster, job, returns, attached: Instant::now() })

@@ -130,7 +130,7 @@ impl Memory {
         let Some(key) = call.call.arguments.key() else { return Ok(None) };
         match self.request(CacheRequest::Find(vec![key]))? {
             CacheResponse::Found(found) => Ok(found.into_iter().next().flatten()),
-            CacheResponse::Functions { .. } | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
+            CacheResponse::Functions { .. } | CacheResponse::Evicted(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected_response())
             }
         }
@@ -159,14 +159,14 @@ impl Memory {
         self.reduce(which, CacheLimits::NONE)
     }
 
-    /// Removes the least recently used of the selected results, until the rest fit into `room`.
+    /// Removes the least recently used of the selected results, until the rest fit into `limits`.
     /// Returns the number removed.
     ///
     /// # Errors
     /// The cluster does not answer.
-    pub fn reduce(&self, which: CacheSelection, room: CacheLimits) -> Result<u64> {
-        match self.request(CacheRequest::Reduce { which, room })? {
-            CacheResponse::Gone(gone) => Ok(gone),
+    pub fn reduce(&self, selection: CacheSelection, limits: CacheLimits) -> Result<u64> {
+        match self.request(CacheRequest::Reduce { selection, limits })? {
+            CacheResponse::Evicted(gone) => Ok(gone),
             CacheResponse::Functions { .. } | CacheResponse::Found(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected_response())
             }
@@ -181,7 +181,7 @@ impl Memory {
     pub fn functions(&self) -> Result<Vec<CachedFunction>> {
         match self.request(CacheRequest::Functions)? {
             CacheResponse::Functions { functions, .. } => Ok(functions),
-            CacheResponse::Found(_) | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
+            CacheResponse::Found(_) | CacheResponse::Evicted(_) | CacheResponse::Failed { .. } => {
                 Err(unexpected_response())
             }
         }

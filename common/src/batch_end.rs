@@ -7,7 +7,7 @@ use crate::failure::Failed;
 
 /// Why nothing more will come of a batch.
 #[derive(Debug, Clone, PartialEq)]
-pub enum End {
+pub enum BatchEnd {
     /// Every task has ended.
     Complete {
         /// The failure of the tasks that have no outcome.

@@ -43,7 +43,7 @@ pub struct Manifest {
 pub enum ManifestError {
     /// The number of chunks does not match the length.
     #[error("a blob of {bytes} bytes must have {wanted} chunks, but {chunks} are listed")]
-    Chunks { bytes: u64, wanted: u64, chunks: usize },
+    WrongChunkCount { bytes: u64, wanted: u64, chunks: usize },
     /// The blob exceeds [`CHUNKS_MAX`] chunks.
     #[error("the data has {0} bytes, the limit is {max}", max = u64::from(CHUNKS_MAX) * u64::from(CHUNK_BYTES))]
     TooLarge(u64),
@@ -60,7 +60,7 @@ impl Manifest {
             return Err(ManifestError::TooLarge(bytes));
         }
         if chunks.len() as u64 != wanted {
-            return Err(ManifestError::Chunks { bytes, wanted, chunks: chunks.len() });
+            return Err(ManifestError::WrongChunkCount { bytes, wanted, chunks: chunks.len() });
         }
         Ok(Self { bytes, chunks })
     }
@@ -120,7 +120,7 @@ pub struct FileRef {
 
 impl FileRef {
     /// A pseudo blob id for the file, for places that accept only blobs. It never equals a real blob's id.
-    pub fn name(&self) -> BlobRef {
+    pub fn pseudo_blob(&self) -> BlobRef {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 file in place");
         [self.device, self.inode, self.bytes].iter().for_each(|number| {
             hasher.update(&number.to_le_bytes());
@@ -244,7 +244,7 @@ mod tests {
         assert!(Manifest::new(1, one()).is_ok());
         assert!(Manifest::new(CHUNK, one()).is_ok());
         let wrong = Manifest::new(CHUNK + 1, one());
-        assert_eq!(wrong, Err(ManifestError::Chunks { bytes: CHUNK + 1, wanted: 2, chunks: 1 }));
+        assert_eq!(wrong, Err(ManifestError::WrongChunkCount { bytes: CHUNK + 1, wanted: 2, chunks: 1 }));
         assert!(Manifest::new(0, one()).is_err());
         assert_eq!(Manifest::new(u64::MAX, one()), Err(ManifestError::TooLarge(u64::MAX)));
     }

@@ -44,7 +44,7 @@ impl Bulk {
 }
 
 /// A message that can list its bulk fields.
-pub trait Carries {
+pub trait HasBulk {
     /// Visits every [`Bulk`] of the value, always in the same order.
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk));
 }
@@ -58,7 +58,7 @@ pub struct BulkMismatch {
 }
 
 /// Concatenates the bulk of `message`. Copies only if more than one field is non-empty.
-pub fn gather<T: Carries>(message: &mut T) -> Bytes {
+pub fn gather<T: HasBulk>(message: &mut T) -> Bytes {
     let mut parts: Vec<Bytes> = Vec::new();
     message.each_bulk(&mut |bulk| {
         if !bulk.bytes.is_empty() {
@@ -77,7 +77,7 @@ pub fn gather<T: Carries>(message: &mut T) -> Bytes {
 ///
 /// # Errors
 /// When the announced lengths do not add up to the bytes that came.
-pub fn attach<T: Carries>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMismatch> {
+pub fn attach<T: HasBulk>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMismatch> {
     let (mut announced, carried) = (0usize, bulk.len());
     message.each_bulk(&mut |field| {
         let length = field.announced as usize;
@@ -96,7 +96,7 @@ pub fn attach<T: Carries>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMi
 ///
 /// # Errors
 /// The lengths differ.
-pub fn check<T: Carries>(message: &mut T, carried: usize) -> Result<(), BulkMismatch> {
+pub fn check<T: HasBulk>(message: &mut T, carried: usize) -> Result<(), BulkMismatch> {
     let mut announced = 0usize;
     message.each_bulk(&mut |field| announced = announced.saturating_add(field.announced as usize));
     if announced == carried { Ok(()) } else { Err(BulkMismatch { announced, carried }) }
@@ -110,7 +110,7 @@ mod tests {
     #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
     struct Two(Bulk, u8, Bulk);
 
-    impl Carries for Two {
+    impl HasBulk for Two {
         fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
             visit(&mut self.0);
             visit(&mut self.2);

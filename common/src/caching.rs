@@ -130,9 +130,9 @@ pub enum CacheRequest {
     /// Evicts results, least recently used first, until the limits are met.
     Reduce {
         /// The results that may be evicted.
-        which: CacheSelection,
+        selection: CacheSelection,
         /// How much of that selection may stay.
-        room: CacheLimits,
+        limits: CacheLimits,
     },
 }
 
@@ -155,7 +155,7 @@ pub enum CacheResponse {
     /// The response to [`CacheRequest::Find`], with one entry per key.
     Found(Vec<Option<CachedResult>>),
     /// The response to [`CacheRequest::Reduce`], with the number of evicted results.
-    Gone(u64),
+    Evicted(u64),
     /// A disk error. The contents are unknown, or results that should be evicted may remain.
     Failed { cause: String },
 }

@@ -15,7 +15,7 @@ pub struct Dependency {
     /// The referring task's index in its batch.
     pub index: u32,
     pub on: TaskId,
-    pub need: Need,
+    pub need: DependencyKind,
 }
 
 impl Dependency {
@@ -25,7 +25,7 @@ impl Dependency {
 
 /// The kind of a [`Dependency`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Need {
+pub enum DependencyKind {
     /// The task takes the other's value as an argument, and starts once that exists. If there is no value, the task
     /// does not run and ends as [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
     Value,
@@ -37,7 +37,7 @@ pub enum Need {
     Handle,
 }
 
-impl Need {
+impl DependencyKind {
     /// Whether the task must wait for the other before it starts.
     pub const fn waits(self) -> bool {
         match self {
@@ -47,7 +47,7 @@ impl Need {
     }
 
     /// Whether the outcome must be sent with the task.
-    pub const fn takes(self) -> bool {
+    pub const fn takes_value(self) -> bool {
         match self {
             Self::Value | Self::Returned => true,
             Self::End | Self::Handle => false,
@@ -58,7 +58,7 @@ impl Need {
 /// What a task needs to know of its earlier tries. Repeating a call of an earlier try finds the same batch, except as
 /// these fields say.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Earlier {
+pub struct EarlierTries {
     /// The task's index in its batch.
     pub index: u32,
     /// Differs in each round of a recurring task; 0 in the first.
@@ -92,8 +92,8 @@ pub const SEGMENT_IDS_START: u32 = 1 << 31;
 
 /// The response to an [`Awaited`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Given {
-    pub of: Awaited,
+pub struct OutcomeReply {
+    pub awaited: Awaited,
     /// The index in the batch of the first row's task. If the requested segment will never exist, this is beyond all
     /// tasks, and the row is the error of the tasks without an outcome.
     pub first: u32,
@@ -115,20 +115,20 @@ pub enum StandIn {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filling {
     /// The program's function that builds it. It gets one string per outcome: a codec byte, then the outcome's bytes.
-    pub made_by: FunctionName,
+    pub builder: FunctionName,
     /// Whether the single outcome's bytes can be used as the argument unchanged, if both have the same codec.
-    pub plain: bool,
+    pub is_passthrough: bool,
     /// The tasks, in order. A task that is used several times appears several times.
-    pub of: Vec<TaskId>,
+    pub tasks: Vec<TaskId>,
 }
 
 /// The encoded length of a task id.
 pub const TASK_ID_BYTES: usize = 20;
 
 /// First byte of a blob's stand-in.
-const BLOB: u8 = 0;
+const BLOB_TAG: u8 = 0;
 /// First byte of a filling.
-const OUTCOMES: u8 = 1;
+const OUTCOMES_TAG: u8 = 1;
 /// Bytes of a filling before its tasks: the kind, the function, and whether it is plain.
 const FILLING_HEAD_BYTES: usize = 1 + 2 + 8 + 1;
 
@@ -166,16 +166,16 @@ impl StandIn {
     /// Encodes the placeholder for a segment.
     pub fn to_bytes(&self) -> Vec<u8> {
         match self {
-            Self::Blob(blob) => [&[BLOB][..], &blob.to_bytes()].concat(),
+            Self::Blob(blob) => [&[BLOB_TAG][..], &blob.to_bytes()].concat(),
             Self::Outcomes(filling) => {
-                let FunctionName { module, offset } = filling.made_by;
+                let FunctionName { module, offset } = filling.builder;
                 let mut bytes =
-                    Vec::with_capacity(FILLING_HEAD_BYTES + filling.of.len() * TASK_ID_BYTES);
-                bytes.push(OUTCOMES);
+                    Vec::with_capacity(FILLING_HEAD_BYTES + filling.tasks.len() * TASK_ID_BYTES);
+                bytes.push(OUTCOMES_TAG);
                 bytes.extend_from_slice(&module.to_le_bytes());
                 bytes.extend_from_slice(&offset.to_le_bytes());
-                bytes.push(filling.plain.into());
-                filling.of.iter().for_each(|task| bytes.extend_from_slice(&task.to_bytes()));
+                bytes.push(filling.is_passthrough.into());
+                filling.tasks.iter().for_each(|task| bytes.extend_from_slice(&task.to_bytes()));
                 bytes
             }
         }
@@ -184,21 +184,21 @@ impl StandIn {
     /// The inverse of [`Self::to_bytes`]. Returns `None` for invalid bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
-        if *kind == BLOB {
+        if *kind == BLOB_TAG {
             return BlobRef::from_bytes(rest).map(Self::Blob);
         }
-        let (module, rest) = rest.split_first_chunk::<2>().filter(|_| *kind == OUTCOMES)?;
+        let (module, rest) = rest.split_first_chunk::<2>().filter(|_| *kind == OUTCOMES_TAG)?;
         let (offset, rest) = rest.split_first_chunk::<8>()?;
         let (plain, tasks) = rest.split_first()?;
         let (tasks, over) = tasks.as_chunks::<TASK_ID_BYTES>();
         over.is_empty().then(|| {
             Self::Outcomes(Filling {
-                made_by: FunctionName {
+                builder: FunctionName {
                     module: u16::from_le_bytes(*module),
                     offset: u64::from_le_bytes(*offset),
                 },
-                plain: *plain != 0,
-                of: tasks.iter().map(|task| TaskId::from_bytes(*task)).collect(),
+                is_passthrough: *plain != 0,
+                tasks: tasks.iter().map(|task| TaskId::from_bytes(*task)).collect(),
             })
         })
     }
@@ -217,8 +217,8 @@ mod tests {
 
     #[test]
     fn argument_that_refers_to_task_results_encodes_to_golden_bytes() {
-        let made_by = FunctionName { module: 0, offset: 0x0102 };
-        let filling = Filling { made_by, plain: true, of: [task(7)].into() };
+        let builder = FunctionName { module: 0, offset: 0x0102 };
+        let filling = Filling { builder, is_passthrough: true, tasks: [task(7)].into() };
         let bytes = StandIn::Outcomes(filling).to_bytes();
         assert_eq!(bytes[..12], [1, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 1]);
         assert_eq!((&bytes[12..28], &bytes[28..]), (&[7; 16][..], &[0, 7, 0, 0][..]));
@@ -227,11 +227,11 @@ mod tests {
     proptest! {
         #[test]
         fn argument_that_refers_to_a_blob_or_to_task_results_round_trips(
-            offset in any::<u64>(), plain in any::<bool>(), of in prop::collection::vec(any::<u8>(), 0..5),
+            offset in any::<u64>(), is_passthrough in any::<bool>(), of in prop::collection::vec(any::<u8>(), 0..5),
         ) {
-            let made_by = FunctionName { module: 0, offset };
-            let of = of.into_iter().map(task).collect();
-            let filling = StandIn::Outcomes(Filling { made_by, plain, of });
+            let builder = FunctionName { module: 0, offset };
+            let tasks = of.into_iter().map(task).collect();
+            let filling = StandIn::Outcomes(Filling { builder, is_passthrough, tasks });
             let blob = StandIn::Blob(BlobRef { id: BlobId([9; 32]), bytes: offset });
             for stand_in in [filling, blob] {
                 let bytes = stand_in.to_bytes();

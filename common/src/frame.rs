@@ -57,7 +57,7 @@ pub const RESIDENT_VERSION: u16 = 18;
 pub const OLDEST_VERSION: u16 = 18;
 
 /// The newest protocol that this process speaks. A test can make it claim a later one, which differs only in its number.
-pub fn newest() -> u16 {
+pub fn newest_version() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
         static CLAIMED: std::sync::LazyLock<Option<u16>> =
@@ -225,11 +225,11 @@ impl Header {
     /// A header for a frame to be sent.
     pub fn new(kind: Kind, head_bytes: usize, bulk_bytes: usize) -> Result<Self, FrameError> {
         Ok(Self {
-            version: newest(),
+            version: newest_version(),
             kind,
-            head_bytes: within(head_bytes as u64, kind.head_bytes_max())
+            head_bytes: check_length(head_bytes as u64, kind.head_bytes_max())
                 .map_err(|max| FrameError::HeadTooLong { kind, bytes: head_bytes as u64, max })?,
-            bulk_bytes: within(bulk_bytes as u64, kind.bulk_bytes_max())
+            bulk_bytes: check_length(bulk_bytes as u64, kind.bulk_bytes_max())
                 .map_err(|max| FrameError::BulkTooLong { kind, bytes: bulk_bytes as u64, max })?,
         })
     }
@@ -268,11 +268,11 @@ impl Header {
         let [m0, m1, m2, m3, v0, v1, k0, k1, h0, h1, h2, h3, b0, b1, b2, b3] = *bytes;
         let magic = [m0, m1, m2, m3];
         if magic != MAGIC {
-            return Err(FrameError::NotOurs { magic });
+            return Err(FrameError::BadMagic { magic });
         }
         let version = u16::from_le_bytes([v0, v1]);
         if version < OLDEST_VERSION {
-            return Err(FrameError::Version { theirs: version, ours: newest() });
+            return Err(FrameError::Version { theirs: version, ours: newest_version() });
         }
         let code = u16::from_le_bytes([k0, k1]);
         let kind = Kind::from_code(code).ok_or(FrameError::UnknownKind { code })?;
@@ -289,12 +289,12 @@ impl Header {
         if self.kind == kind {
             Ok(self)
         } else {
-            Err(FrameError::OtherKind { expected: kind, got: self.kind })
+            Err(FrameError::UnexpectedKind { expected: kind, got: self.kind })
         }
     }
 }
 
-fn within(bytes: u64, max: u32) -> Result<u32, u32> {
+fn check_length(bytes: u64, max: u32) -> Result<u32, u32> {
     u32::try_from(bytes).ok().filter(|bytes| *bytes <= max).ok_or(max)
 }
 
@@ -305,7 +305,7 @@ pub enum FrameError {
         "the peer does not speak the allhands protocol: its frame starts with {magic:02x?} \
          instead of \"AHND\""
     )]
-    NotOurs { magic: [u8; 4] },
+    BadMagic { magic: [u8; 4] },
     #[error(
         "the peer speaks protocol {theirs}, this process speaks protocol {ours}; upgrade the \
          older one: only consecutive releases are compatible"
@@ -314,7 +314,7 @@ pub enum FrameError {
     #[error("the frame's kind ({code}) is unknown to this release")]
     UnknownKind { code: u16 },
     #[error("received a frame of kind {got:?} on a connection that expects {expected:?}")]
-    OtherKind { expected: Kind, got: Kind },
+    UnexpectedKind { expected: Kind, got: Kind },
     #[error("the head of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]
     HeadTooLong { kind: Kind, bytes: u64, max: u32 },
     #[error("the payload of a {kind:?} frame is {bytes} bytes long, the limit is {max}")]

@@ -82,7 +82,7 @@ pub const STDERR_TAIL_BYTES_MAX: usize = 4 << 10;
 pub const WORKER_BLOBS_MAX: usize = 8192;
 
 /// Most blobs in one message that adds, removes, offers or withdraws blobs: about 40 KiB.
-pub const BLOB_NEWS_MAX: usize = 1024;
+pub const BLOB_UPDATES_MAX: usize = 1024;
 
 /// The path of a changed file is truncated to this length.
 pub const CHANGED_PATH_BYTES_MAX: usize = 1024;
@@ -91,7 +91,7 @@ pub const CHANGED_PATH_BYTES_MAX: usize = 1024;
 pub const SESSION_OFFERS_MAX: usize = 1 << 16;
 
 /// Most holders of one blob that a worker is told of: two or three more than it asks at once.
-pub const HOLDERS_NAMED_MAX: usize = 8;
+pub const HOLDERS_LISTED_MAX: usize = 8;
 
 /// Most blobs that one worker may want at a time. It asks again for further ones.
 pub const WORKER_WANTS_MAX: usize = 1024;
@@ -103,11 +103,11 @@ pub const SESSION_WANTS_MAX: usize = 1024;
 pub const WORKER_RESULTS_MAX: usize = 8192;
 
 /// Most blobs that workers keep for one session's handles: about 6 MiB at the leader.
-pub const SESSION_KEEPS_MAX: usize = 1 << 16;
+pub const SESSION_PINS_MAX: usize = 1 << 16;
 
 /// Most blobs that workers keep for cached results. Further ones may be evicted by the workers' stores, and are then
 /// recomputed.
-pub const CACHE_KEEPS_MAX: usize = 1 << 16;
+pub const CACHE_PINS_MAX: usize = 1 << 16;
 
 /// Most blobs that workers keep for one detached job. They are in the log, and take 45 bytes each in every snapshot.
 /// Further blobs of its results have a single holder.
@@ -124,13 +124,13 @@ pub const REPLICAS_MAX: u8 = 8;
 
 /// How long a worker keeps a blob that an earlier leader told it to keep and the current leader has not confirmed.
 /// Longer than a client may take to reconnect and ask again.
-pub const KEEP_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
+pub const PIN_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
 
 /// The limit on the bytes of a batch's large results that its client has not fetched. Above it, no new range is dispatched. These results are in the stores of the workers that computed them.
 pub const UNFETCHED_BYTES_MAX: u64 = 1 << 30;
 
 /// How long a draining worker waits for other nodes to fetch more of the blobs that only it has.
-pub const DRAIN_MOVES_MS: u64 = 30_000;
+pub const DRAIN_TRANSFER_TIMEOUT_MS: u64 = 30_000;
 
 /// How long a worker waits for a holder of a blob that nobody has. An offer, or a registration with a new leader, takes
 /// less than a second to arrive.
@@ -140,7 +140,7 @@ pub const BLOB_TIMEOUT_MS: u64 = 5_000;
 pub const DEPENDENCIES_MAX: usize = 1 << 16;
 
 /// Most batches of an attached job that a client reads at a time. Each may have [`DELIVER_BYTES_MAX`] in flight.
-pub const READING_MAX: usize = 16;
+pub const READ_BATCHES_MAX: usize = 16;
 
 /// Most outcomes that one client awaits at a time: 21 bytes each.
 pub const AWAITED_MAX: usize = 1 << 16;

@@ -38,7 +38,7 @@ pub struct BatchOptions {
 impl BatchOptions {
     /// These options without those that are only for the leader. The calls of tasks inherit the rest.
     #[must_use]
-    pub fn of_executors(&self) -> Self {
+    pub fn for_executors(&self) -> Self {
         Self { cache_step: None, speculates: false, ..self.clone() }
     }
 

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-use crate::result_refs::Names;
+use crate::result_refs::ResultRefs;
 use crate::segment::Segment;
 
 /// A larger archive is stored as a blob, as a large result is.
@@ -44,8 +44,8 @@ pub struct Contents {
 
 impl<'a> Outputs<'a> {
     /// Those of a row of outcomes, if it has any.
-    pub fn of(segment: &'a Segment, row: u32) -> Option<Self> {
-        match Names::split(segment.names(row)?).ok()?.1.split_first()? {
+    pub fn of_row(segment: &'a Segment, row: u32) -> Option<Self> {
+        match ResultRefs::split(segment.names(row)?).ok()?.1.split_first()? {
             (0, archive) => Some(Self::Inline(archive)),
             (_, reference) => BlobRef::from_bytes(reference).map(Self::Stored),
         }
@@ -53,8 +53,8 @@ impl<'a> Outputs<'a> {
 
     /// Those of all rows, each with its row.
     pub fn all(segment: &'a Segment) -> impl Iterator<Item = (u32, Self)> {
-        let rows = segment.naming().flat_map(|rows| rows.start..rows.end);
-        rows.filter_map(|row| Some((row, Self::of(segment, row)?)))
+        let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
+        rows.filter_map(|row| Some((row, Self::of_row(segment, row)?)))
     }
 
     /// Appends them to the encoded `names` of their outcome.

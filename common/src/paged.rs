@@ -6,11 +6,11 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
-const PAGE: u64 = 16;
+const PAGE_SLOTS: u64 = 16;
 
 /// The map. A full page has an overhead of two bytes per value.
 #[derive(Debug, Clone, Default)]
-pub struct Paged<T> {
+pub struct PagedMap<T> {
     pages: BTreeMap<u64, Box<Page<T>>>,
 }
 
@@ -19,10 +19,10 @@ pub struct Paged<T> {
 struct Page<T> {
     /// One bit per slot.
     present: u16,
-    values: [T; PAGE as usize],
+    values: [T; PAGE_SLOTS as usize],
 }
 
-impl<T: Copy + Default> Paged<T> {
+impl<T: Copy + Default> PagedMap<T> {
     /// An empty map.
     pub const fn new() -> Self {
         Self { pages: BTreeMap::new() }
@@ -30,20 +30,20 @@ impl<T: Copy + Default> Paged<T> {
 
     pub fn get(&self, key: u64) -> Option<&T> {
         let (slot, bit) = slot_and_bit(key);
-        let page = self.pages.get(&(key / PAGE))?;
+        let page = self.pages.get(&(key / PAGE_SLOTS))?;
         (page.present & bit != 0).then(|| &page.values[slot])
     }
 
     pub fn get_mut(&mut self, key: u64) -> Option<&mut T> {
         let (slot, bit) = slot_and_bit(key);
-        let page = self.pages.get_mut(&(key / PAGE))?;
+        let page = self.pages.get_mut(&(key / PAGE_SLOTS))?;
         (page.present & bit != 0).then(|| &mut page.values[slot])
     }
 
     /// Sets the value of `key`, and returns the previous one.
     pub fn insert(&mut self, key: u64, value: T) -> Option<T> {
         let (slot, bit) = slot_and_bit(key);
-        let page = self.pages.entry(key / PAGE).or_default();
+        let page = self.pages.entry(key / PAGE_SLOTS).or_default();
         let before = (page.present & bit != 0).then_some(page.values[slot]);
         page.present |= bit;
         page.values[slot] = value;
@@ -53,14 +53,14 @@ impl<T: Copy + Default> Paged<T> {
     /// Removes the value of `key`. A page is freed with its last value.
     pub fn remove(&mut self, key: u64) -> Option<T> {
         let (slot, bit) = slot_and_bit(key);
-        let page = self.pages.get_mut(&(key / PAGE))?;
+        let page = self.pages.get_mut(&(key / PAGE_SLOTS))?;
         if page.present & bit == 0 {
             return None;
         }
         page.present &= !bit;
         let value = page.values[slot];
         if page.present == 0 {
-            self.pages.remove(&(key / PAGE));
+            self.pages.remove(&(key / PAGE_SLOTS));
         }
         Some(value)
     }
@@ -68,15 +68,15 @@ impl<T: Copy + Default> Paged<T> {
     /// All entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> + '_ {
         self.pages.iter().flat_map(|(number, page)| {
-            let there = (0..PAGE).filter(|slot| page.present >> slot & 1 != 0);
-            there.map(move |slot| (number * PAGE + slot, &page.values[slot as usize]))
+            let there = (0..PAGE_SLOTS).filter(|slot| page.present >> slot & 1 != 0);
+            there.map(move |slot| (number * PAGE_SLOTS + slot, &page.values[slot as usize]))
         })
     }
 }
 
 /// The slot of `key` within its page, and the slot's bit in `present`.
 const fn slot_and_bit(key: u64) -> (usize, u16) {
-    let slot = key % PAGE;
+    let slot = key % PAGE_SLOTS;
     (slot as usize, 1 << slot)
 }
 
@@ -89,7 +89,7 @@ mod tests {
     proptest! {
         #[test]
         fn paged_map_behaves_like_a_map(steps in prop::collection::vec((0u64..70, any::<Option<u32>>()), 0..200)) {
-            let (mut paged, mut map) = (Paged::new(), BTreeMap::new());
+            let (mut paged, mut map) = (PagedMap::new(), BTreeMap::new());
             for (key, value) in steps {
                 match value {
                     Some(value) => prop_assert_eq!(paged.insert(key, value), map.insert(key, value)),

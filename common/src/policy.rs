@@ -121,7 +121,7 @@ impl Policy {
     }
 
     /// The cap on tasks that run at once, on a cluster of `slots`.
-    pub fn cap(&self, slots: u32) -> u32 {
+    pub fn concurrency_limit(&self, slots: u32) -> u32 {
         match u32::try_from(self.n_jobs) {
             Ok(cap) => cap.max(1),
             Err(_) => slots.saturating_sub(self.n_jobs.unsigned_abs() - 1).max(1),
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn negative_n_jobs_counts_back_from_all_cores_and_gives_at_least_one() {
-        let cap = |n_jobs| Policy { n_jobs, ..Policy::default() }.cap(4);
+        let cap = |n_jobs| Policy { n_jobs, ..Policy::default() }.concurrency_limit(4);
         assert_eq!([cap(-1), cap(-2), cap(-4), cap(-9), cap(3), cap(9)], [4, 3, 1, 1, 3, 9]);
     }
 

@@ -26,7 +26,7 @@ pub enum Piece {
     /// One chunk.
     Chunk(u32),
     /// One chunk, compressed: as its difference from the earlier build `base`, if there is one. Only asked of a client that
-    /// [compresses](crate::wire::client::FromClient::Compresses).
+    /// [compresses](crate::wire::client::FromClient::OfferCompression).
     Compressed { chunk: u32, base: Option<ProgramId> },
 }
 
@@ -48,13 +48,13 @@ impl Platform {
     pub const PORTABLE: Option<(u16, u16)> = Some((0, 0));
 
     /// Whether a program built for `self` suits this processor.
-    pub fn suits(&self, arch: &str) -> bool {
+    pub fn runs_on(&self, arch: &str) -> bool {
         self.glibc == Self::PORTABLE || self.arch == arch
     }
 
     /// Why a program built for `self` cannot run on `worker`; `None` when it can.
-    pub fn obstacle(&self, worker: &Self) -> Option<String> {
-        if !self.suits(&worker.arch) || self.os != worker.os {
+    pub fn incompatibility(&self, worker: &Self) -> Option<String> {
+        if !self.runs_on(&worker.arch) || self.os != worker.os {
             return Some(alloc::format!(
                 "the program is built for {}-{}, the worker is {}-{}: if it is a Rust program, \
                  build it for the worker's target; if it is a Python program, declare its \
@@ -96,11 +96,11 @@ mod tests {
     #[test]
     fn platform_mismatch_error_names_both_glibc_versions_or_the_architecture() {
         let worker = linux("x86_64", Some((2, 31)));
-        assert_eq!(linux("x86_64", Some((2, 31))).obstacle(&worker), None);
-        assert_eq!(linux("x86_64", None).obstacle(&worker), None);
-        assert_eq!(linux("aarch64", Platform::PORTABLE).obstacle(&worker), None);
-        let newer = linux("x86_64", Some((2, 36))).obstacle(&worker).unwrap();
+        assert_eq!(linux("x86_64", Some((2, 31))).incompatibility(&worker), None);
+        assert_eq!(linux("x86_64", None).incompatibility(&worker), None);
+        assert_eq!(linux("aarch64", Platform::PORTABLE).incompatibility(&worker), None);
+        let newer = linux("x86_64", Some((2, 36))).incompatibility(&worker).unwrap();
         assert!(newer.contains("2.36") && newer.contains("2.31"), "{newer}");
-        assert!(linux("aarch64", None).obstacle(&worker).unwrap().contains("aarch64"));
+        assert!(linux("aarch64", None).incompatibility(&worker).unwrap().contains("aarch64"));
     }
 }

@@ -48,20 +48,20 @@ impl Resident {
     }
 
     /// Reads an outcome. Returns `None` for one of another kind.
-    pub fn of(tag: u16, string: &[u8]) -> Option<Self> {
+    pub fn from_outcome(tag: u16, string: &[u8]) -> Option<Self> {
         (tag == RESIDENT).then(|| codec::decode(string).ok())?
     }
 
     /// The resident values among the outcomes of a segment.
-    pub fn all(outcomes: &Bytes) -> Vec<Self> {
+    pub fn all_in(outcomes: &Bytes) -> Vec<Self> {
         let Ok(segment) = Segment::parse(outcomes.clone()) else { return Vec::new() };
         let runs = segment.runs().filter(|(tag, _)| *tag == RESIDENT);
         let rows = runs.flat_map(|(_, rows)| rows.start..rows.end);
-        rows.filter_map(|row| Self::of(RESIDENT, segment.value(row)?.1)).collect()
+        rows.filter_map(|row| Self::from_outcome(RESIDENT, segment.value(row)?.1)).collect()
     }
 
     /// What a reader is told if nobody has the value.
-    pub fn lost(&self) -> String {
+    pub fn lost_message(&self) -> String {
         let (task, [one, other]) = (self.id.task, self.replicas.map(|replica| replica.worker));
         format!(
             "the result of execution {task} is gone: its program has ended or dropped the \
@@ -72,15 +72,15 @@ impl Resident {
 }
 
 /// Copies `outcomes`, with each resident value in place of its reference. One that `find` lacks becomes an error.
-pub fn complete(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
+pub fn inline_values(outcomes: &Bytes, find: impl Fn(&ValueId) -> Option<Bytes>) -> Bytes {
     rewrite(outcomes, |_, tag, string| {
-        let resident = Resident::of(tag, string)?;
+        let resident = Resident::from_outcome(tag, string)?;
         Some(find(&resident.id).map_or_else(|| (ERROR, failure(&resident)), |value| (DONE, value)))
     })
 }
 
 fn failure(lost: &Resident) -> Bytes {
-    let cause = Cause::ResultLost { message: lost.lost() };
+    let cause = Cause::ResultLost { message: lost.lost_message() };
     let mut string = Vec::new();
     // Encoding strings and numbers cannot fail.
     _ = codec::encode(&Failed { cause, worker: None, attempt: None, tries: 1 }, &mut string);

@@ -69,8 +69,8 @@ impl Resources {
             return Some(("memory", self.memory_bytes, whole.memory_bytes));
         }
         self.custom.iter().find_map(|(name, need)| {
-            let there = whole.custom.get(name).copied().unwrap_or(0);
-            (*need > there).then_some((name.as_str(), (*need).into(), there.into()))
+            let available = whole.custom.get(name).copied().unwrap_or(0);
+            (*need > available).then_some((name.as_str(), (*need).into(), available.into()))
         })
     }
 
@@ -79,8 +79,8 @@ impl Resources {
         self.cpus = self.cpus.saturating_sub(part.cpus);
         self.memory_bytes = self.memory_bytes.saturating_sub(part.memory_bytes);
         for (name, count) in &part.custom {
-            if let Some(there) = self.custom.get_mut(name) {
-                *there = there.saturating_sub(*count);
+            if let Some(available) = self.custom.get_mut(name) {
+                *available = available.saturating_sub(*count);
             }
         }
     }
@@ -97,9 +97,9 @@ impl Resources {
 
 /// An amount of memory, for people.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Size(pub u64);
+pub struct MemorySize(pub u64);
 
-impl fmt::Display for Size {
+impl fmt::Display for MemorySize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             0..0x4000_0000 => write!(f, "{} MiB", self.0.div_ceil(1 << 20)),

@@ -13,11 +13,11 @@ use crate::id::WorkerId;
 use crate::segment::{DONE, STORED};
 
 /// Most handles in one result: about 700 KiB, which fit a log entry beside a result of 1 MiB.
-pub const NAMES_MAX: usize = 1 << 14;
+pub const RESULT_REFS_MAX: usize = 1 << 14;
 
 /// The arrays that one result refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Names {
+pub struct ResultRefs {
     /// The worker that ran the task and holds the blobs that it made. `None` for a cached result, whose blobs may be
     /// anywhere.
     pub worker: Option<WorkerId>,
@@ -27,13 +27,13 @@ pub struct Names {
     pub has_called: bool,
 }
 
-impl Names {
+impl ResultRefs {
     /// Decodes an outcome's second string.
     ///
     /// # Errors
     /// It was damaged, or comes from another release.
     pub fn read(string: &[u8]) -> Result<Self, DecodeError> {
-        Self::split(string).map(|(names, _)| names)
+        Self::split(string).map(|(refs, _)| refs)
     }
 
     /// As [`Self::read`]. Also returns the encoded [outputs](crate::outputs::Outputs), or nothing.
@@ -48,16 +48,16 @@ impl Names {
 /// The blobs that an outcome depends on: those that it has handles on, and its own if it is stored. Returns `None` for
 /// an outcome without a value, and for one that refers to a file used in place and so cannot outlive its program.
 pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
-    let (value, names) = match (tag, strings) {
+    let (value, refs) = match (tag, strings) {
         (DONE, [_]) => return Some(Vec::new()),
-        (DONE | STORED, [value, names]) => (*value, Names::read(names).ok()?),
+        (DONE | STORED, [value, refs]) => (*value, ResultRefs::read(refs).ok()?),
         _ => return None,
     };
     let large = match tag {
         STORED => Some(BlobRef::from_bytes(value)?),
         _ => None,
     };
-    let named = names.contents.iter().map(|(content, _)| match content {
+    let named = refs.contents.iter().map(|(content, _)| match content {
         Content::Blob { id, bytes } => Some(BlobRef { id: *id, bytes: *bytes }),
         Content::File(_) => None,
     });
@@ -70,9 +70,9 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
 /// Everything that an outcome refers to, with or without a value, and its own blob if it is stored. Damaged parts are
 /// skipped.
 pub fn contents_of(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
-    let [value, names] = strings else { return Vec::new() };
+    let [value, refs] = strings else { return Vec::new() };
     let large = if tag == STORED { BlobRef::from_bytes(value) } else { None };
-    let named = Names::read(names).map(|names| names.contents).unwrap_or_default();
+    let named = ResultRefs::read(refs).map(|refs| refs.contents).unwrap_or_default();
     named.into_iter().map(|(content, _)| content).chain(large.map(BlobRef::content)).collect()
 }
 
@@ -85,31 +85,31 @@ mod tests {
     use crate::limit::SEGMENT_BYTES_MAX;
     use crate::segment::{DONE, Segment, SegmentBuilder};
 
-    fn names(many: usize) -> Names {
+    fn refs(many: usize) -> ResultRefs {
         let blob = Content::Blob { id: BlobId([7; 32]), bytes: u64::MAX };
         let worker = Some(WorkerId(u64::MAX));
-        Names { worker, contents: vec![(blob, true); many], has_called: false }
+        ResultRefs { worker, contents: vec![(blob, true); many], has_called: false }
     }
 
     #[test]
     fn longest_list_of_arrays_referenced_by_a_result_fits_the_size_limit() {
         let mut string = Vec::new();
-        codec::encode(&names(NAMES_MAX), &mut string).unwrap();
+        codec::encode(&refs(RESULT_REFS_MAX), &mut string).unwrap();
         assert!(string.len() + (1 << 20) < SEGMENT_BYTES_MAX, "{}", string.len());
-        assert_eq!(Names::read(&string), Ok(names(NAMES_MAX)));
-        assert!(Names::read(&string[..string.len() - 1]).is_err());
+        assert_eq!(ResultRefs::read(&string), Ok(refs(RESULT_REFS_MAX)));
+        assert!(ResultRefs::read(&string[..string.len() - 1]).is_err());
     }
 
     #[test]
     fn result_and_its_list_of_referenced_arrays_can_be_read_separately() {
         let mut string = Vec::new();
-        codec::encode(&names(2), &mut string).unwrap();
+        codec::encode(&refs(2), &mut string).unwrap();
         let mut builder = SegmentBuilder::new(1);
         builder.push(DONE, [&b"plain"[..]].into_iter());
         builder.push(DONE, [&b"value"[..], &string].into_iter());
         let segment = Segment::parse(builder.finish()).unwrap();
         assert_eq!(segment.value(1), Some((DONE, &b"value"[..])));
-        let naming: Vec<_> = segment.naming().collect();
+        let naming: Vec<_> = segment.ranges_with_names().collect();
         assert_eq!(naming, [crate::range::TaskRange::new(1, 2)]);
         assert_eq!((segment.names(0), segment.names(1)), (None, Some(string.as_slice())));
         let one = Segment::parse(segment.slice(naming[0]).unwrap()).unwrap();
@@ -122,8 +122,8 @@ mod tests {
         let string = |contents: Vec<Content>| {
             let contents = contents.into_iter().map(|content| (content, true)).collect();
             let mut string = Vec::new();
-            let names = Names { worker: None, contents, has_called: false };
-            codec::encode(&names, &mut string).unwrap();
+            let refs = ResultRefs { worker: None, contents, has_called: false };
+            codec::encode(&refs, &mut string).unwrap();
             string
         };
         let arrays = string(vec![blob(2).content(), blob(1).content()]);

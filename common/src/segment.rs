@@ -22,7 +22,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 pub use self::tag::{
-    AGAIN, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, RESIDENT, SAME, STORED,
+    RUN_AGAIN, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, RESIDENT, MERGED, STORED,
     argument_tag, is_value, split_argument_tag,
 };
 use crate::range::TaskRange;
@@ -88,8 +88,8 @@ pub struct SegmentBuilder {
     tasks: u32,
     runs: u32,
     /// Finished runs.
-    done: Vec<u8>,
-    open: Run,
+    finished_runs: Vec<u8>,
+    current_run: Run,
 }
 
 /// The run that is being written.
@@ -108,7 +108,7 @@ struct Run {
 impl SegmentBuilder {
     /// An empty segment whose user values are in `codec`.
     pub fn new(codec: u8) -> Self {
-        Self { codec, tasks: 0, runs: 0, done: Vec::new(), open: Run::default() }
+        Self { codec, tasks: 0, runs: 0, finished_runs: Vec::new(), current_run: Run::default() }
     }
 
     /// Tasks so far.
@@ -123,16 +123,16 @@ impl SegmentBuilder {
 
     /// The approximate size so far.
     pub fn bytes(&self) -> usize {
-        self.done.len() + self.open.payload.len() + 4 * self.open.ends.len()
+        self.finished_runs.len() + self.current_run.payload.len() + 4 * self.current_run.ends.len()
     }
 
     /// Appends a task whose strings are `strings`; at most [`ARITY_MAX`].
     pub fn push<'a>(&mut self, tag: u16, strings: impl ExactSizeIterator<Item = &'a [u8]>) {
         let arity = strings.len();
-        let start = self.begin(tag, arity);
+        let start = self.begin_task(tag, arity);
         let mut lengths = [0; ARITY_MAX];
         for (length, string) in lengths.iter_mut().zip(strings) {
-            self.open.payload.extend_from_slice(string);
+            self.current_run.payload.extend_from_slice(string);
             *length = saturating_u32(string.len());
         }
         self.finish_task(arity, &lengths, start);
@@ -140,24 +140,24 @@ impl SegmentBuilder {
 
     /// Appends a task of one string, which `write` appends to the bytes it is given.
     pub fn push_with<T>(&mut self, tag: u16, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
-        let start = self.begin(tag, 1);
-        let result = write(&mut self.open.payload);
+        let start = self.begin_task(tag, 1);
+        let result = write(&mut self.current_run.payload);
         let mut lengths = [0; ARITY_MAX];
-        lengths[0] = saturating_u32(self.open.payload.len() - start);
+        lengths[0] = saturating_u32(self.current_run.payload.len() - start);
         self.finish_task(1, &lengths, start);
         result
     }
 
     /// The segment; the builder is empty afterwards.
     pub fn finish(&mut self) -> Bytes {
-        let runs = self.runs + u32::from(self.open.tasks > 0);
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.done.len() + self.open.bytes());
+        let runs = self.runs + u32::from(self.current_run.tasks > 0);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.finished_runs.len() + self.current_run.bytes());
         bytes.extend_from_slice(&[VERSION, self.codec, 0, 0]);
         bytes.extend_from_slice(&self.tasks.to_le_bytes());
         bytes.extend_from_slice(&runs.to_le_bytes());
-        bytes.append(&mut self.done);
+        bytes.append(&mut self.finished_runs);
         // Most segments have one run, which is thus copied once.
-        self.open.move_to(&mut bytes);
+        self.current_run.move_to(&mut bytes);
         (self.tasks, self.runs) = (0, 0);
         bytes.into()
     }
@@ -182,24 +182,24 @@ impl SegmentBuilder {
     }
 
     #[inline]
-    fn begin(&mut self, tag: u16, arity: usize) -> usize {
+    fn begin_task(&mut self, tag: u16, arity: usize) -> usize {
         debug_assert!(arity <= ARITY_MAX);
-        let run = &self.open;
+        let run = &self.current_run;
         if run.tasks > 0 && (run.tag != tag || usize::from(run.arity) != arity) {
-            self.open.move_to(&mut self.done);
+            self.current_run.move_to(&mut self.finished_runs);
             self.runs += 1;
         }
-        if self.open.tasks == 0 {
-            self.open.tag = tag;
-            self.open.arity = arity as u8;
+        if self.current_run.tasks == 0 {
+            self.current_run.tag = tag;
+            self.current_run.arity = arity as u8;
         }
-        self.open.payload.len()
+        self.current_run.payload.len()
     }
 
     #[inline]
     fn finish_task(&mut self, arity: usize, lengths: &[u32; ARITY_MAX], start: usize) {
         self.tasks += 1;
-        let run = &mut self.open;
+        let run = &mut self.current_run;
         run.tasks += 1;
         if run.tasks == 1 {
             run.lengths = Some(*lengths);
@@ -275,18 +275,18 @@ pub struct Segment {
     bytes: Bytes,
     codec: u8,
     tasks: u32,
-    runs: Vec<RunAt>,
+    runs: Vec<RunLocation>,
 }
 
 /// The position of a run within a segment's bytes.
 #[derive(Debug, Clone, Copy)]
-struct RunAt {
+struct RunLocation {
     tag: u16,
     arity: usize,
     layout: Layout,
     tasks: TaskRange,
-    column: usize,
-    payload: usize,
+    column_offset: usize,
+    payload_offset: usize,
     end: usize,
 }
 
@@ -317,27 +317,27 @@ impl Segment {
                 return Err(wrong);
             }
             let rows = if layout == Layout::Ends { length as usize } else { 1 };
-            let column = at + RUN_HEADER_BYTES;
-            let payload = column + 4 * arity * rows;
-            let end = payload + u32_at(header, 8) as usize;
+            let column_offset = at + RUN_HEADER_BYTES;
+            let payload_offset = column_offset + 4 * arity * rows;
+            let end = payload_offset + u32_at(header, 8) as usize;
             let last = first.checked_add(length).ok_or(SegmentError::Field("task count"))?;
             if end > bytes.len() {
                 return Err(truncated("payload"));
             }
-            let run = RunAt {
+            let run = RunLocation {
                 tag: u16::from_le_bytes([header[0], header[1]]),
                 arity,
                 layout,
                 tasks: TaskRange::new(first, last),
-                column,
-                payload,
+                column_offset,
+                payload_offset,
                 end,
             };
-            let there = (end - payload) as u64;
+            let payload_bytes = (end - payload_offset) as u64;
             let fits = match layout {
                 Layout::Ends => true,
-                Layout::Fixed => run.row_bytes(&bytes).checked_mul(length.into()) == Some(there),
-                Layout::Repeated => run.row_bytes(&bytes) == there,
+                Layout::Fixed => run.row_bytes(&bytes).checked_mul(length.into()) == Some(payload_bytes),
+                Layout::Repeated => run.row_bytes(&bytes) == payload_bytes,
             };
             if !fits {
                 return Err(SegmentError::Field("payload length"));
@@ -384,17 +384,17 @@ impl Segment {
         };
         let run = self.runs.get(at)?;
         let row = (index - run.tasks.start) as usize;
-        let payload = &self.bytes[run.payload..run.end];
+        let payload = &self.bytes[run.payload_offset..run.end];
         if run.layout != Layout::Ends {
             let first = if run.layout == Layout::Repeated { 0 } else { row };
             let mut start = first * run.row_bytes(&self.bytes) as usize;
             for (position, string) in strings.iter_mut().take(run.arity).enumerate() {
-                let end = start + u32_at(&self.bytes, run.column + 4 * position) as usize;
+                let end = start + u32_at(&self.bytes, run.column_offset + 4 * position) as usize;
                 *string = payload.get(start..end)?;
                 start = end;
             }
         } else {
-            let ends = run.column + 4 * row * run.arity;
+            let ends = run.column_offset + 4 * row * run.arity;
             let mut start = if row == 0 { 0 } else { u32_at(&self.bytes, ends - 4) as usize };
             for (position, string) in strings.iter_mut().take(run.arity).enumerate() {
                 let end = u32_at(&self.bytes, ends + 4 * position) as usize;
@@ -414,8 +414,8 @@ impl Segment {
         }
     }
 
-    /// The tasks of an outcome segment that have [`Names`](crate::names::Names) as a second string.
-    pub fn naming(&self) -> impl Iterator<Item = TaskRange> + '_ {
+    /// The tasks of an outcome segment that have [`ResultRefs`](crate::names::ResultRefs) as a second string.
+    pub fn ranges_with_names(&self) -> impl Iterator<Item = TaskRange> + '_ {
         self.runs.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
     }
 
@@ -472,7 +472,7 @@ impl Segment {
         for bytes in segments {
             let segment = Self::parse(bytes.clone()).ok()?;
             let builder = builder.get_or_insert_with(|| SegmentBuilder::new(segment.codec));
-            if segment.codec != builder.codec() || stub::Stub::of(&segment).is_some() {
+            if segment.codec != builder.codec() || stub::Stub::from_segment(&segment).is_some() {
                 return None;
             }
             for index in 0..segment.tasks {
@@ -486,14 +486,14 @@ impl Segment {
 
     fn slice_run(
         &self,
-        run: &RunAt,
+        run: &RunLocation,
         part: TaskRange,
         out: &mut Vec<u8>,
     ) -> Result<(), SegmentError> {
         let wrong = SegmentError::Field("table of end offsets");
         let (from, to) =
             ((part.start - run.tasks.start) as usize, (part.end - run.tasks.start) as usize);
-        let payload = &self.bytes[run.payload..run.end];
+        let payload = &self.bytes[run.payload_offset..run.end];
         if run.layout != Layout::Ends {
             let row = run.row_bytes(&self.bytes) as usize;
             let strings = match run.layout {
@@ -501,19 +501,19 @@ impl Segment {
                 Layout::Fixed | Layout::Ends => payload.get(from * row..to * row).ok_or(wrong)?,
             };
             write_run_header(out, run.tag, run.arity as u8, run.layout, part.len(), strings.len());
-            out.extend_from_slice(&self.bytes[run.column..run.column + 4 * run.arity]);
+            out.extend_from_slice(&self.bytes[run.column_offset..run.column_offset + 4 * run.arity]);
             out.extend_from_slice(strings);
             return Ok(());
         }
         let end_of = |row: usize| match row * run.arity {
             0 => 0,
-            strings => u32_at(&self.bytes, run.column + 4 * (strings - 1)),
+            strings => u32_at(&self.bytes, run.column_offset + 4 * (strings - 1)),
         };
         let (start, end) = (end_of(from), end_of(to));
         let strings = payload.get(start as usize..end as usize).ok_or(wrong)?;
         write_run_header(out, run.tag, run.arity as u8, run.layout, part.len(), strings.len());
         for string in from * run.arity..to * run.arity {
-            let end = u32_at(&self.bytes, run.column + 4 * string);
+            let end = u32_at(&self.bytes, run.column_offset + 4 * string);
             out.extend_from_slice(&end.checked_sub(start).ok_or(wrong)?.to_le_bytes());
         }
         out.extend_from_slice(strings);
@@ -521,10 +521,10 @@ impl Segment {
     }
 }
 
-impl RunAt {
+impl RunLocation {
     /// Bytes of each task of a fixed run.
     fn row_bytes(&self, bytes: &[u8]) -> u64 {
-        (0..self.arity).map(|position| u64::from(u32_at(bytes, self.column + 4 * position))).sum()
+        (0..self.arity).map(|position| u64::from(u32_at(bytes, self.column_offset + 4 * position))).sum()
     }
 }
 

@@ -80,8 +80,8 @@ impl<K, V> SortedMap<K, V> {
             chunk.retain_mut(|(key, value)| keep(key, value));
             self.len += chunk.len();
         }
-        let most = self.chunk_entries_max();
-        self.chunks.dedup_by(|next, chunk| merge(chunk, next, most));
+        let entries_max = self.chunk_entries_max();
+        self.chunks.dedup_by(|next, chunk| merge(chunk, next, entries_max));
     }
 
     /// Chunks grow with their number, so that moving the list stays as cheap as moving entries.
@@ -117,10 +117,10 @@ impl<K, V> SortedMap<K, V> {
     fn remove_at(&mut self, (chunk, index): Position) -> (K, V) {
         let entry = self.chunks[chunk].remove(index);
         self.len -= 1;
-        let most = self.chunk_entries_max();
+        let entries_max = self.chunk_entries_max();
         for first in [chunk, chunk.saturating_sub(1)] {
             if let [chunk, next, ..] = &mut self.chunks[first..]
-                && merge(chunk, next, most)
+                && merge(chunk, next, entries_max)
             {
                 self.chunks.remove(first + 1);
                 break;
@@ -131,8 +131,8 @@ impl<K, V> SortedMap<K, V> {
 }
 
 /// Moves the entries of `next` to `chunk` if one is empty or both are sparse. Returns whether it did.
-fn merge<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, most: usize) -> bool {
-    let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= most / 2;
+fn merge<T>(chunk: &mut Vec<T>, next: &mut Vec<T>, entries_max: usize) -> bool {
+    let merges = chunk.is_empty() || next.is_empty() || chunk.len() + next.len() <= entries_max / 2;
     if merges {
         chunk.append(next);
     }
@@ -175,22 +175,22 @@ impl<K: Ord, V> SortedMap<K, V> {
     pub fn range(&self, range: impl RangeBounds<K>) -> Iter<'_, K, V> {
         let mut iter = self.iter();
         match range.start_bound() {
-            Bound::Included(key) => iter.front = self.edge(key, false),
-            Bound::Excluded(key) => iter.front = self.edge(key, true),
+            Bound::Included(key) => iter.front = self.bound_position(key, false),
+            Bound::Excluded(key) => iter.front = self.bound_position(key, true),
             Bound::Unbounded => {}
         }
         match range.end_bound() {
-            Bound::Included(key) => iter.back = self.edge(key, true),
-            Bound::Excluded(key) => iter.back = self.edge(key, false),
+            Bound::Included(key) => iter.back = self.bound_position(key, true),
+            Bound::Excluded(key) => iter.back = self.bound_position(key, false),
             Bound::Unbounded => {}
         }
         iter
     }
 
     /// The position before `key`, or `behind` it.
-    fn edge(&self, key: &K, behind: bool) -> Position {
+    fn bound_position(&self, key: &K, after: bool) -> Position {
         match self.find(key) {
-            Ok((chunk, index)) => (chunk, index + usize::from(behind)),
+            Ok((chunk, index)) => (chunk, index + usize::from(after)),
             Err(at) => at,
         }
     }

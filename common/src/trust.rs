@@ -25,7 +25,7 @@ pub const IDENTITIES_SHOWN_MAX: usize = 4096;
 
 /// The roles that can join with a token. Operators and coordinators control the cluster, so their identities come only
 /// from `allhands init`.
-pub const JOINING: [Role; 2] = [Role::Worker, Role::Client];
+pub const JOINABLE_ROLES: [Role; 2] = [Role::Worker, Role::Client];
 
 /// Serial number of a certificate, unique within a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -51,23 +51,23 @@ pub struct Token {
     /// Remaining uses.
     pub uses: u32,
     /// When the token expires.
-    pub until: UnixSeconds,
+    pub expires_at: UnixSeconds,
     /// For how many days the identities are valid.
-    pub days: u32,
+    pub validity_days: u32,
 }
 
 /// An identity that was issued for a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Issued {
+pub struct IssuedIdentity {
     pub role: Role,
     pub serial: Serial,
     /// When the certificate expires.
-    pub until: UnixSeconds,
+    pub expires_at: UnixSeconds,
 }
 
 /// A change to the tokens or identities.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum TrustChange {
     /// Adds a token.
     AddToken {
         id: TokenId,
@@ -78,13 +78,13 @@ pub enum Change {
     /// Invalidates a token.
     RemoveToken { id: TokenId },
     /// Issues an identity for a token.
-    Issue { id: TokenId, name: String, issued: Issued, at: UnixSeconds },
+    Issue { id: TokenId, name: String, issued: IssuedIdentity, at: UnixSeconds },
     /// Revokes all certificates of this name, whichever authority issued them.
     Revoke { name: String },
 }
 
 /// A revoked name, and the one certificate of that name that was issued later and is valid.
-pub type Revoked = (String, Option<Serial>);
+pub type RevokedName = (String, Option<Serial>);
 
 /// Why a change or a join request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -103,12 +103,12 @@ pub enum TrustError {
         "the token has no uses left; create another with `allhands token create`, with --uses N \
          for several machines"
     )]
-    Used,
+    NoUsesLeft,
     #[error(
         "the token is for a {theirs}, not for a {ours}; run the exact command that `allhands token \
          create` printed with this token"
     )]
-    OtherRole {
+    WrongRole {
         /// The token's role.
         theirs: Role,
         /// The requested role.
@@ -118,7 +118,7 @@ pub enum TrustError {
         "the name {name} is taken by a {role}; choose another with --name, or free it with `allhands identity revoke \
          {name}`"
     )]
-    Taken { name: String, role: Role },
+    NameTaken { name: String, role: Role },
     #[error(
         "{name:?} cannot name an identity: use 1 to 63 lower-case letters, digits and hyphens, \
          not starting with a hyphen; choose another with --name"
@@ -132,7 +132,7 @@ pub enum TrustError {
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Whether `name` is a valid name for an identity.
-pub fn is_name(name: &str) -> bool {
+pub fn is_valid_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
     fits && name.bytes().all(plain) && !name.starts_with('-')

@@ -15,6 +15,6 @@ pub struct Violation {
 ///
 /// # Errors
 /// Always.
-pub const fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
+pub const fn violated(rule: &'static str, what: String) -> Result<(), Violation> {
     Err(Violation { rule, what })
 }

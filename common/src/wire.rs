@@ -51,7 +51,7 @@ mod kinds {
         const KIND: Kind = Kind::AdminReply;
     }
 
-    impl Message for data::Ask {
+    impl Message for data::DataRequest {
         const KIND: Kind = Kind::ChunkRequest;
     }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::wire::members::Members;
 use futures_util::future::join_all;
 use tokio::sync::watch;
@@ -104,12 +104,12 @@ fn step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> Step
         };
     };
     let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
-    let others = members.all.iter().filter(|one| one.votes && one.coordinator != here.coordinator);
+    let others = members.all.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
     let wait = Step::Wait { answering: 1 + heard.len(), of: 1 + others.len() };
     // A silent coordinator may have received a vote that this one has forgotten. A learner has never voted.
-    if here.votes && heard.len() < others.len() {
+    if here.is_voter && heard.len() < others.len() {
         return wait;
     }
     let Some(term) = heard.iter().map(|status| status.term).max() else { return wait };
@@ -137,7 +137,7 @@ pub(crate) struct AdmissionTask {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
     /// The addresses of all coordinators given at start, this one included.
-    pub(crate) places: BTreeMap<NodeId, Place>,
+    pub(crate) places: BTreeMap<NodeId, HostPort>,
     pub(crate) directory: Directory,
 }
 
@@ -162,7 +162,7 @@ impl AdmissionTask {
             let members = self.members_by(&statuses).await;
             for one in members.iter().flat_map(|members| &members.all) {
                 if one.coordinator.0 != own && others.insert(one.coordinator.0) {
-                    self.peers.learn_place(one.coordinator.0, &one.place);
+                    self.peers.learn_place(one.coordinator.0, &one.address);
                 }
             }
             match step(own, &statuses, members.as_ref()) {
@@ -255,8 +255,8 @@ mod tests {
         let statuses = ids.into_iter().zip(statuses.iter().copied()).collect();
         let member = |word: &str| Member {
             coordinator: CoordinatorId(word.trim_end_matches('*').parse().unwrap()),
-            place: String::new(),
-            votes: word.ends_with('*'),
+            address: String::new(),
+            is_voter: word.ends_with('*'),
         };
         let all: Vec<Member> = members.split_whitespace().map(member).collect();
         let members = Members { since: <_>::default(), all };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_history::Retention;
 use allhands_server::Durability;
 
@@ -29,7 +29,7 @@ pub struct Config {
     /// Accept an empty `dir`, because the previous data directory is lost for good.
     pub data_lost: bool,
     /// The addresses of all coordinators, itself included. They found the cluster together.
-    pub members: Vec<(CoordinatorId, Place)>,
+    pub members: Vec<(CoordinatorId, HostPort)>,
     /// Size limit for cached results on its disk, in bytes.
     pub cache_bytes: u64,
     /// Size limit for the cached results of one namespace, in bytes; `None` means `cache_bytes`.

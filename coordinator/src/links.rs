@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use allhands_common::chain::chain;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::log_throttle::Complaint;
+use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{AcceptError, Arrived, Arriving, Endpoint};
-use allhands_common::net::handshake::{AdmitError, Applicant, Refusal, accept_link};
-use allhands_common::net::issuing::Issuing;
+use allhands_common::net::endpoint::{AcceptError, AcceptedConnection, PendingConnection, Endpoint};
+use allhands_common::net::handshake::{AdmitError, IncomingLink, Refusal, accept_link};
+use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
 use allhands_common::net::renewal;
@@ -31,7 +31,7 @@ pub(crate) struct Acceptor {
     peer_service: PeerService,
     changer: MembershipChanger,
     /// Renews the certificates of workers, if this coordinator can.
-    issuing: Option<Arc<Issuing>>,
+    issuing: Option<Arc<IntermediateAuthority>>,
     refusals: Arc<Mutex<Refusals>>,
     /// A permit for each program that may be connected.
     programs: Arc<Semaphore>,
@@ -41,7 +41,7 @@ pub(crate) struct Acceptor {
 /// Rate limit for logging refusals: a refused peer retries many times a second.
 #[derive(Debug, Default)]
 struct Refusals {
-    complaint: Complaint,
+    complaint: LogThrottle,
     /// Refusals since the last log line.
     unlogged: u64,
 }
@@ -51,7 +51,7 @@ impl Acceptor {
         entrance: ServerHandle,
         peer_service: PeerService,
         changer: MembershipChanger,
-        issuing: Option<Arc<Issuing>>,
+        issuing: Option<Arc<IntermediateAuthority>>,
         programs_max: u32,
     ) -> Self {
         let (refusals, programs) =
@@ -64,7 +64,7 @@ impl Acceptor {
         // Compare the source: the error itself names a port, which differs each time.
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        if refusals.complaint.is_due(&cause, Instant::now()) {
+        if refusals.complaint.should_log(&cause, Instant::now()) {
             let suppressed_warnings = std::mem::take(&mut refusals.unlogged);
             tracing::warn!(
                 error = chain(error),
@@ -80,7 +80,7 @@ impl Acceptor {
     async fn admin(self, requester: Requester, link: Link<AdminResponse, AdminRequest>) {
         let observer = &self.peer_service.observer;
         let (mut sender, mut receiver) = link.split();
-        while let Ok(Some(request)) = receiver.hear().await {
+        while let Ok(Some(request)) = receiver.recv_message().await {
             let response = match (request, &requester) {
                 // Programs are told the members too: it is how anybody finds the leader.
                 (AdminRequest::Members, _) => Some(AdminResponse::Members(observer.members())),
@@ -91,7 +91,7 @@ impl Acceptor {
                 (request, _) => observer.respond(requester.clone(), request).await,
             };
             let Some(response) = response else { return };
-            if sender.say(response.sent()).await.is_err() || sender.flush().await.is_err() {
+            if sender.feed_message(response.attach_reports()).await.is_err() || sender.flush().await.is_err() {
                 return;
             }
         }
@@ -111,19 +111,19 @@ impl Acceptor {
     }
 
     /// Shakes hands when it is the newcomer's turn, and serves its connection until that ends.
-    async fn greet(self, arriving: Arriving, turn: Option<Turn>) {
+    async fn greet(self, arriving: PendingConnection, turn: Option<Turn>) {
         if let Some(turn) = &turn
             && !turn.wait().await
         {
             return;
         }
-        let arrived = arriving.greet().await;
+        let arrived = arriving.handshake().await;
         drop(turn);
         match arrived {
-            Ok(Arrived::Peer(connection)) => self.serve_connection(connection).await,
-            Ok(Arrived::Joiner(joiner)) => self.let_join(joiner).await,
+            Ok(AcceptedConnection::Peer(connection)) => self.serve_connection(connection).await,
+            Ok(AcceptedConnection::Joiner(joiner)) => self.let_join(joiner).await,
             // The peer dials all coordinators, and another one was faster.
-            Err(AcceptError::Failed { source, .. }) if source.in_order() => {}
+            Err(AcceptError::Failed { source, .. }) if source.is_graceful() => {}
             Err(error) => self.log_refusal(&error),
         }
     }
@@ -158,7 +158,7 @@ impl Acceptor {
         }
     }
 
-    async fn serve_program(self, applicant: Applicant, owner: String) -> Result<(), AdmitError> {
+    async fn serve_program(self, applicant: IncomingLink, owner: String) -> Result<(), AdmitError> {
         let Ok(_permit) = self.programs.try_acquire() else {
             let refusal = Refusal::TooManyPrograms { limit: self.programs_max };
             self.log_refusal(&applicant.refuse(refusal).await);
@@ -168,7 +168,7 @@ impl Acceptor {
         Ok(())
     }
 
-    async fn serve_link(self, applicant: Applicant) {
+    async fn serve_link(self, applicant: IncomingLink) {
         let peer = applicant.connection().peer().clone();
         let served = match applicant.hello().purpose {
             Purpose::Client => self.serve_program(applicant, peer.name).await,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::trust;
 use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest};
 use allhands_server::peers::name_of;
@@ -169,12 +169,12 @@ impl MembershipChanger {
                 MembershipError::Unknown | MembershipError::Stopped { .. } => {
                     AdminResponse::NotLeader { leader: None }
                 }
-                MembershipError::Busy => AdminResponse::Underway(
+                MembershipError::Busy => AdminResponse::InProgress(
                     "the previous membership change is still being committed".into(),
                 ),
                 MembershipError::Refused { cause } => AdminResponse::Refused(cause),
             },
-            Err(_) => AdminResponse::Underway("a majority of the coordinators is slow to answer".into()),
+            Err(_) => AdminResponse::InProgress("a majority of the coordinators is slow to answer".into()),
         }
     }
 
@@ -199,7 +199,7 @@ impl MembershipChanger {
             }
         };
         tracing::debug!(?step, ?change, "changing the cluster's membership");
-        let underway = |what: String| Ok(AdminResponse::Underway(what));
+        let underway = |what: String| Ok(AdminResponse::InProgress(what));
         match (step, &change.add) {
             (Step::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
             (Step::Await, Some((id, at))) => Ok(self.copies(*id, at).await),
@@ -234,7 +234,7 @@ impl MembershipChanger {
             let last = self.node.progress().last_index.unwrap_or(0);
             let has = followers.get(&id).and_then(|one| one.last_index);
             let is_near = has.is_some_and(|has| last.saturating_sub(has) <= LACKS_MAX);
-            if !is_near || !self.peers.own(id).await.is_ok_and(|own| own.whole) {
+            if !is_near || !self.peers.own(id).await.is_ok_and(|own| own.is_log_complete) {
                 heard.remove(&id);
             }
         }
@@ -244,7 +244,7 @@ impl MembershipChanger {
     /// Checks that a newcomer is really new, and starts sending it the log.
     async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<AdminResponse, MembershipError> {
         let refused = |why: String| Ok(AdminResponse::Refused(why));
-        let Ok(place) = Place::new(at) else {
+        let Ok(place) = HostPort::new(at) else {
             return refused(format!("the address `{at}` does not have the form HOST:PORT"));
         };
         if self.identity.is_revoked(&name_of(id)) {
@@ -255,13 +255,13 @@ impl MembershipChanger {
         self.peers.learn_place(id.0, at);
         match self.peers.own(id.0).await {
             Err(error) => Ok(unreachable_response(id, at, &error)),
-            Ok(own) if own.whole => refused(format!(
+            Ok(own) if own.is_log_complete => refused(format!(
                 "coordinator {id} already has data, probably of another cluster: empty its directory, \
                  and start it with --members that name coordinators of this cluster"
             )),
             Ok(_) => {
                 self.node.add_learner(id.0, Member::at(&place).await).await?;
-                Ok(AdminResponse::Underway(format!("coordinator {id} is receiving the Raft log")))
+                Ok(AdminResponse::InProgress(format!("coordinator {id} is receiving the Raft log")))
             }
         }
     }
@@ -274,7 +274,7 @@ impl MembershipChanger {
         let last = self.node.progress().last_index.unwrap_or(0);
         let has = self.node.followers().get(&id.0).and_then(|one| one.last_index).unwrap_or(0);
         let lacks = last.saturating_sub(has);
-        AdminResponse::Underway(format!("coordinator {id} is catching up: it is {lacks} entries behind"))
+        AdminResponse::InProgress(format!("coordinator {id} is catching up: it is {lacks} entries behind"))
     }
 
     /// Revokes a removed coordinator, so that it cannot return, and reports the new membership.
@@ -290,7 +290,7 @@ impl MembershipChanger {
             return Err(MembershipError::Busy);
         }
         if let Some(gone) = change.remove {
-            let revoke = AdminRequest::Trust(trust::Change::Revoke { name: name_of(gone) });
+            let revoke = AdminRequest::Trust(trust::TrustChange::Revoke { name: name_of(gone) });
             match self.entrance.ask(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(AdminResponse::Done(_)) => {}
                 Some(response @ AdminResponse::Refused(_)) => return Ok(response),
@@ -304,7 +304,7 @@ impl MembershipChanger {
 }
 
 fn unreachable_response(id: CoordinatorId, at: &str, error: &PeerError) -> AdminResponse {
-    AdminResponse::Awaits(format!(
+    AdminResponse::WaitingForNode(format!(
         "coordinator {id} does not answer at {at}: start it there, with all coordinators \
          (including the new one) in --members. Cause: {error}"
     ))

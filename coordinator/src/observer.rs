@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, OwnView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, BatchPrefix, JOBS_SHOWN_MAX, NodeStatusView, AdminRequest};
 use allhands_common::wire::history::{Excerpt, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -106,7 +106,7 @@ impl Observer {
             return self.respond(Requester::Operator(name), request).await;
         }
         match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, request }).await? {
-            PeerFrameBack::Admin(response) => Some(response.received()),
+            PeerFrameBack::Admin(response) => Some(response.merge_reports()),
             _ => None,
         }
     }
@@ -150,7 +150,7 @@ impl Observer {
 
     pub(crate) async fn respond(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
         Some(match request {
-            AdminRequest::Own => AdminResponse::Own(self.own().await),
+            AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.own().await),
             AdminRequest::Dashboard { login } => {
                 let link = self.url.get().and_then(|url| match login {
                     true => {
@@ -161,7 +161,7 @@ impl Observer {
                 AdminResponse::Dashboard { coordinator: self.id(), link }
             }
             // The leader's history is the newest.
-            AdminRequest::Over if self.part().leads => {
+            AdminRequest::FinishedJobs if self.part().leads => {
                 let is_seen = move |job: &Summary| requester.sees(&job.owner);
                 AdminResponse::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
             }
@@ -213,7 +213,7 @@ impl Observer {
         let response = self.respond(requester.clone(), AdminRequest::Explain(task)).await?;
         let AdminResponse::Unknown(_) = response else { return Some(response) };
         let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
-        let live = self.ask(AdminRequest::Live(job)).await?.into_live();
+        let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live();
         let stored = self.history.stored(job).await;
         let explain =
             move || stored.run(live).filter(|run| requester.sees(&run.summary.owner))?.explain(task);
@@ -221,11 +221,11 @@ impl Observer {
     }
 
     /// This coordinator's view of its own status.
-    pub(crate) async fn own(&self) -> OwnView {
-        OwnView {
+    pub(crate) async fn own(&self) -> NodeStatusView {
+        NodeStatusView {
             coordinator: self.id(),
             leader: self.node.heard_leader().await.map(CoordinatorId),
-            whole: *self.admission.borrow() == Admission::Whole,
+            is_log_complete: *self.admission.borrow() == Admission::Whole,
         }
     }
 }

@@ -36,7 +36,7 @@ impl PeerService {
     /// Answers the calls of coordinator `peer` until its link ends.
     pub(crate) async fn serve(&self, link: Link<PeerFrameBack, PeerFrame>, peer: &str) {
         let (mut sender, mut receiver) = link.split();
-        while let Ok(Some(frame)) = receiver.hear().await {
+        while let Ok(Some(frame)) = receiver.recv_message().await {
             let reply = match frame {
                 PeerFrame::Log { request, .. } if name_of(CoordinatorId(request.from)) != peer => {
                     tracing::warn!(
@@ -85,12 +85,12 @@ impl PeerService {
                 PeerFrame::Ask { request: AdminRequest::Dashboard { login: true }, .. } => return,
                 PeerFrame::Ask { name, request } => {
                     match self.observer.respond(Requester::Operator(name), request).await {
-                        Some(response) => PeerFrameBack::Admin(response.sent()),
+                        Some(response) => PeerFrameBack::Admin(response.attach_reports()),
                         None => return,
                     }
                 }
             };
-            if sender.say(reply).await.is_err() || sender.flush().await.is_err() {
+            if sender.feed_message(reply).await.is_err() || sender.flush().await.is_err() {
                 return;
             }
         }

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use allhands_common::bulk::{Bulk, Carries};
+use allhands_common::bulk::{Bulk, HasBulk};
 use allhands_common::caching::CacheKey;
 use allhands_common::chain::chain;
 use allhands_common::frame::{Kind, Message};
@@ -16,12 +16,12 @@ use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::cause::Cause;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::dial;
-use allhands_common::net::endpoint::{Endpoint, Expected};
+use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::open_link;
 use allhands_common::net::link::Link;
-use allhands_common::net::host_port::{self, Place};
+use allhands_common::net::host_port::{self, HostPort};
 use allhands_common::program::{Piece, ProgramId};
-use allhands_common::wire::admin::{AdminResponse, OwnView, AdminRequest};
+use allhands_common::wire::admin::{AdminResponse, NodeStatusView, AdminRequest};
 use allhands_common::wire::members::Members;
 use allhands_history::{FileId, Listed};
 use allhands_server::peers::{Asked, Peers, name_of};
@@ -92,7 +92,7 @@ pub enum PeerFrameBack {
     Results(Option<(LogIndex, Bulk)>),
     LogStatus(PeerLogStatus),
     Members(Members),
-    Own(OwnView),
+    Own(NodeStatusView),
     HistoryFiles(Vec<Listed>),
     HistoryTail(Bulk),
     Admin(AdminResponse),
@@ -106,7 +106,7 @@ impl Message for PeerFrameBack {
     const KIND: Kind = Kind::PeerReply;
 }
 
-impl Carries for PeerFrame {
+impl HasBulk for PeerFrame {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Log { bulk, .. } => visit(bulk),
@@ -122,7 +122,7 @@ impl Carries for PeerFrame {
     }
 }
 
-impl Carries for PeerFrameBack {
+impl HasBulk for PeerFrameBack {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Program(Some(bulk))
@@ -149,9 +149,9 @@ pub(crate) struct QuicPeers {
     /// Where this process listens, and dials from.
     listen: IpAddr,
     /// Addresses given at start. They take precedence, because they are newer than those recorded when the cluster was founded.
-    given: BTreeMap<NodeId, Place>,
+    given: BTreeMap<NodeId, HostPort>,
     /// Addresses learned from the log.
-    learned: Mutex<BTreeMap<NodeId, Place>>,
+    learned: Mutex<BTreeMap<NodeId, HostPort>>,
     /// Whether another coordinator has said that this one was removed.
     removed: watch::Sender<bool>,
     connections: Arc<Connections>,
@@ -174,7 +174,7 @@ struct PeerConnection {
 }
 
 impl QuicPeers {
-    pub(crate) fn new(endpoint: Endpoint, listen: IpAddr, given: BTreeMap<NodeId, Place>) -> Self {
+    pub(crate) fn new(endpoint: Endpoint, listen: IpAddr, given: BTreeMap<NodeId, HostPort>) -> Self {
         Self {
             endpoint,
             listen,
@@ -191,7 +191,7 @@ impl QuicPeers {
     pub(crate) fn learn_place(&self, node: NodeId, place: &str) {
         let mut learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         if learned.get(&node).is_none_or(|existing| existing.name() != place)
-            && let Ok(place) = Place::new(place)
+            && let Ok(place) = HostPort::new(place)
         {
             learned.insert(node, place);
         }
@@ -201,14 +201,14 @@ impl QuicPeers {
     pub(crate) async fn follow(&self, mut members: watch::Receiver<Members>) {
         loop {
             let current = members.borrow_and_update().clone();
-            current.all.iter().for_each(|one| self.learn_place(one.coordinator.0, &one.place));
+            current.all.iter().for_each(|one| self.learn_place(one.coordinator.0, &one.address));
             if members.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    fn place(&self, node: NodeId) -> Option<Place> {
+    fn place(&self, node: NodeId) -> Option<HostPort> {
         let learned =
             || self.learned.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned();
         self.given.get(&node).cloned().or_else(learned)
@@ -219,7 +219,7 @@ impl QuicPeers {
     pub(crate) fn may_dial_from(&self, port: u16) -> bool {
         let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         let mut places = self.given.values().chain(learned.values());
-        places.any(|place| host_port::check(place.name()).is_ok_and(|(_, other)| other == port))
+        places.any(|place| host_port::split_host_port(place.name()).is_ok_and(|(_, other)| other == port))
     }
 
     /// Waits until another coordinator says that this one was removed from the cluster.
@@ -281,9 +281,9 @@ impl QuicPeers {
             let place = place.ok_or("no address is known for that coordinator")?;
             let text = |error: &dyn std::error::Error| Arc::from(chain(error));
             let addresses = place.addresses().await.map_err(|error| text(&error))?;
-            let addresses = host_port::reached_from(listen, addresses);
+            let addresses = host_port::reachable_from(listen, addresses);
             let name = name_of(CoordinatorId(node));
-            let expected = Expected { role: Role::Coordinator, name: Some(&name) };
+            let expected = ExpectedPeer { role: Role::Coordinator, name: Some(&name) };
             let connecting = dial::connect(&endpoint, &addresses, expected, CONNECT_DEADLINE);
             connecting.await.map_err(|error| text(&error))
         };
@@ -344,7 +344,7 @@ impl QuicPeers {
     ///
     /// # Errors
     /// The node does not respond.
-    pub(crate) async fn own(&self, node: NodeId) -> Result<OwnView, PeerError> {
+    pub(crate) async fn own(&self, node: NodeId) -> Result<NodeStatusView, PeerError> {
         let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::Own, STATUS_TIMEOUT);
         match asking.await? {
             PeerFrameBack::Own(own) => Ok(own),
@@ -400,9 +400,9 @@ impl QuicPeers {
             };
             let (mut sender, mut receiver) = link.split();
             let call = async {
-                sender.say(frame).await?;
+                sender.feed_message(frame).await?;
                 sender.flush().await?;
-                receiver.hear().await
+                receiver.recv_message().await
             };
             match call.await {
                 Ok(Some(reply)) => {

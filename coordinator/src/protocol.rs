@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_common::frame::newest;
+use allhands_common::frame::newest_version;
 use allhands_server::ServerHandle;
 use tokio::time::sleep;
 
@@ -23,7 +23,7 @@ pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: ServerHa
         let members = node.members().borrow().clone();
         let others = members.all.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
         // `None` is the minimum: a coordinator that was never reached may run an older release.
-        let common = others.map(|id| peers.protocol(id)).chain([Some(newest())]).min().flatten();
+        let common = others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();
         if let Some(protocol) = common {
             entrance.raise(protocol).await;
         }

@@ -130,7 +130,7 @@ impl Survivor {
     pub fn others(&self) -> BTreeMap<CoordinatorId, String> {
         let all = members_of(&self.membership).all.into_iter();
         all.filter(|one| one.coordinator != self.id)
-            .map(|one| (one.coordinator, one.place))
+            .map(|one| (one.coordinator, one.address))
             .collect()
     }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use allhands_common::net::log_throttle::Complaint;
+use allhands_common::net::log_throttle::LogThrottle;
 
 use crate::raft::transport::TrafficClass;
 use crate::raft::types::NodeId;
@@ -24,7 +24,7 @@ pub(crate) struct Silence {
     since: BTreeMap<(NodeId, TrafficClass), Instant>,
     /// Coordinators reported as silent, with the time of their last failed call. One report covers all traffic classes, although their
     /// errors differ.
-    told: BTreeMap<NodeId, (Complaint, Instant)>,
+    told: BTreeMap<NodeId, (LogThrottle, Instant)>,
 }
 
 impl Silence {
@@ -46,8 +46,8 @@ impl Silence {
         if now - since < SILENCE_TIMEOUT {
             return false;
         }
-        let (complaint, _) = self.told.entry(node).or_insert_with(|| (Complaint::default(), now));
-        complaint.is_due("silent", now)
+        let (complaint, _) = self.told.entry(node).or_insert_with(|| (LogThrottle::default(), now));
+        complaint.should_log("silent", now)
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::endpoint::{BindError, Endpoint};
-use allhands_common::net::issuing::Issuing;
-use allhands_common::net::host_port::{self, Place};
+use allhands_common::net::issuing::IntermediateAuthority;
+use allhands_common::net::host_port::{self, HostPort};
 use allhands_common::net::renewal;
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -136,12 +136,12 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let segments = Segments::open(&config.dir.join("segments"), config.durability, CACHE_BYTES)
         .map_err(allhands_server::StartError::from)?;
     let programs_dir = config.dir.join("programs");
-    let places: BTreeMap<u64, Place> =
+    let places: BTreeMap<u64, HostPort> =
         config.members.iter().map(|(id, place)| (id.0, place.clone())).collect();
     let peers = QuicPeers::new(endpoint.clone(), config.listen.ip(), places.clone());
     let peers = Arc::new(peers);
     let nodes: Vec<_> = places.keys().copied().filter(|node| *node != config.id.0).collect();
-    let issuing = Issuing::load(&config.identity_dir, &config.identity);
+    let issuing = IntermediateAuthority::load(&config.identity_dir, &config.identity);
     let issuing = issuing.unwrap_or_else(|error| {
         tracing::warn!(
             error = chain(&error),
@@ -220,7 +220,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let removal = Arc::clone(&peers);
     let admission_task = AdmissionTask { node: node.clone(), peers, places, directory };
     let admission_task = Mutex::new(tokio::spawn(async move { admission_task.enter(&told).await }));
-    let renewing = tokio::spawn(renewal::keep(config.identity, Vec::new()));
+    let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
     let (tasks, dir) =
         (vec![core_loop, accepting, following, raising, renewing, copying], config.dir);
     Ok(Coordinator {
@@ -248,7 +248,7 @@ async fn reached_at(config: &Config) -> watch::Receiver<IpAddr> {
     let Some((_, place)) = own.cloned() else { return told };
     let note = move |tell: &watch::Sender<_>, addresses| {
         tell.send_replace(
-            host_port::reached_from(listen, addresses).first().map_or(listen, SocketAddr::ip),
+            host_port::reachable_from(listen, addresses).first().map_or(listen, SocketAddr::ip),
         );
     };
     if let Ok(addresses) = place.addresses().await {

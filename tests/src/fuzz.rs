@@ -96,7 +96,7 @@ fn is_message(bytes: &[u8]) -> bool {
         9 => read::<JoinReply>(bytes),
         10 => read::<admin::AdminRequest>(bytes),
         11 => read::<admin::AdminResponse>(bytes),
-        12 => read::<data::Ask>(bytes),
+        12 => read::<data::DataRequest>(bytes),
         13 => read::<data::DataResponse>(bytes),
         14 => read::<FromExecutor>(bytes),
         15 => read::<ToExecutor>(bytes),
@@ -136,7 +136,7 @@ pub fn segments(bytes: &[u8]) {
             assert_eq!(one.and_then(Segment::parse).map(|one| one.tasks()), Ok(1));
         }
     }
-    segment.naming().for_each(drop);
+    segment.ranges_with_names().for_each(drop);
 }
 
 /// The lists of the chunks of blobs.

@@ -12,7 +12,7 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, Segment, SegmentBuilder};
 use allhands_common::wire::history::Observation;
-use allhands_common::wire::worker::Shared;
+use allhands_common::wire::worker::WorkerBatch;
 use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StorePlace};
 use allhands_worker::helper;
@@ -59,7 +59,7 @@ async fn stored_programs_run_as_they_should() {
         programs: directory.path().to_owned(),
         helper,
         users: allhands_worker::users::Users::One(user),
-        paths: allhands_common::wire::measurement::Paths::Same,
+        paths: allhands_common::wire::measurement::PathMode::Same,
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);
@@ -110,7 +110,7 @@ async fn stored_programs_run_as_they_should() {
     let load = Load {
         attempt: AttemptId::default(),
         range: TaskRange::new(0, 1),
-        shared: Shared { batch, job, owner, program, spec: spec.into(), context, kept: false }
+        shared: WorkerBatch { batch, job, owner, program, spec: spec.into(), context, keeps_outcomes: false }
             .into(),
         segments: vec![builder.finish()],
         chained: false,

@@ -164,7 +164,7 @@ impl Blobs {
             named.retain(|_, file| open.contains_key(file));
         }
         files.open.insert(identity, Arc::downgrade(file));
-        let names = blob.into_iter().chain([identity.name().id]);
+        let names = blob.into_iter().chain([identity.pseudo_blob().id]);
         files.named.extend(names.map(|name| (name, identity)));
     }
 

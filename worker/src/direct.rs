@@ -10,7 +10,7 @@ use allhands_common::id::WorkerId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::{self, Event};
 use allhands_common::net::endpoint::{Endpoint, HANDSHAKE_DEADLINE};
-use allhands_common::net::handshake::{Applicant, open_link};
+use allhands_common::net::handshake::{IncomingLink, open_link};
 use allhands_common::net::link::Link;
 use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
@@ -235,7 +235,7 @@ impl Dialler {
     }
 }
 
-async fn serve(applicant: Applicant, number: u64, events: mpsc::Sender<LinkEvent>) {
+async fn serve(applicant: IncomingLink, number: u64, events: mpsc::Sender<LinkEvent>) {
     let peer = applicant.connection().peer().clone();
     let Ok(link) = applicant.welcome(BUILD).await else { return };
     if peer.role == Role::Worker {
@@ -244,13 +244,13 @@ async fn serve(applicant: Applicant, number: u64, events: mpsc::Sender<LinkEvent
     let (sender, mut receiver) = link.split();
     let named = async {
         let owner = match peer.role {
-            Role::Coordinator => match receiver.hear().await.ok()?? {
-                ClientToWorker::From { owner } => owner,
+            Role::Coordinator => match receiver.recv_message().await.ok()?? {
+                ClientToWorker::RelayedFrom { owner } => owner,
                 _ => return None,
             },
             Role::Client | Role::Admin | Role::Worker => peer.name,
         };
-        let ClientToWorker::Job(job) = receiver.hear().await.ok()?? else { return None };
+        let ClientToWorker::Job(job) = receiver.recv_message().await.ok()?? else { return None };
         Some(JobClient { job, owner })
     };
     let Ok(Some(client)) = timeout(HANDSHAKE_DEADLINE, named).await else {

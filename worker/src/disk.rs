@@ -57,13 +57,13 @@ impl Reporter {
         let written = match timeout(PROBE_TIMEOUT, &mut written).await {
             Ok(written) => written,
             Err(_) => {
-                let what = format!("its disk hangs: a write in {directory} does not end");
-                self.report(Some(DiskFault { what, hangs: true })).await;
+                let description = format!("its disk hangs: a write in {directory} does not end");
+                self.report(Some(DiskFault { description, hangs: true })).await;
                 written.await
             }
         };
         let error = written.ok()?.err()?;
-        Some(DiskFault { what: format!("its disk fails: {error}, in {directory}"), hangs: false })
+        Some(DiskFault { description: format!("its disk fails: {error}, in {directory}"), hangs: false })
     }
 
     async fn report(&mut self, fault: Option<DiskFault>) {
@@ -71,8 +71,8 @@ impl Reporter {
             return;
         }
         match &fault {
-            Some(DiskFault { what, .. }) => {
-                tracing::warn!("this worker gets no tasks that another can run, because {what}");
+            Some(DiskFault { description, .. }) => {
+                tracing::warn!("this worker gets no tasks that another can run, because {description}");
             }
             None => tracing::info!("the disk works again"),
         }

@@ -30,7 +30,7 @@ use allhands_common::blob::{BlobId, BlobRef, chunks_of};
 use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::trust::Revoked;
+use allhands_common::trust::RevokedName;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_common::wire::worker::{FromWorker, StoreInfo};
 use allhands_store::blobs::Store;
@@ -259,8 +259,8 @@ impl Plane {
     }
 
     /// Stops exchanging chunks with identities that the cluster has revoked.
-    pub(crate) fn distrust(&self, names: Vec<Revoked>) {
-        self.endpoint.identity().distrust(names);
+    pub(crate) fn distrust(&self, names: Vec<RevokedName>) {
+        self.endpoint.identity().add_revocations(names);
     }
 
     /// Dials a node that wants chunks and cannot dial this worker. That node then asks over the new connection.
@@ -314,7 +314,7 @@ async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
                 _ = repairs.spawn(repair(fetcher.clone(), blob, chunk))
             }
             Report::Wrong { node, blob } => {
-                fetcher.send(FromWorker::SentWrong { node, blob }).await
+                fetcher.send(FromWorker::CorruptData { node, blob }).await
             }
             // Already logged.
             Report::OtherLength { .. } => {}

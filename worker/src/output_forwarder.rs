@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use allhands_agent::JobClient;
 use allhands_common::id::JobId;
-use allhands_common::wire::direct::{Printed, WorkerToClient};
+use allhands_common::wire::direct::{PrintedOutput, WorkerToClient};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::printer::{Piece, Printer};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -68,12 +68,12 @@ impl Outlet {
     }
 
     /// Has the program of a job print `piece`. Returns `false` if it cannot be reached.
-    pub(crate) async fn print(&self, to: &JobClient, is_detached: bool, piece: &Printed) -> bool {
+    pub(crate) async fn print(&self, to: &JobClient, is_detached: bool, piece: &PrintedOutput) -> bool {
         match self {
             Self::Own(printer) => {
-                let Printed { stream, is_error, is_last, ref bytes, .. } = *piece;
+                let PrintedOutput { stream, is_stderr, is_last, ref bytes, .. } = *piece;
                 let (done, is_done) = oneshot::channel();
-                let piece = Piece { stream, is_error, is_last, bytes: bytes.bytes.to_vec() };
+                let piece = Piece { stream, is_error: is_stderr, is_last, bytes: bytes.bytes.to_vec() };
                 printer.print(piece, move || _ = done.send(()));
                 is_done.await.is_ok()
             }
@@ -96,7 +96,7 @@ impl Links {
         &self,
         to: &JobClient,
         is_detached: bool,
-        piece: &Printed,
+        piece: &PrintedOutput,
     ) -> Option<oneshot::Receiver<()>> {
         let begun = Instant::now();
         self.ways.borrow_mut().entry(to.clone()).or_default();

@@ -40,7 +40,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use allhands_agent::{ExecutorEvent, ExecutorSample, Load, Share, Spawn};
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::limit::PIECES_MAX;
@@ -222,18 +222,18 @@ impl Pool {
     }
 
     /// Gives an executor an outcome that its tasks wait for, with the next [`Pool::flush`].
-    pub fn give(&mut self, executor: ExecutorId, given: Given) {
-        self.send(executor, ToExecutor::Give(given));
+    pub fn give(&mut self, executor: ExecutorId, given: OutcomeReply) {
+        self.send(executor, ToExecutor::AwaitedOutcome(given));
     }
 
     /// Tells an executor that a polled outcome does not exist yet, with the next [`Pool::flush`].
-    pub fn not_yet(&mut self, executor: ExecutorId, of: Awaited) {
-        self.send(executor, ToExecutor::NotYet { of });
+    pub fn not_yet(&mut self, executor: ExecutorId, awaited: Awaited) {
+        self.send(executor, ToExecutor::NotReady { awaited });
     }
 
     /// Tells an executor that this many more of its tasks' calls are committed, with the next [`Pool::flush`].
     pub fn opened(&mut self, executor: ExecutorId, batches: u32) {
-        self.send(executor, ToExecutor::Opened { batches });
+        self.send(executor, ToExecutor::BatchesCommitted { batches });
     }
 
     /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next [`Pool::flush`].

@@ -73,7 +73,7 @@ impl Programs {
         let Some(directory) = self.directory.clone() else {
             return Step::Ready(id);
         };
-        if let Some(message) = platform.obstacle(&self.platform) {
+        if let Some(message) = platform.incompatibility(&self.platform) {
             let message = format!("{name} cannot run on this worker: {message}");
             return Step::Failed(id, Cause::Program { message });
         }

@@ -15,8 +15,8 @@ use allhands_common::chain::chain;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::Event;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::host_port::Place;
-use allhands_common::net::roster::{Roster, Turnover};
+use allhands_common::net::host_port::HostPort;
+use allhands_common::net::roster::{Roster, RosterChanges};
 use allhands_common::wire::members::Members;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc::{self, UnboundedSender};
@@ -40,7 +40,7 @@ pub enum Coordinators {
         /// The endpoint of this worker.
         endpoint: Endpoint,
         /// The addresses of all coordinators.
-        places: Vec<Place>,
+        places: Vec<HostPort>,
     },
     /// In this process: an embedded cluster.
     Embedded(Channel<FromWorker, ToWorker>),
@@ -77,7 +77,7 @@ struct Remotes {
 }
 
 impl Remotes {
-    fn keep(&mut self, number: usize, place: Place, tasks: &mut JoinSet<()>) {
+    fn keep(&mut self, number: usize, place: HostPort, tasks: &mut JoinSet<()>) {
         let (endpoint, news) = (self.endpoint.clone(), self.news.clone());
         self.link_tasks.push(tasks.spawn(link::keep(Peer(number), endpoint, place, news)));
     }
@@ -179,7 +179,7 @@ impl Session {
         let change = match event {
             Event::Up { coordinator, out, .. } => {
                 let remotes = self.remotes.as_mut().zip(coordinator);
-                let double = remotes.and_then(|(remotes, id)| remotes.roster.met(peer.0, id));
+                let double = remotes.and_then(|(remotes, id)| remotes.roster.record_coordinator(peer.0, id));
                 if double == Some(peer.0) {
                     return self.end_link(peer).map(SessionEvent::Leader);
                 }
@@ -216,11 +216,11 @@ impl Session {
     /// Dials new coordinators, and drops the links to removed ones.
     fn learn(&mut self, members: &Members) -> Option<LeaderChange> {
         let remotes = self.remotes.as_mut()?;
-        let Turnover { come, gone } = remotes.roster.learn(members);
-        for (number, place) in come {
+        let RosterChanges { added, removed } = remotes.roster.apply_members(members);
+        for (number, place) in added {
             remotes.keep(number, place, &mut self.tasks);
         }
-        gone.into_iter().filter_map(|number| self.end_link(Peer(number))).last()
+        removed.into_iter().filter_map(|number| self.end_link(Peer(number))).last()
     }
 
     fn end_link(&mut self, peer: Peer) -> Option<LeaderChange> {

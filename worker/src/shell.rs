@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use allhands_agent::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_common::id::{ExecutorId, JobId, WorkerId};
-use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS, WORKER_RESULTS_MAX};
+use allhands_common::limit::{DRAIN_TRANSFER_TIMEOUT_MS, PIN_GRACE_MS, WORKER_RESULTS_MAX};
 use allhands_common::time::Instant;
-use allhands_common::wire::measurement::{DiskFault, Measurement, Paths};
+use allhands_common::wire::measurement::{DiskFault, Measurement, PathMode};
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::tree::FromProgram;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
@@ -229,7 +229,7 @@ struct Shell {
     /// `None` in an embedded cluster.
     trees: Option<Rc<Trees>>,
     /// Likewise.
-    paths: Option<Paths>,
+    paths: Option<PathMode>,
     outlet: Rc<Outlet>,
     blobs: Blobs,
     plane: Option<Plane>,
@@ -414,7 +414,7 @@ impl Shell {
             return true;
         }
         let now = tokio::time::Instant::now();
-        let timeout = Duration::from_millis(DRAIN_MOVES_MS);
+        let timeout = Duration::from_millis(DRAIN_TRANSFER_TIMEOUT_MS);
         let sent = self.plane.as_ref().map_or(0, Plane::sent_bytes);
         if self.leave_by.is_none() {
             tracing::info!(
@@ -501,7 +501,7 @@ impl Shell {
     /// Sends a message of the fetcher to the leader.
     fn pass_on(&self, message: FromWorker) {
         let lost = match &message {
-            FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
+            FromWorker::HaveBlobs { removed, .. } => self.blobs.gone(removed),
             _ => Vec::new(),
         };
         self.session.send(message);
@@ -571,7 +571,7 @@ impl Shell {
                 self.is_dismissed |= now;
                 Some(self.drain())
             }
-            SessionEvent::Received(ToWorker::Wanted { by }) => {
+            SessionEvent::Received(ToWorker::BlobWanted { by }) => {
                 if let Some(plane) = &self.plane {
                     plane.dial(by);
                 }
@@ -585,7 +585,7 @@ impl Shell {
                         }
                         self.ask_again();
                         self.blobs.begin_round();
-                        let grace = Duration::from_millis(KEEP_GRACE_MS);
+                        let grace = Duration::from_millis(PIN_GRACE_MS);
                         self.keep_until = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
@@ -606,7 +606,7 @@ impl Shell {
                     // The registration may have had no room for them all.
                     ToWorker::Reader(ToReader::Allow) => {
                         for some in self.pool.batches().chunks(WORKER_RESULTS_MAX) {
-                            self.session.send(FromWorker::Holds(some.to_vec()));
+                            self.session.send(FromWorker::HoldsResults(some.to_vec()));
                         }
                     }
                     ToWorker::Dismiss if self.is_on_demand => {
@@ -622,13 +622,13 @@ impl Shell {
                     | ToWorker::Drain { .. }
                     | ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
-                    | ToWorker::Wanted { .. }
+                    | ToWorker::BlobWanted { .. }
                     | ToWorker::ProgramUnknown { .. }
                     | ToWorker::ProgramHolders { .. }
                     | ToWorker::SourceChanged { .. }
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
-                    | ToWorker::TakeStacks(_)
+                    | ToWorker::CaptureStacks(_)
                     | ToWorker::Arguments(_)
                     | ToWorker::Tree(..)
                     | ToWorker::Holders { .. } => {}
@@ -650,10 +650,10 @@ impl Shell {
             Order::Run(_)
             | Order::Retract { .. }
             | Order::Cancel { .. }
-            | Order::Give { .. }
-            | Order::NotYet { .. }
+            | Order::AwaitedOutcome { .. }
+            | Order::NotReady { .. }
             | Order::Spread { .. }
-            | Order::Opened { .. } => {}
+            | Order::SubmitAcknowledged { .. } => {}
         }
     }
 

@@ -31,7 +31,7 @@ use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, PYTHON_TREE, copy_variable, error_variable, libraries_variable,
     root_variable,
 };
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::tree::{FromProgram, ToProgram};
 use allhands_common::wire::worker::FromWorker;
 use allhands_os::elf::Version;
@@ -61,7 +61,7 @@ pub(crate) struct Trees {
     store: Store,
     fetcher: Fetcher,
     users: Users,
-    paths: Paths,
+    paths: PathMode,
     worker: String,
     glibc: Option<Version>,
     responses: broadcast::Sender<(JobId, FromProgram)>,
@@ -132,7 +132,7 @@ impl Trees {
         directory: &Path,
         fetcher: Fetcher,
         users: Users,
-        paths: Paths,
+        paths: PathMode,
         agent: &AgentConfig,
     ) -> io::Result<Self> {
         let store = fetcher.store().clone();
@@ -185,7 +185,7 @@ impl Trees {
         for (options::Tree { stamp, listing }, variable, what) in all {
             let Some(stamp) = stamp else { continue };
             let tree = stamp::tree(&stamp).unwrap_or_default();
-            let is_laid_out = variable == FILES_TREE || self.paths == Paths::Same;
+            let is_laid_out = variable == FILES_TREE || self.paths == PathMode::Same;
             let style = match provided.directory {
                 Some(_) if is_laid_out => Style::Original,
                 Some(_) | None => Style::Relocated,

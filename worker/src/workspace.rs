@@ -29,7 +29,7 @@ use allhands_common::options::environment::{
     WORKSPACE_COPIES, WORKSPACE_FOREIGN, WORKSPACE_PRIVATE, WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, Variables, root_variable};
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::measurement::PathMode;
 use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::scratch::Directory;
@@ -66,7 +66,7 @@ impl Workspace {
         spawn: &Spawn,
         Provided { directory, copies, .. }: &Provided,
         user: Option<User>,
-        paths: &Paths,
+        paths: &PathMode,
         own: [PathBuf; 2],
     ) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
@@ -90,9 +90,9 @@ impl Workspace {
             copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
             own,
             user,
-            relocates: *paths != Paths::Same,
+            relocates: *paths != PathMode::Same,
         };
-        if let Paths::Relocated(why) = paths {
+        if let PathMode::Relocated(why) = paths {
             workspace.variables.push((RELOCATES.into(), why.clone()));
         }
         let made = blocking(move || workspace.fill(workspace_dir, &plan).map(|()| workspace)).await;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use allhands_common::blob::CHUNK_BYTES;
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::Role;
-use allhands_common::net::endpoint::{Endpoint, Expected};
+use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::identity::IdentityFiles;
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -86,7 +86,7 @@ async fn read_quinn(
     address: SocketAddr,
     mut each: impl FnMut(Bytes) -> anyhow::Result<()>,
 ) -> anyhow::Result<Instant> {
-    let expected = Expected { role: Role::Worker, name: None };
+    let expected = ExpectedPeer { role: Role::Worker, name: None };
     let connection = endpoint.connect(address, expected, CONNECT_MAX).await?;
     let begun = Instant::now();
     let (mut ask, mut stream) = connection.quinn().open_bi().await?;

@@ -10,7 +10,7 @@ use allhands_common::id::{BootId, WorkerId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{
-    Ended, FromWorker, Order, RangeEnd, Registration, Run, ToWorker,
+    RangeReport, FromWorker, Order, RangeEnd, Registration, Run, ToWorker,
 };
 use allhands_scheduler::Event;
 
@@ -85,7 +85,7 @@ fn leader_of(workers: u32) -> Leader<Given> {
             resources: Resources::cpus(1),
             platform: platform(),
             draining: false,
-            held: Vec::new(),
+            inventory: Vec::new(),
             store_info: Box::default(),
         };
         let message = FromWorker::Register(registration);
@@ -113,7 +113,7 @@ fn respond_to_all(leader: &mut Leader<Given>) -> anyhow::Result<u64> {
                 dependencies: Vec::new(),
             };
             let Run { attempt, batch, range, .. } = run;
-            let ended = vec![Ended { attempt, batch, range, how }];
+            let ended = vec![RangeReport { attempt, batch, range, how }];
             let message = FromWorker::Report { processed: 0, ended };
             leader.step(Event::Worker { worker, message });
             if leader.commands.len() >= COMMANDS_PER_ENTRY {

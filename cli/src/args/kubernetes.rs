@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use allhands_common::net::authority::IDENTITY_DAYS;
-use allhands_common::trust::is_name;
+use allhands_common::trust::is_valid_name;
 use clap::{Args, Subcommand};
 
 use super::{NAME_VARIABLE, days, units, coordinator_count};
@@ -90,5 +90,5 @@ fn release(text: &str) -> Result<String, String> {
             "expected up to {RELEASE_BYTES_MAX} lower-case letters, digits and inner hyphens, starting with a letter"
         )
     };
-    (is_name(text) && fits).then(|| text.to_owned()).ok_or_else(wrong)
+    (is_valid_name(text) && fits).then(|| text.to_owned()).ok_or_else(wrong)
 }

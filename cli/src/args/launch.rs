@@ -69,7 +69,7 @@ impl FromStr for Destination {
         if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
             return Err("expected HOST or USER@HOST; give each host as a separate argument");
         }
-        if address.is_some_and(|address| host_port::check(&format!("{address}:1")).is_err()) {
+        if address.is_some_and(|address| host_port::split_host_port(&format!("{address}:1")).is_err()) {
             return Err(
                 "expected a host name or IP address without a port after `=`, as in 10.0.0.1 or [fd00::1]",
             );

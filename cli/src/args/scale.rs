@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use allhands_common::trust::is_name;
+use allhands_common::trust::is_valid_name;
 use clap::Args;
 
 use super::{Query, Resource, SpotProvider, units};
@@ -67,7 +67,7 @@ impl Scale {
 }
 
 fn pool(text: &str) -> Result<String, String> {
-    match is_name(text) && text.len() <= POOL_BYTES_MAX {
+    match is_valid_name(text) && text.len() <= POOL_BYTES_MAX {
         true => Ok(text.to_owned()),
         false => Err(format!(
             "expected 1 to {POOL_BYTES_MAX} lower-case letters, digits and hyphens, not starting \

@@ -7,7 +7,7 @@ use allhands_common::id::TokenId;
 use allhands_common::net::authority::{AUTHORITY_DAYS, IDENTITY_DAYS};
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
-use allhands_common::trust::{JOINING, is_name};
+use allhands_common::trust::{JOINABLE_ROLES, is_valid_name};
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Query, addresses, units};
@@ -122,11 +122,11 @@ fn token_role(text: &str) -> Result<Role, String> {
     let elsewhere = || {
         format!("a token cannot grant the role {role}: use `allhands init DIR --add {role}:NAME`")
     };
-    if JOINING.contains(&role) { Ok(role) } else { Err(elsewhere()) }
+    if JOINABLE_ROLES.contains(&role) { Ok(role) } else { Err(elsewhere()) }
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
     let wrong =
         "expected 1 to 63 lower-case letters, digits and hyphens, not starting with a hyphen";
-    if is_name(text) { Ok(text.to_owned()) } else { Err(wrong) }
+    if is_valid_name(text) { Ok(text.to_owned()) } else { Err(wrong) }
 }

@@ -17,7 +17,7 @@ use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::issuing::TOKEN_FILE;
 use allhands_common::net::join::JoinToken;
-use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY};
 use allhands_common::net::tunnel::{GATEWAYS_FILE, Gateway};
 use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -189,7 +189,7 @@ impl Release {
             |path: &Path| fs::read(path).with_context(|| format!("cannot read {}", path.display()));
         let file = dir.join(WORKER_TOKEN_FILE);
         if !file.exists() {
-            let token = JoinToken::draw(&Identity::load(&dir.join(ADMIN))?)?;
+            let token = JoinToken::generate(&Identity::load(&dir.join(ADMIN_IDENTITY))?)?;
             directory::write_private(&file, format!("{token}\n").as_bytes())?;
         }
         let token = String::from_utf8_lossy(&read(&file)?).trim().parse::<JoinToken>();

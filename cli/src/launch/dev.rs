@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use anyhow::{Context, bail, ensure};
 use tokio::runtime::Builder;
@@ -76,7 +76,7 @@ async fn serve(
 }
 
 async fn wait_until_ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
-    let identity = Identity::load(&dev_dir.dir().join(ADMIN))
+    let identity = Identity::load(&dev_dir.dir().join(ADMIN_IDENTITY))
         .context("cannot load the identity (certificate and key)")?;
     let coordinators = host_port::resolve(&dev_dir.addresses().join(","))?;
     let operator = Operator::new(identity, coordinators, READY_TIMEOUT)?;

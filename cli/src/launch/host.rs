@@ -17,7 +17,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use allhands_common::wire::admin::AdminRequest;
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
@@ -102,7 +102,7 @@ pub(crate) fn run(command: &HostCommand, invocation: &Invocation) -> anyhow::Res
 /// Tells `allhands scale` and its workers that the cluster ends. Only a coordinator's host has the identity for that.
 fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        operator(dir, &read_plan(dir)?, ADMIN)?.request(&AdminRequest::Dismiss).await?;
+        operator(dir, &read_plan(dir)?, ADMIN_IDENTITY)?.request(&AdminRequest::DismissWorkers).await?;
         // Give the pools time to notice, which they do at their next poll.
         tokio::time::sleep(3 * scale::POLL_INTERVAL).await;
         Ok(())

@@ -13,7 +13,7 @@ use allhands_common::net::join::JoinToken;
 use allhands_common::net::random;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
-use allhands_common::trust::{Change, Token};
+use allhands_common::trust::{TrustChange, Token};
 use allhands_common::wire::admin::{AdminResponse, Demand, InspectRequest, AdminRequest};
 use allhands_store::scratch::Directory;
 use anyhow::{Context, anyhow};
@@ -201,7 +201,7 @@ impl Pool<'_> {
 
     /// Ends a start: its token can no longer be used, and no longer counts.
     async fn finish_start(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
-        if let Err(error) = change_trust(self.operator, Change::RemoveToken { id }).await
+        if let Err(error) = change_trust(self.operator, TrustChange::RemoveToken { id }).await
             && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))
         {
             return Err(error);
@@ -244,9 +244,9 @@ impl Pool<'_> {
     async fn start(&mut self, waiting: u64) -> anyhow::Result<()> {
         let Scale { pool, max, .. } = self.command;
         let name = format!("{pool}-{:0SUFFIX_DIGITS$x}", u32::from_le_bytes(random::bytes()?));
-        let (role, until, days) =
+        let (role, expires_at, validity_days) =
             (Role::Worker, expiry_after(self.command.start_timeout()), IDENTITY_DAYS);
-        let token = Token { role, name: Some(name.clone()), uses: 1, until, days };
+        let token = Token { role, name: Some(name.clone()), uses: 1, expires_at, validity_days };
         let token = add_token(self.operator, token).await?;
         // Another process may be serving the same pool.
         let size = self.census().await?.size();

@@ -44,7 +44,7 @@ struct HolderView {
 
 impl BlobsView {
     pub(crate) fn new(blobs: admin::Blobs) -> Self {
-        Self { blobs: blobs.blobs.into_iter().map(BlobView::new).collect(), more: blobs.more }
+        Self { blobs: blobs.blobs.into_iter().map(BlobView::new).collect(), more: blobs.omitted }
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
                 handles: 1,
                 kept_by: 2,
             }],
-            more: 7,
+            omitted: 7,
         });
         let text = view.to_string();
         let last = "1.0 MiB  1        2        3          -           worker-1, worker-2 (part), and 3 more\nand 7 more\n";

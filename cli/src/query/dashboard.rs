@@ -92,7 +92,7 @@ async fn forwarding_route(operator: &Operator, view: &LinksView) -> anyhow::Resu
     }
     // `allhands up` and the playbooks name the coordinators' own hosts, in order.
     let (mut gateways, members) =
-        (Gateway::of(operator.identity(), drop), operator.request(&AdminRequest::Members));
+        (Gateway::load_all(operator.identity(), drop), operator.request(&AdminRequest::Members));
     match members.await? {
         AdminResponse::Members(members) if members.all.len() == gateways.len() => {
             let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();

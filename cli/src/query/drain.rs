@@ -32,12 +32,12 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
                     let done = format!("worker {name} {what}");
                     return output::print(&DoneView { done }, query.json);
                 }
-                AdminResponse::Underway(why) | AdminResponse::Awaits(why) if Instant::now() > until => {
+                AdminResponse::InProgress(why) | AdminResponse::WaitingForNode(why) if Instant::now() > until => {
                     bail!(
                         "{why}: stop it on its machine, or ban it with `allhands identity revoke`"
                     )
                 }
-                AdminResponse::Underway(_) | AdminResponse::Awaits(_) => sleep(POLL_INTERVAL).await,
+                AdminResponse::InProgress(_) | AdminResponse::WaitingForNode(_) => sleep(POLL_INTERVAL).await,
                 _ => return Err(AdminError::Unexpected.into()),
             }
         }

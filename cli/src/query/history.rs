@@ -58,7 +58,7 @@ async fn fetch_details(source: &Source<'_>, job: JobId) -> Result<Vec<Details>, 
         details.extend(excerpt.details);
         next = excerpt.next;
     }
-    if details.iter().any(|details| details.is_cut) {
+    if details.iter().any(|details| details.is_truncated) {
         output::notice(format_args!(
             "the history of job {job} is incomplete: the job had too many task attempts or log \
              lines to keep them all"
@@ -81,8 +81,8 @@ pub(super) async fn fallback_summary(
 
 /// All that is known of a job, whether it runs or is over.
 pub(super) async fn fetch_run(source: &Source<'_>, job: JobId) -> Result<Run, AdminError> {
-    let (summary, live) = match source.request(&AdminRequest::Live(job)).await {
-        Ok(AdminResponse::Live(live)) => (live.summary.clone(), Some(*live)),
+    let (summary, live) = match source.request(&AdminRequest::LiveJob(job)).await {
+        Ok(AdminResponse::LiveJob(live)) => (live.summary.clone(), Some(*live)),
         Ok(_) => return Err(AdminError::Unexpected),
         Err(error) => (fallback_summary(source, job, error).await?, None),
     };
@@ -154,13 +154,13 @@ struct FinishedJobDetails {
 impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(source: &Source<'_>) -> Self {
-        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::Over).await else {
+        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::FinishedJobs).await else {
             output::notice("finished jobs are not listed: the job history is not available");
             return Self { over: Vec::new(), more_over: 0 };
         };
         Self {
             over: all.jobs.iter().rev().map(FinishedJobView::new).collect(),
-            more_over: all.more,
+            more_over: all.omitted,
         }
     }
 }
@@ -177,7 +177,7 @@ impl FinishedJobView {
             owner,
             state: summary.state(),
             started: humantime::format_rfc3339_seconds(started).to_string(),
-            took_ms: summary.took_ms(started_ms),
+            took_ms: summary.duration_ms(started_ms),
             counts,
             details: None,
             total: summary.total(),

@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::{AttemptId, JobId, TaskId};
 use allhands_common::wire::admin::NotesView;
-use allhands_common::wire::note::{Line, PRINTED, TaskMessage};
+use allhands_common::wire::note::{Line, PRINTED_FIELD, TaskMessage};
 use allhands_common::wire::record::Moment;
 use allhands_history::Run;
 use serde::Serialize;
@@ -39,7 +39,7 @@ impl LogsView {
             // Dropped lines are counted in `forgotten`.
             TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => None,
         });
-        Self { job: job.0, now_us: notes.now.0, lines: lines.collect(), forgotten: notes.forgotten }
+        Self { job: job.0, now_us: notes.now.0, lines: lines.collect(), forgotten: notes.dropped_lines }
     }
 
     pub(crate) fn from_history(run: Run) -> Self {
@@ -72,9 +72,9 @@ impl Display for LogsView {
         let first_us = self.lines.iter().map(|line| line.at_us).min().unwrap_or(0);
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
             let seconds = (at_us - first_us) as f64 / 1e6;
-            let origin = fields.get(PRINTED).map_or(*level, String::as_str);
+            let origin = fields.get(PRINTED_FIELD).map_or(*level, String::as_str);
             write!(f, "{seconds:>+12.3} s  {origin:<6}  {task}  {}", printable(text))?;
-            fields.iter().filter(|(name, _)| *name != PRINTED).try_for_each(|(name, value)| {
+            fields.iter().filter(|(name, _)| *name != PRINTED_FIELD).try_for_each(|(name, value)| {
                 write!(f, " {}={}", printable(name), printable(value))
             })?;
             writeln!(f)?;
@@ -96,7 +96,7 @@ mod tests {
         let attempt = AttemptId { term: Term(1), number: 2 };
         let message = TaskMessage::Line(Line::new(Level::Warn, "read\n\u{1b}[1m", &[("rows", &7)]));
         let lines = vec![(Moment(12_345_678), Note { task, attempt, said: message })];
-        let notes = NotesView { lines, forgotten: 4, ..NotesView::default() };
+        let notes = NotesView { lines, dropped_lines: 4, ..NotesView::default() };
         let view = LogsView::new(JobId(1), notes);
         let expected = format!(
             "4 log lines are not shown\n      +0.000 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"

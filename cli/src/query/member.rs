@@ -58,8 +58,8 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
         loop {
             let (now, awaits) = match operator.request(&request).await? {
                 AdminResponse::Done(done) => return output::print(&DoneView { done }, query.json),
-                AdminResponse::Underway(now) => (now, false),
-                AdminResponse::Awaits(whom) => (whom, true),
+                AdminResponse::InProgress(now) => (now, false),
+                AdminResponse::WaitingForNode(whom) => (whom, true),
                 _ => return Err(AdminError::Unexpected.into()),
             };
             // The reason why a coordinator does not answer may vary; that is not progress.
@@ -148,11 +148,11 @@ fn check_safe_to_stop(status: &Status, members: &Members, names: &[String]) -> R
         let mut seen = status.coordinators.iter().filter(|one| one.coordinator == id);
         id == status.leader
             || seen.any(|one| {
-                one.heard_ms.is_some_and(|ms| ms < SILENCE_MS_MAX)
-                    && one.behind.is_some_and(|entries| entries <= LAG_ENTRIES_MAX)
+                one.since_contact_ms.is_some_and(|ms| ms < SILENCE_MS_MAX)
+                    && one.entries_behind.is_some_and(|entries| entries <= LAG_ENTRIES_MAX)
             })
     };
-    let voters = members.all.iter().filter(|one| one.votes).map(|one| one.coordinator);
+    let voters = members.all.iter().filter(|one| one.is_voter).map(|one| one.coordinator);
     let voters: Vec<CoordinatorId> = voters.collect();
     let left = voters.iter().filter(|id| !coordinators.contains(id) && is_available(**id)).count();
     let all = voters.len();
@@ -192,8 +192,8 @@ mod tests {
         let coordinator = |id| CoordinatorView {
             coordinator: CoordinatorId(id),
             address: String::new(),
-            heard_ms: heard.contains(&id).then_some(80),
-            behind: Some(0),
+            since_contact_ms: heard.contains(&id).then_some(80),
+            entries_behind: Some(0),
         };
         let worker = |name: &&str| WorkerView {
             worker: WorkerId(0),
@@ -202,7 +202,7 @@ mod tests {
             draining: false,
             resources: Resources::default(),
             tasks: 0,
-            refuses: None,
+            refusal_reason: None,
             lost: None,
         };
         let status = Status {
@@ -218,8 +218,8 @@ mod tests {
         };
         let member = |id| members::Member {
             coordinator: CoordinatorId(id),
-            place: String::new(),
-            votes: true,
+            address: String::new(),
+            is_voter: true,
         };
         let members = Members { since: <_>::default(), all: (1..=all).map(member).collect() };
         let names: Vec<String> = names.split(' ').map(str::to_owned).collect();

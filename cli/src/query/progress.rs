@@ -33,15 +33,15 @@ impl Progress {
 
     /// Empty if the leader does not say.
     pub(super) async fn fetch_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
-        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::Running).await else {
+        let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::RunningJobs).await else {
             return BTreeMap::new();
         };
         all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()
     }
 
     pub(super) async fn fetch(source: &Source<'_>, job: JobId) -> Option<Self> {
-        let live = source.request(&AdminRequest::Live(job)).await.ok()?.into_live()?;
-        Some(Self::new(&live.summary, live.details.clock_ms + live.now.0 / 1000))
+        let live = source.request(&AdminRequest::LiveJob(job)).await.ok()?.into_live()?;
+        Some(Self::new(&live.summary, live.details.clock_offset_ms + live.now.0 / 1000))
     }
 }
 

@@ -1,6 +1,6 @@
 //! A job's run with its limits, as `--json` prints it and as the timeline and the graph draw it.
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Details, Span};
 use allhands_common::wire::record::{Moment, Page, Stretch};
@@ -27,9 +27,9 @@ impl Record {
     }
 
     pub(super) fn from_pages(job: JobId, pages: Vec<Page>) -> Self {
-        let forgotten = pages.first().map_or(0, |first| first.forgotten);
+        let forgotten = pages.first().map_or(0, |first| first.dropped_stretches);
         let (now, more_waiting) =
-            pages.last().map_or((0, 0), |last| (last.now.0, last.more_waiting));
+            pages.last().map_or((0, 0), |last| (last.now.0, last.omitted_waiting));
         let mut run = Run::in_cluster_time(job, pages.into_iter().map(Details::from).collect());
         run.end = now;
         Self { run, forgotten, more_waiting, is_from_history: false }
@@ -117,8 +117,8 @@ impl<'a> Row<'a> {
         let stretch @ &Stretch { batch, range, attempt, failed, rounds, run_us, .. } =
             &span.stretch;
         let blocked = stretch.pauses.iter().map(|pause| BlockedInterval {
-            on: pause.on.iter().map(ToString::to_string).collect(),
-            more: pause.more,
+            on: pause.awaited.iter().map(ToString::to_string).collect(),
+            more: pause.omitted,
             since_us: pause.since,
             until_us: pause.until,
         });
@@ -126,10 +126,10 @@ impl<'a> Row<'a> {
             task: TaskId { batch, index: edge.index }.to_string(),
             on: edge.on.to_string(),
             need: match edge.need {
-                Need::Value => "value",
-                Need::Returned => "returned",
-                Need::End => "end",
-                Need::Handle => "handle",
+                DependencyKind::Value => "value",
+                DependencyKind::Returned => "returned",
+                DependencyKind::End => "end",
+                DependencyKind::Handle => "handle",
             },
         });
         Self {
@@ -152,7 +152,7 @@ impl<'a> Row<'a> {
             rounds,
             run_us,
             dependencies: dependencies.collect(),
-            more_dependencies: stretch.more_edges,
+            more_dependencies: stretch.omitted_edges,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt::{self, Display};
 
 use allhands_common::id::JobId;
-use allhands_common::resources::Size;
+use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
@@ -43,13 +43,13 @@ struct TaskView {
 impl RunningTasksView {
     /// Empty if the leader does not say.
     pub(super) async fn fetch(source: &Source<'_>, job: JobId) -> Self {
-        match source.request(&AdminRequest::Tasks { job, take_stacks: false }).await {
+        match source.request(&AdminRequest::Tasks { job, capture_stacks: false }).await {
             Ok(AdminResponse::Tasks(running)) => Self::new(running),
             _ => Self::default(),
         }
     }
 
-    fn new(RunningTasks { tasks, is_cut }: RunningTasks) -> Self {
+    fn new(RunningTasks { tasks, is_truncated }: RunningTasks) -> Self {
         let view = |task: RunningView| TaskView {
             slow: remark(&task),
             task: task.running.task.to_string(),
@@ -60,7 +60,7 @@ impl RunningTasksView {
             memory_bytes: task.running.load.memory_bytes,
             stack: task.running.stack.map(|(_, text)| text),
         };
-        Self { running_now: tasks.into_iter().map(view).collect(), running_now_is_cut: is_cut }
+        Self { running_now: tasks.into_iter().map(view).collect(), running_now_is_cut: is_truncated }
     }
 }
 
@@ -72,7 +72,7 @@ impl TaskView {
             self.worker.clone(),
             duration(self.age_ms.saturating_mul(1000)),
             format!("{} %", self.cpu_percent),
-            Size(self.memory_bytes).to_string(),
+            MemorySize(self.memory_bytes).to_string(),
             self.slow.as_ref().map(|why| format!("slow: {why}")).unwrap_or_default(),
         ]
     }

@@ -140,11 +140,11 @@ impl Scale {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use allhands_common::execution::{Dependency, Need};
+    use allhands_common::execution::{Dependency, DependencyKind};
     use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
     use allhands_common::range::TaskRange;
     use allhands_common::wire::history::Details;
-    use allhands_common::wire::record::{End, Moment, Page, Pause, Recorded, Stretch};
+    use allhands_common::wire::record::{EndReason, Moment, Page, Pause, PageBatch, Stretch};
 
     use super::*;
 
@@ -164,13 +164,13 @@ pub(super) mod tests {
             assigned: Some(Moment(1000)),
             started: Some(Moment(2000)),
             pauses: vec![Pause {
-                on: vec![TaskId { batch: BatchId([0xcc; 16]), index: 0 }],
-                more: 0,
+                awaited: vec![TaskId { batch: BatchId([0xcc; 16]), index: 0 }],
+                omitted: 0,
                 since: Moment(4000),
                 until: Some(Moment(8000)),
             }],
             finished: Some(Moment(10_000)),
-            end: Some(End::Ran),
+            end: Some(EndReason::Ran),
             ..stretch(0xaa, one, 1000)
         };
         let range = Stretch {
@@ -178,13 +178,13 @@ pub(super) mod tests {
             assigned: Some(Moment(3000)),
             started: Some(Moment(5000)),
             finished: Some(Moment(6000)),
-            end: Some(End::Ran),
+            end: Some(EndReason::Ran),
             failed: 2,
             ..stretch(0xbb, TaskRange::new(0, 8), 1000)
         };
-        let named = Dependency { index: 0, on, need: Need::Value };
+        let named = Dependency { index: 0, on, need: DependencyKind::Value };
         let waits = Stretch { edges: vec![named], ..stretch(0xcc, one, 4000) };
-        let recorded = |batch, function: &str, parent| Recorded {
+        let recorded = |batch, function: &str, parent| PageBatch {
             batch: BatchId([batch; 16]),
             function: function.into(),
             parent,
@@ -194,14 +194,14 @@ pub(super) mod tests {
             now: Moment(11_000),
             stretches: vec![parent, range],
             waiting: vec![waits],
-            more_waiting: 0,
+            omitted_waiting: 0,
             batches: vec![
                 recorded(0xaa, "survey", None),
                 recorded(0xbb, "load \"all\"", None),
                 recorded(0xcc, "mean", Some(PARENT)),
             ],
             workers: vec![(WorkerId(7), "host".into())],
-            forgotten: 5,
+            dropped_stretches: 5,
             next: None,
         };
         Record::from_pages(page.job, vec![page])
@@ -237,7 +237,7 @@ pub(super) mod tests {
         let Run { mut spans, functions, .. } = record().run;
         spans.truncate(2);
         spans.reverse();
-        let details = Details { clock_ms: 5000, functions, spans, ..Details::default() };
+        let details = Details { clock_offset_ms: 5000, functions, spans, ..Details::default() };
         let record = Record::from_history(Run::in_cluster_time(JobId(3), vec![details]));
         let json = serde_json::to_value(record).unwrap();
         let first = &json["attempts"][0];

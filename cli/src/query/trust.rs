@@ -7,7 +7,7 @@ use allhands_common::id::TokenId;
 use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
-use allhands_common::trust::{Change, Token as TokenRecord, UnixSeconds};
+use allhands_common::trust::{TrustChange, Token as TokenRecord, UnixSeconds};
 use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView, AdminRequest};
 use anyhow::Context;
 use serde::Serialize;
@@ -29,7 +29,7 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
             })
         }
         Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
-            let done = change_trust(operator, Change::RemoveToken { id: *id }).await?;
+            let done = change_trust(operator, TrustChange::RemoveToken { id: *id }).await?;
             output::print(&DoneView { done }, query.json)
         }),
     }
@@ -45,14 +45,14 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
         }),
         Identity::Revoke(RevokeIdentity { name, query }) => {
             with_operator(query, async |operator| {
-                let done = change_trust(operator, Change::Revoke { name: name.clone() }).await?;
+                let done = change_trust(operator, TrustChange::Revoke { name: name.clone() }).await?;
                 output::print(&DoneView { done }, query.json)
             })
         }
     }
 }
 
-pub(crate) async fn change_trust(operator: &Operator, change: Change) -> anyhow::Result<String> {
+pub(crate) async fn change_trust(operator: &Operator, change: TrustChange) -> anyhow::Result<String> {
     match operator.request(&AdminRequest::Trust(change)).await? {
         AdminResponse::Done(done) => Ok(done),
         _ => Err(AdminError::Unexpected.into()),
@@ -69,18 +69,18 @@ pub(crate) async fn add_token(
     operator: &Operator,
     token: TokenRecord,
 ) -> anyhow::Result<JoinToken> {
-    let secret = JoinToken::draw(operator.identity());
+    let secret = JoinToken::generate(operator.identity());
     let secret = secret.context("cannot get random bytes from the system")?;
-    change_trust(operator, Change::AddToken { id: secret.id(), token, at: now() }).await?;
+    change_trust(operator, TrustChange::AddToken { id: secret.id(), token, at: now() }).await?;
     Ok(secret)
 }
 
 pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     let JoinScript { uses, ttl, archive, spot, query } = command;
     with_operator(query, async |operator| {
-        let (role, until, days) = (Role::Worker, expiry_after(*ttl), IDENTITY_DAYS);
+        let (role, expires_at, validity_days) = (Role::Worker, expiry_after(*ttl), IDENTITY_DAYS);
         let token =
-            add_token(operator, TokenRecord { role, name: None, uses: *uses, until, days }).await?;
+            add_token(operator, TokenRecord { role, name: None, uses: *uses, expires_at, validity_days }).await?;
         let text =
             join::script(&operator.addresses(), &token, archive.as_deref(), *spot, toml::Table::new());
         output::print(&Script { id: token.id().to_string(), text }, query.json)
@@ -105,8 +105,8 @@ impl Display for Script {
 fn create(create: &CreateToken) -> anyhow::Result<()> {
     let CreateToken { role, name, ttl, uses, days, query } = create;
     with_operator(query, async |operator| {
-        let (role, name, uses, days) = (*role, name.clone(), *uses, *days);
-        let token = TokenRecord { role, name, uses, until: expiry_after(*ttl), days };
+        let (role, name, uses, validity_days) = (*role, name.clone(), *uses, *days);
+        let token = TokenRecord { role, name, uses, expires_at: expiry_after(*ttl), validity_days };
         let secret = add_token(operator, token.clone()).await?;
         let line = join::command_line(role, &operator.addresses(), &secret);
         let token = TokenView::new(secret.id(), &token);
@@ -150,9 +150,9 @@ struct TokenView {
 }
 
 impl TokenView {
-    fn new(id: TokenId, TokenRecord { role, name, uses, until, days }: &TokenRecord) -> Self {
+    fn new(id: TokenId, TokenRecord { role, name, uses, expires_at, validity_days }: &TokenRecord) -> Self {
         let (name, role) = (name.clone(), role.as_str());
-        Self { id: id.to_string(), role, name, uses: *uses, until: until.0, days: *days }
+        Self { id: id.to_string(), role, name, uses: *uses, until: expires_at.0, days: *validity_days }
     }
 }
 
@@ -218,16 +218,16 @@ struct IdentityRow {
 }
 
 impl IdentitiesView {
-    fn new(Identities { identities, more }: Identities) -> Self {
+    fn new(Identities { identities, omitted }: Identities) -> Self {
         let row = |one: IdentityView| IdentityRow {
             name: one.name,
             role: one.role.map(|role| role.as_str()),
             connected: one.is_connected,
             revoked: one.is_revoked,
             serial: one.issued.as_ref().map(|issued| issued.serial.to_string()),
-            until: one.issued.map(|issued| issued.until.0),
+            until: one.issued.map(|issued| issued.expires_at.0),
         };
-        Self { identities: identities.into_iter().map(row).collect(), more }
+        Self { identities: identities.into_iter().map(row).collect(), more: omitted }
     }
 }
 

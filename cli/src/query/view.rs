@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
 use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId, WorkerId};
-use allhands_common::wire::admin::{self, OwnView, WorkerDetails};
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::admin::{self, NodeStatusView, WorkerDetails};
+use allhands_common::wire::measurement::PathMode;
 use serde::Serialize;
 
 use super::history::FinishedJobsView;
@@ -80,12 +80,12 @@ impl StatusView {
     pub(crate) fn new(
         cluster: ClusterId,
         status: admin::Status,
-        own: &BTreeMap<CoordinatorId, OwnView>,
+        own: &BTreeMap<CoordinatorId, NodeStatusView>,
         mut details: BTreeMap<WorkerId, WorkerDetails>,
     ) -> Self {
         let state = |id| match own.get(&id) {
             _ if id == status.leader => "leader",
-            Some(own) if !own.whole => "copying",
+            Some(own) if !own.is_log_complete => "copying",
             Some(own) if own.leader.is_none() => "hears no leader",
             Some(_) => "follower",
             None => "silent",
@@ -94,8 +94,8 @@ impl StatusView {
             id: one.coordinator.0,
             state: state(one.coordinator),
             address: one.address,
-            heard_ms: one.heard_ms,
-            behind: one.behind,
+            heard_ms: one.since_contact_ms,
+            behind: one.entries_behind,
         });
         let coordinators = coordinators.collect();
         let workers = status.workers.into_iter().map(|worker| {
@@ -122,8 +122,8 @@ impl StatusView {
 impl WorkerView {
     fn new(worker: admin::WorkerView, details: WorkerDetails) -> Self {
         let (paths, relocates_because) = match details.paths {
-            Some(Paths::Same) => (Some("same"), None),
-            Some(Paths::Relocated(why)) => (Some("relocated"), Some(why)),
+            Some(PathMode::Same) => (Some("same"), None),
+            Some(PathMode::Relocated(why)) => (Some("relocated"), Some(why)),
             None => (None, None),
         };
         Self {
@@ -134,7 +134,7 @@ impl WorkerView {
             memory_bytes: worker.resources.memory_bytes,
             resources: worker.resources.custom,
             tasks: worker.tasks,
-            refuses: worker.refuses,
+            refuses: worker.refusal_reason,
             disk_fault: details.disk_fault,
             program_failure: details.program_failure,
             exclusion: details.exclusion,
@@ -297,7 +297,7 @@ struct BatchView {
 
 impl JobsView {
     pub(crate) fn new(
-        admin::Jobs { jobs, more }: admin::Jobs,
+        admin::Jobs { jobs, omitted }: admin::Jobs,
         mut running: BTreeMap<JobId, Progress>,
         finished: FinishedJobsView,
     ) -> Self {
@@ -305,7 +305,7 @@ impl JobsView {
             overall: running.remove(&job.job),
             ..JobSummaryView::new(job)
         };
-        Self { jobs: jobs.into_iter().map(view).collect(), more_jobs: more, finished }
+        Self { jobs: jobs.into_iter().map(view).collect(), more_jobs: omitted, finished }
     }
 }
 
@@ -327,7 +327,7 @@ impl JobSummaryView {
 
 impl JobView {
     pub(crate) fn new(
-        admin::JobView { summary, batches, more }: admin::JobView,
+        admin::JobView { summary, batches, omitted }: admin::JobView,
         progress: Vec<(TaskId, u64, u64)>,
     ) -> Self {
         let progress = progress.into_iter();
@@ -339,7 +339,7 @@ impl JobView {
         Self {
             summary: JobSummaryView::new(summary),
             batches: batches.into_iter().map(BatchView::new).collect(),
-            more_batches: more,
+            more_batches: omitted,
             progress: progress.collect(),
             running: RunningTasksView::default(),
             record: None,

@@ -10,10 +10,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use allhands_common::chain::chain;
-use allhands_common::net::log_throttle::Complaint;
+use allhands_common::net::log_throttle::LogThrottle;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::wire::data::ADDRESSES_MAX;
 use allhands_store::blobs::Store;
 use allhands_worker::fetch::Bulk;
@@ -57,8 +57,8 @@ pub(super) fn open(
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
 /// at boot the network and DNS may not be up yet.
-pub(super) async fn local_ip_towards(coordinators: &[Place], listen: Option<SocketAddr>) -> IpAddr {
-    let mut complaint = Complaint::default();
+pub(super) async fn local_ip_towards(coordinators: &[HostPort], listen: Option<SocketAddr>) -> IpAddr {
+    let mut complaint = LogThrottle::default();
     loop {
         let mut cause = String::from("there is no route to any coordinator");
         for place in coordinators {
@@ -71,7 +71,7 @@ pub(super) async fn local_ip_towards(coordinators: &[Place], listen: Option<Sock
                 Err(error) => cause = chain(&error),
             }
         }
-        if complaint.is_due(&cause, Instant::now()) {
+        if complaint.should_log(&cause, Instant::now()) {
             tracing::warn!(target: LOG_TARGET, cause, "waiting for a route to the coordinators");
         }
         sleep(RETRY_INTERVAL).await;

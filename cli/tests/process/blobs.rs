@@ -122,7 +122,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
             programs: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
             users: allhands_worker::users::Users::One(None),
-            paths: allhands_common::wire::measurement::Paths::Same,
+            paths: allhands_common::wire::measurement::PathMode::Same,
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),

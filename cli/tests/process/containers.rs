@@ -74,7 +74,7 @@ fn secrets_have_one_identity_each_and_change_only_at_a_renewal() {
 #[test]
 fn standing_token_gives_each_worker_an_identity_and_admits_no_client() {
     let dev = alone();
-    let token = JoinToken::draw(&Identity::load(&dev.dir().join("admin")).unwrap()).unwrap();
+    let token = JoinToken::generate(&Identity::load(&dev.dir().join("admin")).unwrap()).unwrap();
     fs::write(dev.dir().join("coordinator-1/token-id"), token.id().to_string()).unwrap();
     kill_9(dev.pid("coordinator-1"));
     let _coordinator = dev.start_again("coordinator-1");

@@ -5,9 +5,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, JobId, RequestId};
-use allhands_common::limit::READING_MAX;
+use allhands_common::limit::READ_BATCHES_MAX;
 use allhands_common::program::ProgramId;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
@@ -75,11 +75,11 @@ impl Client {
         let Config { program, name, job_kind, .. } = &self.config;
         let (program, name) = (program.clone(), name.clone());
         let message = match *job_kind {
-            JobKind::Ordinary => FromClient::OpenJob { request, program, name, detached: None },
+            JobKind::Ordinary => FromClient::OpenJob { request, program, name, detached_retention_ms: None },
             JobKind::Detached { retention_ms } => {
-                FromClient::OpenJob { request, program, name, detached: Some(retention_ms) }
+                FromClient::OpenJob { request, program, name, detached_retention_ms: Some(retention_ms) }
             }
-            JobKind::NamedRuns => FromClient::OpenJob { request, program, name, detached: Some(0) },
+            JobKind::NamedRuns => FromClient::OpenJob { request, program, name, detached_retention_ms: Some(0) },
             JobKind::Attach(job) => FromClient::AttachJob { request, job },
         };
         self.send(peer, message, out);
@@ -150,7 +150,7 @@ impl Client {
         self.finish_job_request();
         self.job = JobState::Idle;
         if self.config.job_kind == JobKind::Ordinary {
-            return self.end_all(&End::ProgramRefused(reason), out);
+            return self.end_all(&BatchEnd::ProgramRefused(reason), out);
         }
         self.lose_job(reason, out);
     }
@@ -167,13 +167,13 @@ impl Client {
     pub(crate) fn end_batches_if_refused(&mut self, out: &mut Vec<Action>) {
         if let Some(reason) = self.attachment.refusal.clone() {
             self.queue.entries.clear();
-            self.end_all(&End::Refused(reason.clone()), out);
-            self.end_attachment(&End::Refused(reason), out);
+            self.end_all(&BatchEnd::Refused(reason.clone()), out);
+            self.end_attachment(&BatchEnd::Refused(reason), out);
         }
     }
 
     /// Ends the batches that are being read or waiting to be read.
-    fn end_attachment(&mut self, end: &End, out: &mut Vec<Action>) {
+    fn end_attachment(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
         self.attachment.wants_summary = false;
         let reading = core::mem::take(&mut self.attachment.reading).into_iter();
         let open = reading.filter(|(_, inbox)| !inbox.has_ended).map(|(batch, _)| batch);
@@ -195,7 +195,7 @@ impl Client {
     pub(crate) fn give_up_attachment(&mut self, out: &mut Vec<Action>) {
         if self.attachment_deadline().is_some_and(|until| until <= self.now) {
             self.end_attachment(
-                &End::Leaderless {
+                &BatchEnd::Leaderless {
                     waited: self.now - self.leaderless_since,
                     reached: !self.peers.is_empty(),
                     fatal_error: None,
@@ -206,7 +206,7 @@ impl Client {
     }
 
     /// Ends one batch that is being read.
-    pub(crate) fn end_attached_batch(&mut self, batch: BatchId, end: End, out: &mut Vec<Action>) {
+    pub(crate) fn end_attached_batch(&mut self, batch: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
         self.attachment.reading.remove(&batch);
         out.push(Action::End { batch, end });
         self.read_more(out);
@@ -284,7 +284,7 @@ impl Client {
     }
 
     fn read_more(&mut self, out: &mut Vec<Action>) {
-        let room = READING_MAX - self.attachment.reading.len().min(READING_MAX);
+        let room = READ_BATCHES_MAX - self.attachment.reading.len().min(READ_BATCHES_MAX);
         let count = room.min(self.attachment.waiting.len());
         let more: Vec<(BatchId, u32)> =
             self.attachment.waiting.drain(..count).map(|id| (id, 0)).collect();
@@ -305,7 +305,7 @@ impl Client {
     /// Reports the end of a batch that is being read, once all its segments have arrived.
     pub(crate) fn end_attached_if_complete(&mut self, id: BatchId, out: &mut Vec<Action>) {
         if let Some(rest) = self.attached_inbox(id).and_then(Inbox::take_end) {
-            out.push(Action::End { batch: id, end: End::Complete { rest } });
+            out.push(Action::End { batch: id, end: BatchEnd::Complete { rest } });
             self.advance_reading(id, out);
         }
     }

@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::BatchId;
 use allhands_common::limit::AWAITED_MAX;
 use allhands_common::sorted::SortedSet;
@@ -32,8 +32,8 @@ impl Client {
         }
     }
 
-    pub(crate) fn on_awaited_outcomes(&mut self, mut given: Vec<Given>, out: &mut Vec<Action>) {
-        given.retain(|one| self.awaited.requested.remove(&one.of));
+    pub(crate) fn on_awaited_outcomes(&mut self, mut given: Vec<OutcomeReply>, out: &mut Vec<Action>) {
+        given.retain(|one| self.awaited.requested.remove(&one.awaited));
         if !given.is_empty() {
             out.push(Action::AwaitedOutcomes(given));
         }

@@ -15,7 +15,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::stub::Stub;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::needs::Needs;
+use allhands_common::wire::needs::SegmentNeeds;
 use bytes::Bytes;
 
 use allhands_common::sorted::SortedMap;
@@ -99,7 +99,7 @@ pub(crate) struct PendingSegment {
     pub(crate) segment: Bytes,
     pub(crate) dependencies: Vec<Dependency>,
     /// The data that its tasks map.
-    pub(crate) needs: Option<Box<Needs>>,
+    pub(crate) needs: Option<Box<SegmentNeeds>>,
     /// Its position among all segments of the session.
     pub(crate) order: u64,
 }

@@ -11,7 +11,7 @@ impl Client {
     pub(crate) fn request_blob(&mut self, blob: BlobRef, via_relay: bool, out: &mut Vec<Action>) {
         self.wanted_blobs.insert(blob.id, blob.bytes);
         if let Some(peer) = self.leader {
-            self.send(peer, FromClient::WantBlob { blob, pass_on: via_relay }, out);
+            self.send(peer, FromClient::WantBlob { blob, use_relay: via_relay }, out);
         }
     }
 
@@ -31,7 +31,7 @@ impl Client {
             out.push(Action::BlobRequestsResent);
         }
         for blob in blobs {
-            self.send(peer, FromClient::WantBlob { blob, pass_on: false }, out);
+            self.send(peer, FromClient::WantBlob { blob, use_relay: false }, out);
         }
     }
 }

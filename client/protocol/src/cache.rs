@@ -16,13 +16,13 @@ impl Client {
     ) {
         self.cache_requests.insert(request_id, query.clone());
         if let Some(peer) = self.leader {
-            self.send(peer, FromClient::AskCache { request: request_id, query }, out);
+            self.send(peer, FromClient::QueryCache { request: request_id, query }, out);
         }
     }
 
     pub(crate) fn resend_cache_requests(&mut self, peer: Peer, out: &mut Vec<Action>) {
         for (request_id, query) in self.cache_requests.clone() {
-            self.send(peer, FromClient::AskCache { request: request_id, query }, out);
+            self.send(peer, FromClient::QueryCache { request: request_id, query }, out);
         }
     }
 

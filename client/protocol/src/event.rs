@@ -7,18 +7,18 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheResponse, CacheRequest};
-use allhands_common::batch_end::End;
-use allhands_common::execution::{Awaited, Dependency, Given};
+use allhands_common::batch_end::BatchEnd;
+use allhands_common::execution::{Awaited, Dependency, OutcomeReply};
 use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Resident, ValueId};
 use allhands_common::wire::admin::JobSummary;
-use allhands_common::wire::client::{FromClient, Keep, Offer, PersistRequest, Placement, ToClient};
+use allhands_common::wire::client::{FromClient, KeepRequest, Offer, PersistRequest, Placement, ToClient};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
-use allhands_common::wire::needs::Needs;
+use allhands_common::wire::needs::SegmentNeeds;
 use allhands_common::wire::note::Note;
 use bytes::Bytes;
 
@@ -66,7 +66,7 @@ pub enum Event {
         /// The tasks that they refer to.
         dependencies: Vec<Dependency>,
         /// The data that they map.
-        needs: Option<Box<Needs>>,
+        needs: Option<Box<SegmentNeeds>>,
     },
     /// A call has all its tasks.
     Seal { batch: BatchId },
@@ -119,7 +119,7 @@ pub enum Event {
     /// The process has the blob, or no longer needs it.
     UnwantBlob { blob: BlobId },
     /// The process has one more handle on each of these results.
-    Pin { blobs: Vec<Keep> },
+    Pin { blobs: Vec<KeepRequest> },
     /// A lost result that the process has handles on was recomputed by this worker. `None` if it cannot be recomputed.
     Recomputed { blob: BlobId, by: Option<WorkerId> },
     /// The process has one handle fewer on each of these results.
@@ -168,7 +168,7 @@ pub enum Action {
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
     /// Nothing more will come of a batch.
-    End { batch: BatchId, end: End },
+    End { batch: BatchId, end: BatchEnd },
     /// The cluster's number of slots. Reported at each attach and each change.
     Slots(u32),
     /// The names of workers.
@@ -191,7 +191,7 @@ pub enum Action {
     /// A task needs a result that was kept for this process and has no holder left: recompute it.
     BlobLost(BlobId),
     /// Awaited outcomes have arrived.
-    AwaitedOutcomes(Vec<Given>),
+    AwaitedOutcomes(Vec<OutcomeReply>),
     /// A resident value has arrived, or never will.
     Value(ValueId, Result<Bytes, String>),
     /// The session has opened its detached job, or attached to another's.

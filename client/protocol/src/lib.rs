@@ -49,7 +49,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::caching::CacheRequest;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{
     BatchId, BlobId, ClusterId, CoordinatorId, JobId, RequestId, SessionId, Term,
@@ -287,7 +287,7 @@ impl Client {
             }
             Event::Release { batch } => self.release(batch),
             Event::FetchValue { value, is_urgent } => self.residents.fetcher.want(value, is_urgent),
-            Event::CancelValueFetch(id) => self.residents.fetcher.unwant(&id),
+            Event::CancelValueFetch(id) => self.residents.fetcher.remove_queued(&id),
             Event::DropValue { task, bytes } => self.drop_value(task, bytes),
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
             Event::StopAwaiting(outcomes) => self.stop_awaiting(outcomes, out),
@@ -437,7 +437,7 @@ impl Client {
         if let Some(peer) = self.leader {
             self.acknowledgements.forget_old(now);
             if now - self.last_sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
-                self.send(peer, FromClient::Alive, out);
+                self.send(peer, FromClient::Heartbeat, out);
             }
             if self.batches.values().any(|batch| batch.unknown_since.is_some()) {
                 self.attach(peer, out);
@@ -451,7 +451,7 @@ impl Client {
             self.give_up_values(out);
         }
         let has_timed_out = |batch: &Batch| batch.is_wanted() && self.leader_deadline(batch) <= now;
-        let lost: Vec<(BatchId, End)> = self
+        let lost: Vec<(BatchId, BatchEnd)> = self
             .batches
             .iter()
             .filter(|(_, batch)| has_timed_out(batch))
@@ -464,16 +464,16 @@ impl Client {
     }
 
     /// The end of a batch that has waited too long for a leader.
-    fn timeout_end(&self, batch: &Batch) -> End {
+    fn timeout_end(&self, batch: &Batch) -> BatchEnd {
         let limit_ms = batch.spec.policy.deadline_ms;
         match limit_ms.filter(|_| batch.deadline().is_some_and(|deadline| deadline <= self.now)) {
             // The same failure that a leader would report.
             Some(limit_ms) => {
                 let cause = Cause::DeadlinePassed { limit_ms };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-                End::Complete { rest }
+                BatchEnd::Complete { rest }
             }
-            None => End::Leaderless {
+            None => BatchEnd::Leaderless {
                 waited: self.now - batch.opened_at.max(self.leaderless_since),
                 reached: !self.peers.is_empty(),
                 fatal_error: None,

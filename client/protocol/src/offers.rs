@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::id::BlobId;
-use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::wire::client::{FromClient, Offer};
 
 use super::{Action, Client, Peer};
@@ -53,7 +53,7 @@ impl Client {
         message: impl Fn(Vec<T>) -> FromClient,
         out: &mut Vec<Action>,
     ) {
-        for some in blobs.chunks(BLOB_NEWS_MAX) {
+        for some in blobs.chunks(BLOB_UPDATES_MAX) {
             self.send(peer, message(some.to_vec()), out);
         }
     }

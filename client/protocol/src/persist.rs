@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::id::BlobId;
-use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::wire::client::{FromClient, PersistRequest, Placement};
 
 use super::{Action, Client, JobState, Peer};
@@ -25,7 +25,7 @@ impl Client {
     fn send_persist(&mut self, peer: Peer, blobs: &[PersistRequest], out: &mut Vec<Action>) {
         // The job is open before anything is submitted to it.
         let JobState::Open(job) = self.job else { return };
-        for some in blobs.chunks(BLOB_NEWS_MAX) {
+        for some in blobs.chunks(BLOB_UPDATES_MAX) {
             self.send(peer, FromClient::Persist { job, blobs: some.to_vec() }, out);
         }
     }

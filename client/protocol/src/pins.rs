@@ -5,9 +5,9 @@ use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, BlobId, WorkerId};
-use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::wire::client::{FromClient, Keep};
+use allhands_common::wire::client::{FromClient, KeepRequest};
 
 use super::{Action, Client, Peer};
 
@@ -27,13 +27,13 @@ pub(crate) struct Pins {
 /// A request to keep a result, with a reference count.
 #[derive(Debug)]
 struct CountedPin {
-    keep: Keep,
+    keep: KeepRequest,
     references: usize,
 }
 
 impl Client {
     /// Adds a reference to each of these results.
-    pub(crate) fn pin(&mut self, keeps: Vec<Keep>, out: &mut Vec<Action>) {
+    pub(crate) fn pin(&mut self, keeps: Vec<KeepRequest>, out: &mut Vec<Action>) {
         self.pins.is_used = true;
         let mut new = Vec::new();
         for keep in keeps {
@@ -45,9 +45,9 @@ impl Client {
                 Entry::Occupied(mut occupied) => {
                     let existing = occupied.get_mut();
                     existing.references += 1;
-                    let both = Keep {
+                    let both = KeepRequest {
                         replicas: existing.keep.replicas.max(keep.replicas),
-                        again: existing.keep.again | keep.again,
+                        is_recomputable: existing.keep.is_recomputable | keep.is_recomputable,
                         ..existing.keep
                     };
                     if both != existing.keep {
@@ -65,8 +65,8 @@ impl Client {
     /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be recomputed.
     pub(crate) fn on_recomputed(&mut self, blob: BlobId, by: Option<WorkerId>, out: &mut Vec<Action>) {
         let Some(entry) = self.pins.blobs.get_mut(&blob) else { return };
-        entry.keep.at = by;
-        entry.keep.again &= by.is_some();
+        entry.keep.known_holder = by;
+        entry.keep.is_recomputable &= by.is_some();
         let keep = entry.keep;
         if let Some(peer) = self.leader {
             self.send_pins(peer, &[keep], false, out);
@@ -93,7 +93,7 @@ impl Client {
             }
         }
         if let Some(peer) = self.leader {
-            for chunk in gone.chunks(BLOB_NEWS_MAX) {
+            for chunk in gone.chunks(BLOB_UPDATES_MAX) {
                 self.send(peer, FromClient::Release { blobs: chunk.to_vec() }, out);
             }
         }
@@ -102,19 +102,19 @@ impl Client {
     /// Sends the full list to a new leader, which may know none of it, or entries released since.
     pub(crate) fn resend_pins(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.pins.is_used {
-            let keeps: Vec<Keep> = self.pins.blobs.values().map(|kept| kept.keep).collect();
+            let keeps: Vec<KeepRequest> = self.pins.blobs.values().map(|kept| kept.keep).collect();
             self.send_pins(peer, &keeps, true, out);
         }
     }
 
-    fn send_pins(&mut self, peer: Peer, keeps: &[Keep], all: bool, out: &mut Vec<Action>) {
-        let mut chunks = keeps.chunks(BLOB_NEWS_MAX).peekable();
-        if chunks.peek().is_none() && all {
-            self.send(peer, FromClient::Keep { blobs: Vec::new(), all }, out);
+    fn send_pins(&mut self, peer: Peer, keeps: &[KeepRequest], is_complete: bool, out: &mut Vec<Action>) {
+        let mut chunks = keeps.chunks(BLOB_UPDATES_MAX).peekable();
+        if chunks.peek().is_none() && is_complete {
+            self.send(peer, FromClient::Keep { blobs: Vec::new(), is_complete }, out);
         }
         while let Some(blobs) = chunks.next() {
-            let all = all && chunks.peek().is_none();
-            self.send(peer, FromClient::Keep { blobs: blobs.to_vec(), all }, out);
+            let is_complete = is_complete && chunks.peek().is_none();
+            self.send(peer, FromClient::Keep { blobs: blobs.to_vec(), is_complete }, out);
         }
     }
 

@@ -4,10 +4,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
-use allhands_common::wire::client::{Appended, FromClient, ToClient};
+use allhands_common::wire::client::{CommittedTasks, FromClient, ToClient};
 
 use super::{Action, AttachedJob, Client, JobState, Peer, SendState};
 
@@ -46,11 +46,11 @@ impl Client {
             ToClient::JobOpened { request, job } => {
                 self.on_job_opened(request, job, out);
             }
-            ToClient::JobAttached { request, job, name, batches, more } => {
-                self.on_job_attached(request, AttachedJob { job, name, batches }, more, peer, out);
+            ToClient::JobAttached { request, job, name, batches, has_more } => {
+                self.on_job_attached(request, AttachedJob { job, name, batches }, has_more, peer, out);
             }
             ToClient::HasProgram(program) => self.on_program_stored(peer, program, out),
-            ToClient::JobSeen(summary) => {
+            ToClient::JobProgress(summary) => {
                 self.on_summary_received();
                 out.push(Action::JobSummary(summary));
             }
@@ -96,12 +96,12 @@ impl Client {
                     false => self.end_if_complete(id, out),
                 }
             }
-            ToClient::Ended { batch, segments, rest } => self.on_batch_ended(batch, segments, rest, out),
+            ToClient::Ended { batch, segments, remaining_failure } => self.on_batch_ended(batch, segments, remaining_failure, out),
             ToClient::WantProgram { program, piece } => {
                 out.push(Action::SendProgram { peer, program, piece });
             }
             ToClient::Refused { batch: Some(id), reason, .. } => {
-                self.on_batch_refused(id, End::Refused(reason), out);
+                self.on_batch_refused(id, BatchEnd::Refused(reason), out);
             }
             ToClient::Refused { batch: None, request: Some(request), reason } => {
                 if self.is_pending_job_request(request) {
@@ -110,34 +110,34 @@ impl Client {
             }
             ToClient::Refused { batch: None, request: None, reason } => {
                 let ids: Vec<BatchId> = self.batches.keys().copied().collect();
-                ids.into_iter().for_each(|id| self.on_batch_refused(id, End::Refused(reason.clone()), out));
+                ids.into_iter().for_each(|id| self.on_batch_refused(id, BatchEnd::Refused(reason.clone()), out));
             }
             ToClient::SessionExpired => self.expire(peer, out),
             ToClient::SegmentUnreadable { batch, segment, reason } => {
                 if self.batches.contains_key(&batch) {
                     self.fail_unreadable(batch, format!("segment {segment}: {reason}"), out);
                 } else if self.attached_inbox(batch).is_some() {
-                    let end = End::Unreadable(format!("segment {segment}: {reason}"));
+                    let end = BatchEnd::Unreadable(format!("segment {segment}: {reason}"));
                     self.end_attached_batch(batch, end, out);
                 }
             }
             ToClient::Slots { slots } => self.update_slots(slots, out),
             ToClient::Notes(notes) => out.push(Action::Notes(notes)),
             ToClient::Workers(names) => out.push(Action::Workers(names)),
-            ToClient::Wanted { blob, by } => {
-                if self.offered.get(&blob).is_some_and(|offer| offer.changed.is_none()) {
+            ToClient::BlobWanted { blob, by } => {
+                if self.offered.get(&blob).is_some_and(|offer| offer.changed_path.is_none()) {
                     out.push(Action::BlobWanted { blob, by });
                 }
             }
             ToClient::CacheHits { batch, range, segment } => {
                 out.push(Action::CacheHits { batch, range, segment: segment.bytes });
             }
-            ToClient::CacheSays { request, response } => self.on_cache_response(request, response, out),
-            ToClient::Lost { blob } => self.on_blob_lost(blob, out),
+            ToClient::CacheResponse { request, response } => self.on_cache_response(request, response, out),
+            ToClient::BlobLost { blob } => self.on_blob_lost(blob, out),
             ToClient::Placements(news) => self.on_placements(news, out),
             ToClient::Hold(blobs) => self.set_held(blobs, true, out),
             ToClient::Release(blobs) => self.set_held(blobs, false, out),
-            ToClient::Given(given) => self.on_awaited_outcomes(given, out),
+            ToClient::AwaitedOutcomes(given) => self.on_awaited_outcomes(given, out),
             ToClient::Holders { blob, holders } => {
                 if self.wanted_blobs.contains_key(&blob) {
                     out.push(Action::Holders { blob, holders });
@@ -147,15 +147,15 @@ impl Client {
     }
 
     fn fail_unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
-        out.push(Action::End { batch, end: End::Unreadable(why) });
+        out.push(Action::End { batch, end: BatchEnd::Unreadable(why) });
         self.cancel(
             batch,
             "the calling program could not fetch or decode the results of this call".into(),
         );
     }
 
-    fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {
-        let Appended { batch: id, tasks, sealed } = appended;
+    fn appended(&mut self, appended: CommittedTasks, out: &mut Vec<Action>) {
+        let CommittedTasks { batch: id, tasks, sealed } = appended;
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
@@ -193,7 +193,7 @@ impl Client {
             batch.outbox.uncommitted.clear();
             batch.outbox.sent = 0;
             if batch.cancel_reason.is_none() {
-                out.push(Action::End { batch: id, end: End::Complete { rest } });
+                out.push(Action::End { batch: id, end: BatchEnd::Complete { rest } });
             }
         }
         let is_over = batch.inbox.has_ended;
@@ -210,7 +210,7 @@ impl Client {
 
     /// Handles the refusal of a batch. If part of it is committed, as when an append is refused, the batch is cancelled.
     /// Otherwise the cluster would keep it open and run that part.
-    fn on_batch_refused(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
+    fn on_batch_refused(&mut self, id: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get(&id) else {
             return;
         };
@@ -224,7 +224,7 @@ impl Client {
     }
 
     /// Ends and removes a batch that the cluster does not have.
-    pub(crate) fn end(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
+    pub(crate) fn end(&mut self, id: BatchId, end: BatchEnd, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.remove(&id) else {
             return;
         };
@@ -235,7 +235,7 @@ impl Client {
         }
     }
 
-    pub(crate) fn end_all(&mut self, end: &End, out: &mut Vec<Action>) {
+    pub(crate) fn end_all(&mut self, end: &BatchEnd, out: &mut Vec<Action>) {
         let ids: Vec<BatchId> = self.batches.keys().copied().collect();
         ids.into_iter().for_each(|id| self.end(id, end.clone(), out));
     }
@@ -246,7 +246,7 @@ impl Client {
         if self.expired_by.replace(peer) == Some(peer) {
             return;
         }
-        self.end_all(&End::Expired, out);
+        self.end_all(&BatchEnd::Expired, out);
         self.acknowledgements.recent_final.clear();
         self.cancels.clear();
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::resident::fetch::{Fetcher, Request};
+use allhands_common::resident::fetch::{Fetcher, FetchAction};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::ClientToWorker;
@@ -70,7 +70,7 @@ impl Client {
 
     pub(crate) fn on_replica_value(&mut self, link: WorkerLink, value: &Value, out: &mut Vec<Action>) {
         for worker in self.residents.workers_on_link(link) {
-            self.residents.fetcher.heard(self.now, worker);
+            self.residents.fetcher.count_response(self.now, worker);
             self.take_value(Some(worker), value, out);
         }
     }
@@ -79,7 +79,7 @@ impl Client {
         if let Some(resident) =
             self.residents.fetcher.on_response(from, value.id, value.bytes().is_some())
         {
-            out.push(Action::Value(value.id, value.bytes().ok_or_else(|| resident.lost())));
+            out.push(Action::Value(value.id, value.bytes().ok_or_else(|| resident.lost_message())));
         }
     }
 
@@ -91,9 +91,9 @@ impl Client {
             Some(Action::Send { peer: self.leader?, message: FromClient::Reader(message) })
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
-            Request::Link(worker) => to_leader(FromReader::WantAddress(worker)),
-            Request::Leader(ids) => to_leader(FromReader::Want(ids)),
-            Request::Replica(worker, ids) => {
+            FetchAction::Link(worker) => to_leader(FromReader::WantAddress(worker)),
+            FetchAction::Leader(ids) => to_leader(FromReader::Want(ids)),
+            FetchAction::Replica(worker, ids) => {
                 let message = ClientToWorker::Resident(ToReplica::Want(ids));
                 Some(Action::SendToWorker { link: self.residents.link_of(worker)?, message })
             }
@@ -103,7 +103,7 @@ impl Client {
     /// Ends all fetches, after too long without a leader.
     pub(crate) fn give_up_values(&mut self, out: &mut Vec<Action>) {
         let why = "the result is on a worker, and this program has lost contact with the cluster";
-        let all = self.residents.fetcher.give_up().into_iter();
+        let all = self.residents.fetcher.cancel_all().into_iter();
         out.extend(all.map(|resident| Action::Value(resident.id, Err(why.into()))));
     }
 

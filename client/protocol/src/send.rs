@@ -4,7 +4,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::limit::{SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
@@ -179,7 +179,7 @@ impl Client {
                 tasks,
                 segment: segment.into(),
                 sealed,
-                kept: *is_kept,
+                keeps_outcomes: *is_kept,
                 dependencies,
             });
         }
@@ -230,7 +230,7 @@ impl Client {
         let open = self.batches.iter().filter(|(_, batch)| batch.is_open());
         let message = FromClient::Attach {
             session: self.config.session,
-            low: self.first_pending_request,
+            low_water_mark: self.first_pending_request,
             batches: open.map(|(id, batch)| (*id, batch.inbox.received)).collect(),
         };
         out.push(Action::Send { peer, message });
@@ -276,7 +276,7 @@ impl Client {
         self.resend_awaited(peer, out);
         self.resend_cancels(peer, out);
         self.resume_attachment(peer, out);
-        forgotten.into_iter().for_each(|id| self.end(id, End::Forgotten, out));
+        forgotten.into_iter().for_each(|id| self.end(id, BatchEnd::Forgotten, out));
         self.acknowledgements.resend(self.now, peer, out);
     }
 }

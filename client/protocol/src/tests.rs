@@ -17,12 +17,12 @@ use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::frame::Message;
-use allhands_common::limit::{BLOB_NEWS_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
+use allhands_common::limit::{BLOB_UPDATES_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
 use allhands_common::policy::Policy;
 use allhands_common::program::{Platform, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::role::Role;
-use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, ToClient};
+use allhands_common::wire::client::{CommittedTasks, DONE_WITH_BATCH, ToClient};
 use allhands_common::wire::data::{Holder, Node};
 use proptest::prelude::*;
 
@@ -150,7 +150,7 @@ fn outcomes(batch: BatchId, sequence: u32, range: TaskRange) -> ToClient {
 }
 
 fn appended(batch: BatchId, tasks: u32, sealed: bool) -> ToClient {
-    ToClient::Appended(vec![Appended { batch, tasks, sealed }])
+    ToClient::Appended(vec![CommittedTasks { batch, tasks, sealed }])
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
-        |number| Offer { blob: BlobRef { id: blob(number), bytes: 9 }, changed: None, held: false };
+        |number| Offer { blob: BlobRef { id: blob(number), bytes: 9 }, changed_path: None, held: false };
     let offer = |blobs: &[u8]| FromClient::Offer { blobs: blobs.iter().map(|n| one(*n)).collect() };
     assert_eq!(bench.step(Event::Offer { blobs: vec![one(1)] }), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
@@ -174,21 +174,21 @@ fn client_tells_each_new_leader_which_blobs_it_can_serve() {
 
     let node = Node { role: Role::Worker, name: "w".into() };
     let by = Holder { node, addresses: Vec::new() };
-    let wanted = |number| ToClient::Wanted { blob: blob(number), by: by.clone() };
+    let wanted = |number| ToClient::BlobWanted { blob: blob(number), by: by.clone() };
     let actions = bench.hear(wanted(2));
     assert_eq!(actions, [Action::BlobWanted { blob: blob(2), by: by.clone() }]);
     assert_eq!(bench.hear(wanted(1)), [], "it is withdrawn");
 
-    let changed = vec![Offer { changed: Some("/data/cube".into()), ..one(2) }];
+    let changed = vec![Offer { changed_path: Some("/data/cube".into()), ..one(2) }];
     let actions = bench.step(Event::Offer { blobs: changed.clone() });
     assert_eq!(sent_messages(&actions), [&FromClient::Offer { blobs: changed.clone() }]);
     assert_eq!(bench.hear(wanted(2)), [], "it is not there any more");
     assert_eq!(sent_messages(&bench.hear(attached(3))), [&FromClient::Offer { blobs: changed }]);
 
-    let many = (0..BLOB_NEWS_MAX + 1).map(|number| {
+    let many = (0..BLOB_UPDATES_MAX + 1).map(|number| {
         let mut id = [9; 32];
         id[..8].copy_from_slice(&(number as u64).to_le_bytes());
-        Offer { blob: BlobRef { id: BlobId(id), bytes: 9 }, changed: None, held: false }
+        Offer { blob: BlobRef { id: BlobId(id), bytes: 9 }, changed_path: None, held: false }
     });
     let actions = bench.step(Event::Offer { blobs: many.collect() });
     assert_eq!(sent_messages(&actions).len(), 2);
@@ -199,7 +199,7 @@ fn client_tells_a_new_leader_which_blobs_the_previous_leader_asked_it_to_retain(
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let one =
-        |number| Offer { blob: BlobRef { id: blob(number), bytes: 9 }, changed: None, held: false };
+        |number| Offer { blob: BlobRef { id: blob(number), bytes: 9 }, changed_path: None, held: false };
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
     let attached = |term| ToClient::Attached { term: Term(term), batches: Vec::new(), slots: 2 };
     bench.hear(attached(1));
@@ -252,9 +252,9 @@ fn outcomes_are_delivered_once_and_in_order() {
     assert_eq!(bench.hear(outcomes(batch, 0, range(0))), [deliver(0), deliver(1)]);
     assert_eq!(bench.hear(outcomes(batch, 0, range(0))), []);
     assert_eq!(bench.hear(outcomes(batch, 1, range(1))), []);
-    let end = Action::End { batch, end: End::Complete { rest: None } };
-    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, rest: None }), [end]);
-    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, rest: None }), []);
+    let end = Action::End { batch, end: BatchEnd::Complete { rest: None } };
+    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, remaining_failure: None }), [end]);
+    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 2, remaining_failure: None }), []);
 }
 
 #[test]
@@ -263,9 +263,9 @@ fn client_reports_the_end_of_a_batch_only_after_delivering_its_results() {
     let batch = bench.one_task();
     let cause = Cause::DeadlinePassed { limit_ms: 1 };
     let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 1, rest: rest.clone() }), []);
+    assert_eq!(bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: rest.clone() }), []);
     let actions = bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    assert_eq!(actions[1], Action::End { batch, end: End::Complete { rest } });
+    assert_eq!(actions[1], Action::End { batch, end: BatchEnd::Complete { rest } });
 }
 
 #[test]
@@ -291,7 +291,7 @@ fn client_resends_only_the_tasks_that_a_new_leader_lacks() {
     let actions = bench.hear(news);
     let expected = FromClient::Attach {
         session: SessionId([2; 16]),
-        low: RequestId(1),
+        low_water_mark: RequestId(1),
         batches: vec![(batch, 0)],
     };
     assert_eq!(actions, [Action::Send { peer: Peer(1), message: expected }]);
@@ -392,7 +392,7 @@ fn client_opens_no_more_batches_than_it_can_list_in_one_reconnect_message() {
 
     // One that waited and is not wanted any more does not cost another its turn.
     bench.step(Event::Cancel { batch: batches[BATCHES_MAX - 1], reason: "unwanted".into() });
-    let ended = |batch| ToClient::Ended { batch, segments: 0, rest: None };
+    let ended = |batch| ToClient::Ended { batch, segments: 0, remaining_failure: None };
     let next = BATCHES_MAX as u32 + 1;
     assert_eq!(opened(&bench.hear(ended(batches[0]))), [next]);
     assert_eq!(opened(&bench.hear(ended(batches[1]))), [next + 1]);
@@ -406,7 +406,7 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_000_000)));
     assert_eq!(bench.pass(Duration::from_secs(29)), []);
-    let end = End::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
+    let end = BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(1)), [Action::End { batch, end }]);
     assert_eq!(bench.core.next_deadline(), None);
 
@@ -414,7 +414,7 @@ fn client_asks_the_next_leader_to_cancel_a_batch_that_timed_out_without_a_leader
     let view = ToClient::Attached { term: Term(1), batches: vec![(batch, 1)], slots: 2 };
     let actions = bench.hear(view);
     assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]));
-    bench.hear(ToClient::Ended { batch, segments: 0, rest: None });
+    bench.hear(ToClient::Ended { batch, segments: 0, remaining_failure: None });
     assert!(matches!(
         sent_messages(&bench.pass(HEARTBEAT))[..],
         [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
@@ -437,7 +437,7 @@ fn client_ends_a_batch_at_its_deadline_even_if_no_leader_is_reachable() {
     assert_eq!(bench.pass(Duration::from_millis(999)), []);
     let cause = Cause::DeadlinePassed { limit_ms: 1500 };
     let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-    let end = Action::End { batch, end: End::Complete { rest } };
+    let end = Action::End { batch, end: BatchEnd::Complete { rest } };
     assert_eq!(bench.pass(Duration::from_millis(1)), [end]);
     // Who has set none waits on.
     assert_eq!(bench.core.next_deadline(), Some(Instant(30_500_000)));
@@ -455,7 +455,7 @@ fn client_without_unfinished_batches_does_not_time_out_when_the_leader_is_lost()
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    bench.hear(ToClient::Ended { batch, segments: 1, rest: None });
+    bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: None });
     bench.step(Event::LinkDown { peer: LEADER });
     assert_eq!(bench.core.next_deadline(), None);
 }
@@ -469,7 +469,7 @@ fn client_times_out_waiting_for_a_leader_even_if_the_batch_has_a_later_deadline(
     let context = Bytes::new();
     bench.step(Event::Open { batch, sequence, call: sequence, spec, context, kept: false });
     bench.step(Event::LinkDown { peer: LEADER });
-    let end = End::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
+    let end = BatchEnd::Leaderless { waited: Duration::from_secs(30), reached: false, fatal_error: None };
     assert_eq!(bench.pass(Duration::from_secs(30)), [Action::End { batch, end }]);
 }
 
@@ -479,7 +479,7 @@ fn idle_client_sends_heartbeats() {
     bench.one_task();
     assert_eq!(bench.pass(Duration::from_millis(HEARTBEAT_MS - 1)), []);
     let actions = bench.pass(Duration::from_millis(1));
-    assert!(matches!(sent_messages(&actions)[..], [FromClient::Alive]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Heartbeat]));
 }
 
 #[test]
@@ -505,18 +505,18 @@ fn client_ends_its_batches_and_starts_a_new_session_when_its_session_expires() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     let actions = bench.hear(ToClient::SessionExpired);
-    assert_eq!(actions[0], Action::End { batch, end: End::Expired });
-    let [FromClient::Attach { session, low, batches }] = sent_messages(&actions)[..] else {
+    assert_eq!(actions[0], Action::End { batch, end: BatchEnd::Expired });
+    let [FromClient::Attach { session, low_water_mark, batches }] = sent_messages(&actions)[..] else {
         panic!("{actions:?}")
     };
     assert_ne!(*session, SessionId([2; 16]));
-    assert_eq!((*low, batches.len()), (RequestId(0), 0), "who has heard nothing names nothing");
+    assert_eq!((*low_water_mark, batches.len()), (RequestId(0), 0), "who has heard nothing names nothing");
     assert_eq!(bench.hear(ToClient::SessionExpired), [], "something was on its way");
     bench.attach();
     bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(1), job: JobId(8) });
     let actions = bench.step(Event::LinkUp { peer: LEADER, coordinator: None });
-    assert!(matches!(sent_messages(&actions)[..], [FromClient::Attach { low: RequestId(2), .. }]));
+    assert!(matches!(sent_messages(&actions)[..], [FromClient::Attach { low_water_mark: RequestId(2), .. }]));
 }
 
 #[test]
@@ -528,7 +528,7 @@ fn batch_fails_if_its_job_is_refused_and_the_next_batch_requests_a_new_job() {
         request: Some(RequestId(0)),
         reason: "needs glibc 9.9".into(),
     };
-    let end = End::ProgramRefused("needs glibc 9.9".into());
+    let end = BatchEnd::ProgramRefused("needs glibc 9.9".into());
     assert_eq!(bench.hear(refused), [Action::End { batch, end }]);
     // The next call asks again, by another number: an operator may have helped.
     let (_, actions) = bench.open();
@@ -566,14 +566,14 @@ fn client_cancels_the_whole_batch_if_the_leader_refuses_some_of_its_tasks() {
         });
         let refusal = refused(named.then_some(batch));
         let actions = bench.hear(refusal.clone());
-        assert_eq!(actions[0], Action::End { batch, end: End::Refused("too long".into()) });
+        assert_eq!(actions[0], Action::End { batch, end: BatchEnd::Refused("too long".into()) });
         assert!(matches!(sent_messages(&actions)[..], [FromClient::Cancel { .. }]), "{actions:?}");
         assert_eq!(bench.hear(refusal), []);
 
         // A new leader is told as well, and nothing of it again, until it says that it is over.
         let view = ToClient::Attached { term: Term(2), batches: vec![(batch, 1)], slots: 2 };
         assert!(matches!(sent_messages(&bench.hear(view))[..], [FromClient::Cancel { .. }]));
-        bench.hear(ToClient::Ended { batch, segments: 0, rest: None });
+        bench.hear(ToClient::Ended { batch, segments: 0, remaining_failure: None });
         assert!(matches!(
             sent_messages(&bench.pass(HEARTBEAT))[..],
             [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
@@ -588,7 +588,7 @@ fn client_sends_no_cancel_for_a_batch_that_the_leader_refused_entirely() {
     let mut bench = Bench::attached();
     let (batch, _) = bench.open();
     bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
-    let end = Action::End { batch, end: End::Refused("too long".into()) };
+    let end = Action::End { batch, end: BatchEnd::Refused("too long".into()) };
     assert_eq!(bench.hear(refused(Some(batch))), [end]);
     assert!(bench.core.batches.is_empty());
     assert_eq!(bench.core.queue.open_batches, 0);
@@ -604,10 +604,10 @@ fn batch_unknown_to_the_leader_is_reported_lost() {
     let actions = bench.pass(HEARTBEAT);
     assert!(matches!(
         sent_messages(&actions)[..],
-        [FromClient::Alive, FromClient::Attach { batches, .. }] if batches.len() == 1
+        [FromClient::Heartbeat, FromClient::Attach { batches, .. }] if batches.len() == 1
     ));
     bench.pass(send::UNKNOWN_BATCH_GRACE);
-    assert!(bench.hear(view).contains(&Action::End { batch, end: End::Forgotten }));
+    assert!(bench.hear(view).contains(&Action::End { batch, end: BatchEnd::Forgotten }));
 }
 
 proptest! {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
 use allhands_common::caching::{CacheResponse, CacheRequest};
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_protocol::Event;
 
 use super::Session;
@@ -27,7 +27,7 @@ struct Table {
     responses: BTreeMap<u64, CacheResponse>,
     /// Events that the loop has not seen.
     events: Vec<Event>,
-    ended: Option<End>,
+    ended: Option<BatchEnd>,
 }
 
 impl CacheRequests {
@@ -44,7 +44,7 @@ impl CacheRequests {
         self.response_ready.notify_all();
     }
 
-    pub(super) fn close(&self, end: &End) {
+    pub(super) fn close(&self, end: &BatchEnd) {
         self.table().ended = Some(end.clone());
         self.response_ready.notify_all();
     }

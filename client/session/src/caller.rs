@@ -10,7 +10,7 @@ use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::{Home, Promise, Reference};
 use allhands_calls::submission::Submission;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
 use allhands_common::id::TaskId;
 use allhands_common::policy::BatchSpec;
@@ -27,7 +27,7 @@ impl Caller for Session {
         self: Arc<Self>,
         call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
-    ) -> Result<Arc<Promise>, End> {
+    ) -> Result<Arc<Promise>, BatchEnd> {
         self.submit_call(call, spec)
     }
 }

@@ -1,7 +1,7 @@
 //! The data plane serves chunks to workers, [fetches](super::fetching) large results from them, and owns the direct links. It has its own endpoint and threads, so that calls never wait behind bulk data. Both start on first use.
 //!
 //! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
-//! ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)). The program dials the worker, which requests
+//! ([`ToClient::BlobWanted`](allhands_common::wire::client::ToClient::BlobWanted)). The program dials the worker, which requests
 //! chunks over that connection. There is one such connection per worker. Fetching from a worker that was not dialled before
 //! opens another.
 
@@ -18,9 +18,9 @@ use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
+use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
@@ -63,7 +63,7 @@ pub struct DataPlane {
     session: Arc<Session>,
     /// With `places`, needed to bind a second socket.
     identity: Identity,
-    places: Vec<Place>,
+    places: Vec<HostPort>,
     started: Mutex<Option<(Holdings, Node)>>,
     trees: Trees,
 }
@@ -76,13 +76,13 @@ struct Node {
 }
 
 impl DataPlane {
-    pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<Place>) -> Self {
+    pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<HostPort>) -> Self {
         mapping::let_leave();
         Self { session, identity, places, started: Mutex::new(None), trees: Trees::default() }
     }
 
     /// This process's identity, and the addresses of the coordinators.
-    pub fn identity_and_addresses(&self) -> (Identity, Vec<Place>) {
+    pub fn identity_and_addresses(&self) -> (Identity, Vec<HostPort>) {
         (self.identity.clone(), self.places.clone())
     }
 
@@ -320,9 +320,9 @@ impl Connections {
         self.running.spawn(async move {
             let mut causes = Causes::new();
             if addresses.is_empty() {
-                causes.push(chain(&ConnectError::Nowhere));
+                causes.push(chain(&ConnectError::NoAddress));
             }
-            let expected = Expected { role: node.role, name: Some(&worker) };
+            let expected = ExpectedPeer { role: node.role, name: Some(&worker) };
             for address in addresses {
                 match endpoint.connect(address, expected, CONNECT_TIMEOUT).await {
                     Ok(connection) => return (worker, Ok(connection)),

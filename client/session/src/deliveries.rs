@@ -12,9 +12,9 @@ use std::sync::Arc;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::{named, result_of, with_outcome};
 use allhands_common::blob::{BlobId, BlobRef};
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
@@ -51,7 +51,7 @@ struct PendingBlob {
 #[derive(Debug)]
 enum QueueEntry<T> {
     Outcomes { number: u64, missing: usize, outcomes: FetchedOutcomes<T> },
-    End(End),
+    End(BatchEnd),
 }
 
 impl<T> QueueEntry<T> {
@@ -81,7 +81,7 @@ pub(super) struct FetchedOutcomes<T> {
 pub(super) enum Delivery<T> {
     Outcomes(FetchedOutcomes<T>),
     /// The end of the batch.
-    End(End),
+    End(BatchEnd),
 }
 
 impl<T> Default for Deliveries<T> {
@@ -142,10 +142,10 @@ impl<T: Clone> Deliveries<T> {
         let (range, segment) = waiting.find_map(|waiting| waiting.outcomes_if_number(number))?;
         let mut rows = named(segment).filter(|(_, result)| result.id == *blob);
         let (row, _) = rows.next()?;
-        let names = segment.names(row).and_then(|names| Names::read(names).ok())?;
+        let names = segment.names(row).and_then(|names| ResultRefs::read(names).ok())?;
         let task = TaskId { batch, index: range.start + row };
         // The files of a task are in place already, and another value might not go with them.
-        let has_files = Outputs::of(segment, row).is_some();
+        let has_files = Outputs::of_row(segment, row).is_some();
         let alone = needed.waiters.len() == 1 && rows.next().is_none() && !has_files;
         (!names.has_called).then_some((task, alone))
     }
@@ -185,7 +185,7 @@ impl<T: Clone> Deliveries<T> {
     }
 
     /// Queues the end of a batch behind its outcomes.
-    pub(super) fn end(&mut self, batch: BatchId, end: End) {
+    pub(super) fn end(&mut self, batch: BatchId, end: BatchEnd) {
         self.batches.entry(batch).or_default().push_back(QueueEntry::End(end));
     }
 

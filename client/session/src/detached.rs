@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::promise::{Outcome, Settled, error_text_of};
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
@@ -54,7 +54,7 @@ struct Table {
     reading: BTreeMap<BatchId, BatchReader>,
     /// Arrivals that were not taken yet, in order.
     arrivals: VecDeque<Arrival>,
-    ended: Option<End>,
+    ended: Option<BatchEnd>,
 }
 
 /// A batch that is being read.
@@ -78,7 +78,7 @@ enum Arrival {
         batch: BatchId,
     },
     /// The batch has ended with `end`, and the tasks `left` have no outcome.
-    Ended { batch: BatchId, left: RangeSet, end: End },
+    Ended { batch: BatchId, left: RangeSet, end: BatchEnd },
 }
 
 /// Why a request about a job has failed.
@@ -87,7 +87,7 @@ pub enum JobRequestError {
     /// There is no such job for this session.
     Refused(String),
     /// The session has ended.
-    Ended(End),
+    Ended(BatchEnd),
     /// No response arrived in time.
     TimedOut,
 }
@@ -180,7 +180,7 @@ impl DetachedJobs {
     }
 
     /// Queues the end of a batch, if it is being read.
-    pub(super) fn push_end(&self, batch: BatchId, end: &End) {
+    pub(super) fn push_end(&self, batch: BatchId, end: &BatchEnd) {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
                 let (left, end) = (std::mem::take(&mut read.missing), end.clone());
@@ -190,7 +190,7 @@ impl DetachedJobs {
     }
 
     /// Ends all reads and waits, because the loop has ended.
-    pub(super) fn close(&self, end: &End) {
+    pub(super) fn close(&self, end: &BatchEnd) {
         self.take_events();
         let open: Vec<BatchId> = self.table().reading.keys().copied().collect();
         open.into_iter().for_each(|batch| self.push_end(batch, end));
@@ -248,7 +248,7 @@ fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled
                 error: error_text_of(segment, row),
             })
         }
-        None => Settled::Ended(End::Unreadable("the data is damaged".into())),
+        None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
     }
 }
 
@@ -296,7 +296,7 @@ impl Session {
         }
         // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
         let mut pause = POLL_INTERVAL_MIN;
-        while self.job_summary(LEADER_TIMEOUT)?.open > 0 {
+        while self.job_summary(LEADER_TIMEOUT)?.open_executions > 0 {
             match self.detached.wait(Some(pause), |_| None::<()>) {
                 Err(JobRequestError::TimedOut) => pause = (2 * pause).min(POLL_INTERVAL_MAX),
                 Err(why) => return Err(why),

@@ -10,7 +10,7 @@ use allhands_common::chain::chain;
 use allhands_common::id::JobId;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::dial::{self, Down, Event};
+use allhands_common::net::dial::{self, LinkDown, Event};
 use allhands_common::net::handshake::open_link;
 use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
 use allhands_protocol::WorkerLink;
@@ -104,10 +104,10 @@ async fn serve(
     LinkRequest { job, worker, is_relayed }: LinkRequest,
     id: WorkerLink,
     session: &Session,
-) -> Result<(), Down> {
+) -> Result<(), LinkDown> {
     let (mut link, _) = open_link(connection, Purpose::Direct, BUILD).await?;
     if is_relayed {
-        link.send(ClientToWorker::To { worker: worker.clone() }, Bytes::new()).await?;
+        link.send(ClientToWorker::RelayTo { worker: worker.clone() }, Bytes::new()).await?;
     }
     link.send(ClientToWorker::Job(job), Bytes::new()).await?;
     let tell = |event| {

@@ -168,7 +168,7 @@ impl Holdings {
         *guards += 1;
         let is_new = *guards == 1;
         if inventory.changed.remove(&blob) || is_new {
-            self.0.session.offer(Offer { blob: reference, changed: None, held: false });
+            self.0.session.offer(Offer { blob: reference, changed_path: None, held: false });
         }
         inventory.to_remove.remove(&blob);
         if let Some(file) = &file {
@@ -481,7 +481,7 @@ impl Holdings {
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
             tracing::warn!(%blob, path, "a file was modified while it was shared with the cluster");
             let (blob, path) = (BlobRef { id: blob, bytes: file.identity().bytes }, Some(path));
-            shared.session.offer(Offer { blob, changed: path, held: false });
+            shared.session.offer(Offer { blob, changed_path: path, held: false });
         }
     }
 }

@@ -51,15 +51,15 @@ use allhands_calls::promise::Outcome;
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::id::{BlobId, ClusterId};
-use allhands_common::limit::SESSION_KEEPS_MAX;
-use allhands_common::wire::client::{Keep, Offer};
+use allhands_common::limit::SESSION_PINS_MAX;
+use allhands_common::wire::client::{KeepRequest, Offer};
 use allhands_common::wire::report::Exit;
 #[cfg(feature = "embedded")]
 use allhands_server::cache::{Found, Lookup};
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_protocol::{Event, JobKind, WorkerLink};
 use cache_requests::CacheRequests;
 use data_plane::DialRequest;
@@ -146,7 +146,7 @@ struct State {
     /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
     holder_queries: Vec<Event>,
     /// New handles on blobs that workers keep.
-    pins: Vec<Keep>,
+    pins: Vec<KeepRequest>,
     /// Dropped handles on such blobs.
     unpins: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
@@ -162,7 +162,7 @@ struct State {
     /// How the program ends, if that was known when the session was closed.
     exit: Option<Exit>,
     /// Why the loop has ended. Once this is set, `notes` is never read again.
-    ended: Option<End>,
+    ended: Option<BatchEnd>,
     /// A leader has accepted the session at least once.
     attached: bool,
     /// Why each link is down, by peer.
@@ -289,7 +289,7 @@ impl Session {
 
     /// Counts a new handle on a blob that workers keep. Returns `false` if the limit is reached.
     fn try_count_pin(&self) -> bool {
-        let most = SESSION_KEEPS_MAX as u32;
+        let most = SESSION_PINS_MAX as u32;
         let one_more = |handles: u32| (handles < most).then_some(handles + 1);
         self.pin_count.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
@@ -410,7 +410,7 @@ impl Session {
 }
 
 impl BlobPinner for Session {
-    fn keep(&self, keep: Keep) -> bool {
+    fn keep(&self, keep: KeepRequest) -> bool {
         if !self.try_count_pin() {
             return false;
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_calls::outbox::Called;
 use allhands_common::caching::Caching;
-use allhands_common::execution::{Dependency, Need, StandIn};
+use allhands_common::execution::{Dependency, DependencyKind, StandIn};
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
@@ -98,11 +98,11 @@ impl Lineage {
         let (_, stand_ins) = split_argument_tag(tag);
         let stands_in = |place: &usize| stand_ins & 1 << place != 0;
         let outcomes = |place: usize| match StandIn::from_bytes(strings[place]) {
-            Some(StandIn::Outcomes(filling)) => filling.of,
+            Some(StandIn::Outcomes(filling)) => filling.tasks,
             Some(StandIn::Blob(_)) | None => Vec::new(),
         };
         // The task has already run, so it accepted each dependency as a value, even an `Err`.
-        let dependency = |on| Dependency { index: 0, on, need: Need::Returned };
+        let dependency = |on| Dependency { index: 0, on, need: DependencyKind::Returned };
         (0..arity).filter(stands_in).flat_map(outcomes).map(dependency).collect()
     }
 }

@@ -12,8 +12,8 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{Dialler, Event};
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::host_port::Place;
-use allhands_common::net::roster::{Roster, Turnover};
+use allhands_common::net::host_port::HostPort;
+use allhands_common::net::roster::{Roster, RosterChanges};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
 use allhands_protocol::Peer;
@@ -61,7 +61,7 @@ impl Links {
     /// Begins a link to each of `places`.
     pub(super) fn start(
         endpoint: Endpoint,
-        places: Vec<Place>,
+        places: Vec<HostPort>,
         events: UnboundedSender<LinkEvent>,
     ) -> Rc<Self> {
         let roster = RefCell::new(Roster::new(&places));
@@ -77,22 +77,22 @@ impl Links {
         }
     }
 
-    fn start_link(self: &Rc<Self>, number: usize, place: Place) {
+    fn start_link(self: &Rc<Self>, number: usize, place: HostPort) {
         let task = Rc::clone(self).maintain(Peer(number), place);
         self.tasks.borrow_mut().push(tokio::task::spawn_local(task));
     }
 
-    /// Keeps a link to the coordinator at `place` until the session ends. A connected link then flushes its queue. An
+    /// Keeps a link to the coordinator at `address` until the session ends. A connected link then flushes its queue. An
     /// unconnected one is abandoned.
-    async fn maintain(self: Rc<Self>, peer: Peer, place: Place) {
+    async fn maintain(self: Rc<Self>, peer: Peer, address: HostPort) {
         let endpoint = self.endpoint.clone();
-        let dialler = Dialler { endpoint, place, purpose: Purpose::Client, build: BUILD };
+        let dialler = Dialler { endpoint, address, purpose: Purpose::Client, build: BUILD };
         let is_connected = Cell::new(false);
-        let keeping = dialler.keep(|event| {
+        let keeping = dialler.maintain(|event| {
             let duplicate = match &event {
                 Event::Up { coordinator, .. } => {
                     is_connected.set(true);
-                    coordinator.and_then(|id| self.roster.borrow_mut().met(peer.0, id))
+                    coordinator.and_then(|id| self.roster.borrow_mut().record_coordinator(peer.0, id))
                 }
                 Event::Down(_) => {
                     is_connected.set(false);
@@ -122,9 +122,9 @@ impl Links {
 
     /// Dials new coordinators, and drops the links to removed ones.
     fn update_members(self: &Rc<Self>, members: &Members) {
-        let Turnover { come, gone } = self.roster.borrow_mut().learn(members);
-        come.into_iter().for_each(|(number, place)| self.start_link(number, place));
-        gone.into_iter().for_each(|number| self.stop_link(number));
+        let RosterChanges { added, removed } = self.roster.borrow_mut().apply_members(members);
+        added.into_iter().for_each(|(number, place)| self.start_link(number, place));
+        removed.into_iter().for_each(|number| self.stop_link(number));
         // The receiver is gone once the session has ended.
         _ = self.events.send(LinkEvent::CoordinatorCount(self.roster.borrow().count()));
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_common::wire::note::{Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{Level, Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
 
 /// Most notes queued for one callback, or for the printer. Further ones are dropped.
@@ -52,7 +52,7 @@ impl Listeners {
     /// Prints a note that has a task's output. Returns whether it is one.
     fn print_if_output(&self, note: &Note) -> bool {
         let (TaskMessage::Line(Line { text, .. }), Some(stream)) =
-            (&note.said, note.field(PRINTED).next())
+            (&note.said, note.field(PRINTED_FIELD).next())
         else {
             return false;
         };

@@ -10,8 +10,8 @@ use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
 use allhands_calls::outputs::Receiver;
 use allhands_common::blob::BlobRef;
-use allhands_common::batch_end::End;
-use allhands_common::execution::Given;
+use allhands_common::batch_end::BatchEnd;
+use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::outputs::Outputs;
@@ -30,9 +30,9 @@ pub(super) enum Arrival {
         arrays: Vec<Arc<Mapping>>,
     },
     /// An outcome that was asked for by itself.
-    Awaited(Given, Vec<Arc<Mapping>>),
+    Awaited(OutcomeReply, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
-    End(BatchId, End),
+    End(BatchId, BatchEnd),
     /// The lookups of tasks, which must be checked before their outcomes are delivered.
     Lookups(Vec<Lookup>),
 }
@@ -73,12 +73,12 @@ fn write(receiver: &mut Receiver, warnings: &Warnings, mut arrival: Arrival) -> 
             let first = TaskId { batch: *batch, index: range.start };
             match write_all(receiver, first, segment.clone(), arrays) {
                 Ok(written) => *segment = written,
-                Err(why) => return Arrival::End(*batch, End::Unreadable(why)),
+                Err(why) => return Arrival::End(*batch, BatchEnd::Unreadable(why)),
             }
         }
         Arrival::Awaited(given, named) => {
             let outcome = Segment::parse(given.outcome.bytes.clone()).map_err(|it| it.to_string());
-            let written = outcome.and_then(|it| write_all(receiver, given.of.task, it, named));
+            let written = outcome.and_then(|it| write_all(receiver, given.awaited.task, it, named));
             // The reader reports an empty segment as damaged.
             given.outcome = written.map(|it| it.bytes().clone()).unwrap_or_default().into();
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use allhands_calls::outbox::{Destination, Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, BlobId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
@@ -96,7 +96,7 @@ struct Shell {
     events: Vec<Event>,
     actions: Vec<Action>,
     /// Set to end the loop. Callers get this as the reason.
-    end: Option<End>,
+    end: Option<BatchEnd>,
 }
 
 /// An unfinished batch.
@@ -148,7 +148,7 @@ impl Drop for Shell {
     /// Wakes every waiter, whether or not the loop ended normally.
     fn drop(&mut self) {
         let mut state = self.session.state();
-        let end = state.ended.insert(self.end.take().unwrap_or(End::Closed)).clone();
+        let end = state.ended.insert(self.end.take().unwrap_or(BatchEnd::Closed)).clone();
         let notes = std::mem::take(&mut state.changed_outboxes);
         let unseen = (std::mem::take(&mut state.lost), std::mem::take(&mut state.written));
         drop(state);
@@ -273,7 +273,7 @@ impl Shell {
         if closing {
             exit.iter().for_each(|exit| self.report_exit(exit));
             self.events.push(Event::Detach);
-            self.end = Some(End::Closed);
+            self.end = Some(BatchEnd::Closed);
         }
     }
 
@@ -356,7 +356,7 @@ impl Shell {
                 self.set_link_error(peer, Some(why));
                 self.events.push(Event::LinkDown { peer });
             }
-            LinkEvent::Lost { cause } => self.end = Some(End::Lost(cause)),
+            LinkEvent::Lost { cause } => self.end = Some(BatchEnd::Lost(cause)),
             LinkEvent::CoordinatorCount(coordinators) => self.session.state().coordinators = coordinators,
         }
     }
@@ -395,15 +395,15 @@ impl Shell {
                         None => self.session.on_submits_committed(batch, tasks),
                     }
                 }
-                Action::End { batch, end: End::Leaderless { waited, reached, .. } } => {
+                Action::End { batch, end: BatchEnd::Leaderless { waited, reached, .. } } => {
                     let fatal_error = self.session.fatal_error();
-                    self.end_in_order(batch, End::Leaderless { waited, reached, fatal_error });
+                    self.end_in_order(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
                 }
                 // `Renamed` follows, and decides.
-                Action::End { batch, end: End::Expired } if self.batches.contains_key(&batch) => {
+                Action::End { batch, end: BatchEnd::Expired } if self.batches.contains_key(&batch) => {
                     self.session.close_batch(batch);
                 }
-                Action::End { batch, end: end @ End::Complete { .. } } => {
+                Action::End { batch, end: end @ BatchEnd::Complete { .. } } => {
                     self.session.close_batch(batch);
                     self.route_arrival(Arrival::End(batch, end));
                 }
@@ -475,7 +475,7 @@ impl Shell {
         }
     }
 
-    fn end(&mut self, batch: BatchId, end: End) {
+    fn end(&mut self, batch: BatchId, end: BatchEnd) {
         if self.on_rerun_ended(batch, &end) {
             return;
         }
@@ -507,7 +507,7 @@ impl ActiveBatch {
         }
     }
 
-    fn end(self, end: &End) {
+    fn end(self, end: &BatchEnd) {
         match self {
             Self::Singles(singles) => singles.end(end),
             Self::Call(PartBatch { outbox, .. }) => {

@@ -25,7 +25,7 @@ use allhands_calls::outbox::Called;
 use allhands_calls::promise::{Beginning, Promise, Settled};
 use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobId;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
@@ -96,7 +96,7 @@ struct Table {
     waiting_for_all: usize,
     waiting_for_hits: usize,
     /// Why the loop has ended. Once this is set, `events` is never read again.
-    ended: Option<End>,
+    ended: Option<BatchEnd>,
 }
 
 impl Submits {
@@ -267,15 +267,15 @@ impl Session {
         self: &Arc<Self>,
         mut call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
-    ) -> Result<Arc<Promise>, End> {
+    ) -> Result<Arc<Promise>, BatchEnd> {
         let bytes = call.bytes();
         let mut table = self.submits.wait_for_room(bytes);
         if let Some(end) = table.ended.clone() {
             return Err(end);
         }
-        let cluster = table.batch_ids.as_ref().ok_or(End::Closed)?.cluster();
-        let task = table.add_call(&mut call, spec, true).ok_or(End::Closed)?;
-        let batch = table.batches.get_mut(&task.batch).ok_or(End::Closed)?;
+        let cluster = table.batch_ids.as_ref().ok_or(BatchEnd::Closed)?.cluster();
+        let task = table.add_call(&mut call, spec, true).ok_or(BatchEnd::Closed)?;
+        let batch = table.batches.get_mut(&task.batch).ok_or(BatchEnd::Closed)?;
         let promise = Promise::new(Beginning {
             of: Awaited { task, follow: false },
             cluster,
@@ -370,7 +370,7 @@ impl Session {
     }
 
     /// Ends a batch, and settles its remaining promises with `end`.
-    pub(super) fn end_kept_batch(&self, id: BatchId, end: &End) {
+    pub(super) fn end_kept_batch(&self, id: BatchId, end: &BatchEnd) {
         let mut table = self.submits.table();
         table.close(id);
         let Some(batch) = table.batches.get_mut(&id) else { return };
@@ -404,11 +404,11 @@ impl Session {
         let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
         drop(table);
-        open.into_iter().for_each(|id| self.end_kept_batch(id, &End::Expired));
+        open.into_iter().for_each(|id| self.end_kept_batch(id, &BatchEnd::Expired));
     }
 
     /// Ends all batches, promises and waits, because the loop has ended.
-    pub(super) fn close_submits(&self, end: &End) {
+    pub(super) fn close_submits(&self, end: &BatchEnd) {
         let mut table = self.submits.table();
         table.ended = Some(end.clone());
         table.events.clear();

@@ -10,7 +10,7 @@ use allhands_common::net::channel::Channel;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 
 pub use allhands_common::net::random::bytes as random_id;
 #[cfg(any(test, feature = "played"))]
@@ -41,7 +41,7 @@ const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 #[derive(Debug)]
 pub enum ClusterLocation {
     /// At these addresses, for the holder of this identity.
-    Remote { identity: Identity, places: Vec<Place>, job: JobSpec },
+    Remote { identity: Identity, places: Vec<HostPort>, job: JobSpec },
     /// In this process.
     Embedded(EmbeddedConfig),
 }
@@ -230,7 +230,7 @@ fn run_thread(
 async fn run_remote(
     session: Arc<Session>,
     identity: Identity,
-    places: Vec<Place>,
+    places: Vec<HostPort>,
     job: JobSpec,
     timeouts: SessionTimeouts,
     started: &mpsc::SyncSender<Result<SessionBlobs, Error>>,

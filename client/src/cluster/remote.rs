@@ -49,7 +49,7 @@ impl RemoteBuilder {
     pub fn connect(self) -> Result<Cluster> {
         init_check::executor_arguments()?;
         let identity = Identity::load(&self.identity);
-        let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::of(one, notice).is_empty());
+        let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::load_all(one, notice).is_empty());
         let places = resolve(&self.addresses, has_gateways)?;
         let identity = identity.map_err(|error| {
             let directory = self.identity.display().to_string();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use allhands_calls::promise::Promise;
 use allhands_calls::promise::referenced;
-use allhands_common::execution::{Filling, Need};
+use allhands_common::execution::{Filling, DependencyKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +119,7 @@ conversions! {
 fn put<'a, C: Conversion>(
     writer: &mut ArgWriter<'_>,
     promises: impl Iterator<Item = &'a Arc<Promise>> + Clone,
-    need: Need,
+    need: DependencyKind,
 ) -> Result<(), EncodeError> {
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), &cause);
     match type_probe::classify::<C::Reads>() {
@@ -144,14 +144,14 @@ fn put<'a, C: Conversion>(
     if let Some(Ok(value)) = cache_hit::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
-    let made_by = ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
+    let builder = ConversionEntry::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
     let of = promises.map(|promise| {
         referenced::add(promise, need, place);
         promise.of().task
     });
-    let of = of.collect();
-    writer.put_filling(Filling { made_by, plain: C::PLAIN, of })
+    let tasks = of.collect();
+    writer.put_filling(Filling { builder, is_passthrough: C::PLAIN, tasks })
 }
 
 macro_rules! of_one {
@@ -159,14 +159,14 @@ macro_rules! of_one {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for &Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(self.untyped.dependency_promise()), Need::$need)
+                put::<$conversion>(writer, std::iter::once(self.untyped.dependency_promise()), DependencyKind::$need)
             }
         }
 
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(self.untyped.dependency_promise()), Need::$need)
+                put::<$conversion>(writer, std::iter::once(self.untyped.dependency_promise()), DependencyKind::$need)
             }
         }
     )*};
@@ -189,7 +189,7 @@ macro_rules! of_many {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for $from {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, self.iter().map(|one| one.untyped.dependency_promise()), Need::$need)
+                put::<$conversion>(writer, self.iter().map(|one| one.untyped.dependency_promise()), DependencyKind::$need)
             }
         }
     )*};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use allhands_calls::promise::referenced::NamedExecution;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Filling, Need, StandIn};
+use allhands_common::execution::{Awaited, Filling, DependencyKind, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
 
@@ -64,7 +64,7 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
         0 => Ok(string.into()),
         _ => fill(string, call.codec(), call.dependencies(), place).map(Cow::from),
     };
-    call.dependencies().iter().filter(|named| named.need == Need::End).for_each(|named| {
+    call.dependencies().iter().filter(|named| named.need == DependencyKind::End).for_each(|named| {
         UntypedExecution::from_promise(&named.promise).wait_end(None);
     });
     call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
@@ -81,16 +81,16 @@ fn fill(
              allhands"
             .into(),
     };
-    let Some(StandIn::Outcomes(Filling { made_by, of, .. })) = StandIn::from_bytes(string) else {
+    let Some(StandIn::Outcomes(Filling { builder, tasks, .. })) = StandIn::from_bytes(string) else {
         return Err(damaged());
     };
-    let entry = Entry::resolve(made_by).map_err(|_| damaged())?;
-    let mut strings = Vec::with_capacity(of.len());
-    for task in of {
+    let entry = Entry::resolve(builder).map_err(|_| damaged())?;
+    let mut strings = Vec::with_capacity(tasks.len());
+    for task in tasks {
         let named = needs.iter().find(|named| {
             named.promise.of().task == task
                 && usize::from(named.place) == place
-                && named.need.takes()
+                && named.need.takes_value()
         });
         strings.push(encoded_outcome(named.ok_or_else(damaged)?)?);
     }
@@ -116,7 +116,7 @@ fn encoded_outcome(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
     let bytes = value.bytes();
     match tag {
         DONE => {}
-        FAILED if named.need == Need::Returned => {}
+        FAILED if named.need == DependencyKind::Returned => {}
         FAILED => return Err(failed("returned an error".into())),
         ERROR => {
             let cause = codec::decode::<Failed>(bytes).map(|failed| failed.cause);

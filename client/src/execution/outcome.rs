@@ -9,7 +9,7 @@ use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{FetchedValue, Outcome, Promise, Reference, Returned, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::resident::Resident;
@@ -78,7 +78,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
     let Outcome { tag, codec, bytes, .. } = outcome;
     let reference = match *tag {
         STORED => BlobRef::from_bytes(bytes).map(Reference::Blob),
-        RESIDENT => Resident::of(*tag, bytes).map(Reference::Resident),
+        RESIDENT => Resident::from_outcome(*tag, bytes).map(Reference::Resident),
         _ => return Some(Ok((*tag, *codec, OutcomeBytes::InMemory(bytes.clone())))),
     };
     let Some(reference) = reference else {
@@ -136,10 +136,10 @@ pub(super) fn wait_error_kind(error: TaskCallError) -> TaskErrorKind {
 }
 
 /// The error for a task whose batch ended without its outcome.
-fn end_error_kind(end: &End) -> TaskErrorKind {
+fn end_error_kind(end: &BatchEnd) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
-        (End::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
+        (BatchEnd::Complete { rest: Some(failed) }, None) => TaskErrorKind::Ended(failed.cause.clone()),
         (_, None) => undecodable(
             "the cluster reported the task as finished, but sent no result; this is a bug in \
              allhands",

@@ -4,7 +4,7 @@ use std::future::IntoFuture;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::{BatchId, ClusterId};
 
 use super::delivery;
@@ -139,7 +139,7 @@ fn task_handle_returned_by_a_task_can_be_resolved_to_its_value() {
     let error = bad.result().unwrap_err();
     assert_eq!(error.downcast::<String>().as_deref(), Some("nowhere"), "{error}");
     let told = told.lock().unwrap();
-    assert!(told.dependencies.iter().any(|dependency| dependency.need == Need::Handle));
+    assert!(told.dependencies.iter().any(|dependency| dependency.need == DependencyKind::Handle));
     assert!(told.awaited.iter().any(|awaited| awaited.follow));
 }
 

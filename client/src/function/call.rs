@@ -20,7 +20,7 @@ use std::sync::Arc;
 use allhands_calls::arrays::handles;
 use allhands_calls::promise::referenced::{self, NamedExecution};
 use allhands_common::caching::{CacheKey, Caching};
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::function::FunctionName;
 use allhands_common::options::{BatchOptions, CacheStep};
 use allhands_common::policy::{BatchSpec, Policy};
@@ -360,8 +360,8 @@ fn argument_error(entry: &'static Entry, position: u8, cause: &dyn Display) -> A
 /// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
 pub(super) fn apply_wait_mask(mut needs: Vec<NamedExecution>, waits: u8) -> Vec<NamedExecution> {
     for named in &mut needs {
-        if named.need == Need::Handle && waits & 1 << named.place != 0 {
-            named.need = Need::End;
+        if named.need == DependencyKind::Handle && waits & 1 << named.place != 0 {
+            named.need = DependencyKind::End;
         }
     }
     needs

@@ -5,7 +5,7 @@ use allhands_calls::arrays::mapping::lend_string;
 use allhands_calls::inbox::{Arrived, PendingSegment};
 use allhands_calls::promise::error_text_of;
 use allhands_common::codec;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{
@@ -151,7 +151,7 @@ impl Run {
         drop(mail);
         let index = self.parts[part as usize].indices.index(task);
         let failed = match end {
-            Some(End::Complete { rest: Some(failed) }) => failed,
+            Some(BatchEnd::Complete { rest: Some(failed) }) => failed,
             _ => {
                 let reason = "the `Parallel` call ended before this task finished".to_owned();
                 let cause = Cause::Cancelled { reason };

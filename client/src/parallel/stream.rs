@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::inbox::Arrived;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
@@ -265,10 +265,10 @@ impl Run {
     /// The error for a task that was never sent, because the call had ended.
     pub(super) fn unsent_error(&self, index: usize) -> TaskError {
         self.cluster_failure(index).unwrap_or_else(|| {
-            let is_late = |end: &End| {
+            let is_late = |end: &BatchEnd| {
                 matches!(
                     end,
-                    End::Complete {
+                    BatchEnd::Complete {
                         rest: Some(Failed { cause: Cause::DeadlinePassed { .. }, .. })
                     }
                 )

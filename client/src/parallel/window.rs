@@ -96,8 +96,8 @@ impl Window {
         // Workers may have joined.
         let slots = run.slots().max(1);
         let usable = match self.policy.prefer {
-            Prefer::Processes => self.policy.cap(slots).min(slots),
-            Prefer::Threads => self.policy.cap(slots),
+            Prefer::Processes => self.policy.concurrency_limit(slots).min(slots),
+            Prefer::Threads => self.policy.concurrency_limit(slots),
         } as usize;
         let is_disk_low = grows && self.disk_budget < LOW_DISK_BYTES;
         let initial = if is_disk_low { usable + 1 } else { (usable * per_slot).max(calls) };

@@ -133,7 +133,7 @@ pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {
             format!("a value of {} bytes", reference.bytes)
         }
-        Some(StandIn::Outcomes(filling)) if stand_ins & 1 << place != 0 => match &filling.of[..] {
+        Some(StandIn::Outcomes(filling)) if stand_ins & 1 << place != 0 => match &filling.tasks[..] {
             [only] => format!("execution {only}"),
             all => format!("{} executions", all.len()),
         },

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_common::wire::executor::Begun;
+use allhands_common::wire::executor::StartedTaskRef;
 use allhands_executor as executor;
 use allhands_executor::tasks::{self, TaskCallError};
 use bytemuck::Pod;
@@ -23,7 +23,7 @@ thread_local! {
 /// Where this thread puts arrays.
 pub(super) enum Destination {
     /// The worker that runs this thread's task.
-    Worker(Begun),
+    Worker(StartedTaskRef),
     /// A cluster that this process has a session with.
     Cluster(Cluster),
 }

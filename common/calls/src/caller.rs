@@ -14,7 +14,7 @@ use std::sync::{Arc, MutexGuard};
 use std::task::Waker;
 use std::time::Duration;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::policy::BatchSpec;
 
 use super::inbox::{Inbox, Mail, Wanted};
@@ -35,7 +35,7 @@ pub trait Caller: Home {
         self: Arc<Self>,
         call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
-    ) -> Result<Arc<Promise>, End>;
+    ) -> Result<Arc<Promise>, BatchEnd>;
 }
 
 /// Empties the outboxes of a run, and fills its inbox.

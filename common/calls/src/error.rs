@@ -11,7 +11,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BlobId, ClusterId, JobId, TaskId};
 use allhands_common::wire::client::Placement;
@@ -218,20 +218,20 @@ impl Error {
 }
 
 /// The error for a batch that ended with `end`. Returns `None` if the batch completed.
-pub fn error_of_end(end: &End) -> Option<Error> {
+pub fn error_of_end(end: &BatchEnd) -> Option<Error> {
     let kind = match end {
-        End::Complete { .. } => return None,
-        End::Refused(reason) => Kind::Refused { reason: reason.clone() },
-        End::ProgramRefused(reason) => Kind::ProgramRefused { reason: reason.clone() },
-        End::Expired => Kind::Expired,
-        End::Forgotten => Kind::Forgotten,
-        End::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
-        End::Leaderless { waited, reached, fatal_error } => {
+        BatchEnd::Complete { .. } => return None,
+        BatchEnd::Refused(reason) => Kind::Refused { reason: reason.clone() },
+        BatchEnd::ProgramRefused(reason) => Kind::ProgramRefused { reason: reason.clone() },
+        BatchEnd::Expired => Kind::Expired,
+        BatchEnd::Forgotten => Kind::Forgotten,
+        BatchEnd::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
+        BatchEnd::Leaderless { waited, reached, fatal_error } => {
             Kind::Leaderless { waited: *waited, reached: *reached, fatal_error: fatal_error.clone() }
         }
-        End::Lost(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
-        End::Closed => Kind::Closed,
-        End::InTask(why) => Kind::InTask(why.clone()),
+        BatchEnd::Lost(cause) => Kind::EmbeddedEnded { cause: cause.clone() },
+        BatchEnd::Closed => Kind::Closed,
+        BatchEnd::InTask(why) => Kind::InTask(why.clone()),
     };
     Some(Error::new(kind))
 }

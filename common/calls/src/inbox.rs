@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, is_value};
 use bytes::Bytes;
@@ -53,7 +53,7 @@ pub struct Mail {
     /// Segments that the caller has not taken.
     pub arrived: VecDeque<Arrived>,
     /// The parts that have ended, each with the reason.
-    pub ends: Vec<(u32, End)>,
+    pub ends: Vec<(u32, BatchEnd)>,
     /// Arguments of unfinished tasks, by part.
     pub pending: Vec<PendingArguments>,
     /// Tasks that ended, of all parts.
@@ -195,7 +195,7 @@ impl Inbox {
     /// Adds the outcome of a one-task part, and ends the part.
     pub fn finish(&self, part: u32, outcome: Outcomes) {
         let mut mail = self.put_in(part, TaskRange::new(0, 1), outcome);
-        mail.ends.push((part, End::Complete { rest: None }));
+        mail.ends.push((part, BatchEnd::Complete { rest: None }));
         self.ring(mail);
     }
 
@@ -220,7 +220,7 @@ impl Inbox {
     }
 
     /// Ends a part.
-    pub fn end(&self, part: u32, end: End) {
+    pub fn end(&self, part: u32, end: BatchEnd) {
         let mut mail = self.mail();
         mail.ends.push((part, end));
         self.ring(mail);
@@ -258,10 +258,10 @@ impl Mail {
         if self.sealed && self.ends.len() >= self.parts as usize {
             return true;
         }
-        let in_order = |end: &End| match end {
+        let in_order = |end: &BatchEnd| match end {
             // A part that takes no more tasks may end while others go on.
-            End::Complete { rest: None } => true,
-            End::Complete { rest: Some(_) } => self.sealed,
+            BatchEnd::Complete { rest: None } => true,
+            BatchEnd::Complete { rest: Some(_) } => self.sealed,
             _ => false,
         };
         self.ends.iter().any(|(_, end)| !in_order(end))

@@ -6,7 +6,7 @@ use std::ops::Range;
 use allhands_common::blob::{BlobRef, chunks_of};
 use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, Needs, PARTS_MAX, RUNS_MAX, Run};
+use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, SegmentNeeds, PARTS_MAX, RUNS_MAX, Run};
 
 use crate::arrays::handles::NamedArray;
 
@@ -31,7 +31,7 @@ impl ChunkNeeds {
     }
 
     /// The needs of a segment's first task.
-    pub fn of_first(needs: &Needs) -> Option<Self> {
+    pub fn of_first(needs: &SegmentNeeds) -> Option<Self> {
         let parts = needs.runs.first()?.parts.iter();
         let named =
             parts.filter_map(|part| Some((*needs.blobs.get(usize::from(part.blob))?, part.chunks)));
@@ -92,7 +92,7 @@ impl Gathering {
     }
 
     /// Takes the needs of all `tasks` tasks, with `common` added to each. Returns `None` if they map nothing.
-    pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<Needs>> {
+    pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<SegmentNeeds>> {
         let Self { runs, tasks: named } = std::mem::take(self);
         let mut rest = Self { runs, tasks: named };
         if named < tasks && *common != ChunkNeeds::default() {
@@ -102,7 +102,7 @@ impl Gathering {
         while rest.runs.len() > RUNS_MAX {
             rest.halve();
         }
-        let mut needs = Needs::default();
+        let mut needs = SegmentNeeds::default();
         for (tasks, ChunkNeeds(parts)) in rest.runs {
             let parts = parts.into_iter().filter_map(|(blob, chunks)| {
                 let other = needs.blobs.iter().position(|other| *other == blob);
@@ -141,7 +141,7 @@ mod tests {
     /// Blob, first chunk and the one behind the last.
     type Chunks = (u8, u32, u32);
 
-    fn runs(needs: &Needs) -> Vec<(u32, Vec<Chunks>)> {
+    fn runs(needs: &SegmentNeeds) -> Vec<(u32, Vec<Chunks>)> {
         let part = |part: &BlobPart| {
             (needs.blobs[usize::from(part.blob)].0[0], part.chunks.start, part.chunks.end)
         };

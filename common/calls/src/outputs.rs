@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::outputs::{Contents, Entry, Outputs};
 use allhands_common::segment::{Segment, SegmentError};
 
@@ -219,7 +219,7 @@ impl Receiver {
 }
 
 fn without_outputs(names: &[u8]) -> &[u8] {
-    Names::split(names).map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
+    ResultRefs::split(names).map_or(names, |(_, outputs)| &names[..names.len() - outputs.len()])
 }
 
 fn rewound(mut file: File) -> io::Result<File> {

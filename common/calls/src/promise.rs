@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_common::resident::Resident;
@@ -119,7 +119,7 @@ pub enum Settled {
     /// The task has an outcome.
     Outcome(Outcome),
     /// The batch or the session ended without an outcome for the task.
-    Ended(End),
+    Ended(BatchEnd),
     /// This process has no session through which to request the outcome.
     Homeless,
 }
@@ -147,7 +147,7 @@ pub fn error_text_of(segment: &Segment, row: u32) -> Option<Box<str>> {
 impl Settled {
     pub fn resident(&self) -> Option<Resident> {
         match self {
-            Self::Outcome(outcome) => Resident::of(outcome.tag, &outcome.bytes),
+            Self::Outcome(outcome) => Resident::from_outcome(outcome.tag, &outcome.bytes),
             Self::Ended(_) | Self::Homeless => None,
         }
     }

@@ -6,7 +6,7 @@ use allhands_common::limit::{
     DEPENDENCIES_MAX, SEGMENT_BYTES_MAX, SEGMENT_BYTES_TARGET, SEGMENT_TASKS_MAX,
 };
 use allhands_common::segment::SegmentBuilder;
-use allhands_common::wire::needs::Needs;
+use allhands_common::wire::needs::SegmentNeeds;
 use bytes::Bytes;
 
 use super::needs::{ChunkNeeds, Gathering};
@@ -49,7 +49,7 @@ pub struct Cut {
     /// The executions that the calls depend on.
     pub dependencies: Vec<Dependency>,
     /// The chunks that the calls map.
-    pub needs: Option<Box<Needs>>,
+    pub needs: Option<Box<SegmentNeeds>>,
     /// The extra weight of their stored arguments, in bytes.
     pub stored: usize,
 }

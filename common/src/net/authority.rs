@@ -22,10 +22,10 @@ use time::OffsetDateTime;
 
 use super::access::Role;
 use super::identity::{IdentityFiles, write_new};
-use super::issuing::Issuing;
+use super::issuing::IntermediateAuthority;
 use super::{peer, tls};
 use crate::id::ClusterId;
-use crate::trust::is_name;
+use crate::trust::is_valid_name;
 
 mod error;
 
@@ -38,7 +38,7 @@ const CLUSTER_ID: &str = "cluster-id";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How far a machine's clock may lag when it gets a fresh certificate.
-const CLOCK_LAG: Duration = Duration::from_secs(60 * 60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Lifetime of an authority.
 pub const AUTHORITY_DAYS: u32 = 3652;
@@ -56,23 +56,23 @@ pub struct Validity {
 impl Validity {
     /// Valid for `days` from `now`, at most [`AUTHORITY_DAYS`].
     pub fn days(now: SystemTime, days: u32) -> Self {
-        Self::lasting(now, DAY * days.min(AUTHORITY_DAYS))
+        Self::for_duration(now, DAY * days.min(AUTHORITY_DAYS))
     }
 
     /// Valid for `life` from `now`, and backdated by an hour for clocks that lag.
-    pub fn lasting(now: SystemTime, life: Duration) -> Self {
-        Self { not_before: now - CLOCK_LAG, not_after: now + life }
+    pub fn for_duration(now: SystemTime, life: Duration) -> Self {
+        Self { not_before: now - CLOCK_SKEW_MAX, not_after: now + life }
     }
 
     /// The lifetime without the backdating.
-    pub(super) fn life(&self) -> Duration {
+    pub(super) fn lifetime(&self) -> Duration {
         let whole = self.not_after.duration_since(self.not_before).unwrap_or_default();
-        whole.saturating_sub(CLOCK_LAG)
+        whole.saturating_sub(CLOCK_SKEW_MAX)
     }
 
     /// The time at which two thirds of the lifetime have passed.
     pub(super) fn renewal_due(&self) -> SystemTime {
-        self.not_after - self.life() / 3
+        self.not_after - self.lifetime() / 3
     }
 }
 
@@ -100,12 +100,12 @@ impl Authority {
         // Allows one intermediate authority. The first release wrote 0, which works too: a root's limit is not checked.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().map_err(AuthorityError::generating)?;
+        let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
         let made = CertifiedIssuer::self_signed(params.clone(), key)
-            .map_err(AuthorityError::generating)?;
+            .map_err(AuthorityError::generation_failed)?;
         let certificate_pem = made.pem();
         let key =
-            KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generating)?;
+            KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generation_failed)?;
         Ok(Self { cluster, certificate_pem, issuer: Issuer::new(params, key) })
     }
 
@@ -157,15 +157,15 @@ impl Authority {
         role: Role,
         name: &str,
         validity: Validity,
-        place: PathBuf,
+        directory: PathBuf,
     ) -> Result<IdentityFiles, AuthorityError> {
-        let params = leaf(self.cluster, role, name, validity)?;
-        let key = KeyPair::generate().map_err(AuthorityError::generating)?;
+        let params = leaf_params(self.cluster, role, name, validity)?;
+        let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
         let certificate =
-            params.signed_by(&key, &self.issuer).map_err(AuthorityError::generating)?;
+            params.signed_by(&key, &self.issuer).map_err(AuthorityError::generation_failed)?;
         let reset_key = reset_key()?;
         Ok(IdentityFiles {
-            place,
+            directory,
             cert_pem: certificate.pem().into_bytes(),
             key_pem: key.serialize_pem().into_bytes(),
             ca_pem: self.certificate_pem.clone().into_bytes(),
@@ -174,22 +174,22 @@ impl Authority {
     }
 
     /// Creates the intermediate authority for machines that join with a token.
-    pub fn delegate(&self) -> Result<Issuing, AuthorityError> {
-        Issuing::create(self.cluster, &self.issuer)
+    pub fn create_intermediate(&self) -> Result<IntermediateAuthority, AuthorityError> {
+        IntermediateAuthority::create(self.cluster, &self.issuer)
     }
 }
 
 /// The parameters of a process's certificate.
-pub(super) fn leaf(
+pub(super) fn leaf_params(
     cluster: ClusterId,
     role: Role,
     name: &str,
     validity: Validity,
 ) -> Result<CertificateParams, AuthorityError> {
-    if !is_name(name) {
+    if !is_valid_name(name) {
         return Err(AuthorityError::BadName { name: name.to_owned() });
     }
-    let text = |text: String| text.try_into().map_err(AuthorityError::generating);
+    let text = |text: String| text.try_into().map_err(AuthorityError::generation_failed);
     let mut params = params(&format!("{role} {name}"), validity);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =

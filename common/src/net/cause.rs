@@ -35,7 +35,7 @@ impl CloseCode {
         Self::Revoked,
     ];
 
-    pub(super) const fn wire(self) -> VarInt {
+    pub(super) const fn to_wire(self) -> VarInt {
         VarInt::from_u32(match self {
             Self::Done => 0,
             Self::ShuttingDown => 1,
@@ -55,7 +55,7 @@ pub enum Cause {
     )]
     NoResponse,
     #[error("the peer stopped responding: it is dead or paused, or the network is down")]
-    Silent,
+    Unresponsive,
     #[error(
         "the peer has reset the connection: the peer was restarted, or this process was \
          unresponsive for too long"
@@ -64,7 +64,7 @@ pub enum Cause {
     #[error("the peer closed the connection ({code}){reason}", reason = Reason(reason))]
     ClosedByPeer { code: PeerCode, reason: String },
     #[error("this process closed the connection")]
-    ClosedHere,
+    ClosedLocally,
     #[error(
         "the peer's certificate was issued by another authority: the peer belongs to another \
          cluster"
@@ -83,13 +83,13 @@ pub enum Cause {
         "the peer does not trust the authority that issued our certificate: the peer belongs to \
          another cluster"
     )]
-    WeAreOfOtherCluster,
+    OwnCertificateUntrusted,
     #[error(
         "the peer refused our certificate as out of date: issue a new one with `allhands init` and check both clocks"
     )]
-    WeAreExpired,
+    OwnCertificateExpired,
     #[error("the connecting side sent no certificate")]
-    WeShowedNone,
+    OwnCertificateMissing,
     #[error(
         "the two sides share no application protocol: this one speaks allhands/1, the peer is \
          another service or an incompatible release"
@@ -112,7 +112,7 @@ impl PeerCode {
     fn from_wire(code: VarInt) -> Self {
         CloseCode::ALL
             .into_iter()
-            .find(|candidate| candidate.wire() == code)
+            .find(|candidate| candidate.to_wire() == code)
             .map_or_else(|| Self::Unknown(code.into_inner()), Self::Known)
     }
 }
@@ -150,19 +150,19 @@ const ALERTS: core::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
 impl Cause {
     /// What ended a connection, seen from this side.
-    pub fn of(error: &ConnectionError) -> Self {
+    pub fn from_error(error: &ConnectionError) -> Self {
         match error {
-            ConnectionError::TimedOut => Self::Silent,
+            ConnectionError::TimedOut => Self::Unresponsive,
             ConnectionError::Reset => Self::Restarted,
-            ConnectionError::LocallyClosed => Self::ClosedHere,
+            ConnectionError::LocallyClosed => Self::ClosedLocally,
             ConnectionError::ApplicationClosed(close) => Self::ClosedByPeer {
                 code: PeerCode::from_wire(close.error_code),
                 reason: String::from_utf8_lossy(&close.reason).into_owned(),
             },
             ConnectionError::TransportError(error) => {
-                Self::noticed_here(u64::from(error.code), error.reason.clone())
+                Self::from_local_error(u64::from(error.code), error.reason.clone())
             }
-            ConnectionError::ConnectionClosed(close) => Self::noticed_there(
+            ConnectionError::ConnectionClosed(close) => Self::from_peer_error(
                 u64::from(close.error_code),
                 String::from_utf8_lossy(&close.reason).into_owned(),
             ),
@@ -172,7 +172,7 @@ impl Cause {
         }
     }
 
-    fn noticed_here(code: u64, detail: String) -> Self {
+    fn from_local_error(code: u64, detail: String) -> Self {
         match code {
             UNKNOWN_CA => Self::PeerOfOtherCluster,
             CERTIFICATE_EXPIRED => Self::PeerExpired { detail },
@@ -183,11 +183,11 @@ impl Cause {
         }
     }
 
-    fn noticed_there(code: u64, detail: String) -> Self {
+    fn from_peer_error(code: u64, detail: String) -> Self {
         match code {
-            UNKNOWN_CA => Self::WeAreOfOtherCluster,
-            CERTIFICATE_EXPIRED => Self::WeAreExpired,
-            CERTIFICATE_REQUIRED => Self::WeShowedNone,
+            UNKNOWN_CA => Self::OwnCertificateUntrusted,
+            CERTIFICATE_EXPIRED => Self::OwnCertificateExpired,
+            CERTIFICATE_REQUIRED => Self::OwnCertificateMissing,
             APPLICATION_ERROR => {
                 Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Done), reason: detail }
             }
@@ -202,18 +202,18 @@ impl Cause {
     /// Whether reconnecting can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            Self::NoResponse | Self::Silent | Self::Restarted | Self::Quic { .. } => true,
+            Self::NoResponse | Self::Unresponsive | Self::Restarted | Self::Quic { .. } => true,
             Self::ClosedByPeer { code, .. } => {
                 use CloseCode::{Done, Failed, ShuttingDown};
                 matches!(code, PeerCode::Known(Done | ShuttingDown | Failed))
             }
-            Self::ClosedHere
+            Self::ClosedLocally
             | Self::PeerOfOtherCluster
             | Self::PeerExpired { .. }
             | Self::PeerOfOtherRole { .. }
-            | Self::WeAreOfOtherCluster
-            | Self::WeAreExpired
-            | Self::WeShowedNone
+            | Self::OwnCertificateUntrusted
+            | Self::OwnCertificateExpired
+            | Self::OwnCertificateMissing
             | Self::OtherProtocol
             | Self::Tls { .. } => false,
         }
@@ -233,10 +233,10 @@ impl Cause {
     }
 
     /// Whether the connection was closed deliberately: by this process, or by the peer without an error.
-    pub const fn in_order(&self) -> bool {
+    pub const fn is_graceful(&self) -> bool {
         matches!(
             self,
-            Self::ClosedHere
+            Self::ClosedLocally
                 | Self::ClosedByPeer {
                     code: PeerCode::Known(CloseCode::Done | CloseCode::ShuttingDown),
                     ..

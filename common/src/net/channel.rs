@@ -2,7 +2,7 @@
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::dial::{Down, Event};
+use super::dial::{LinkDown, Event};
 use crate::frame::PROTOCOL_VERSION;
 
 /// One end of a channel between two loops of a process.
@@ -25,16 +25,16 @@ impl<Out, In> Channel<Out, In> {
 
     /// Reports the channel as a link that is up, and then each message. Returns [`Down::Ended`] at the peer's end, or `None`
     /// once `tell` returns false.
-    pub async fn serve<Told>(self, tell: impl Fn(Event<Out, In>) -> Told) -> Option<Down>
+    pub async fn serve<Fut>(self, on_event: impl Fn(Event<Out, In>) -> Fut) -> Option<LinkDown>
     where
-        Told: Future<Output = bool>,
+        Fut: Future<Output = bool>,
     {
         let Self { out, mut incoming } = self;
         let mut event = Event::Up { coordinator: None, version: PROTOCOL_VERSION, out };
-        while tell(event).await {
+        while on_event(event).await {
             match incoming.recv().await {
                 Some(message) => event = Event::Received(message),
-                None => return Some(Down::Ended),
+                None => return Some(LinkDown::Ended),
             }
         }
         None
@@ -60,7 +60,7 @@ mod tests {
             }
             ready(true)
         });
-        assert!(matches!(down.await, Some(Down::Ended)));
+        assert!(matches!(down.await, Some(LinkDown::Ended)));
         assert!(heard.take().into_iter().eq(0..1_000));
     }
 

@@ -15,13 +15,13 @@ use quinn_proto::RttEstimator;
 const WINDOW_START_BYTES: u64 = 256 << 10;
 
 /// A loss is rare while at most one byte in this many is lost. A short queue, or a policer, drops more without delaying any.
-const RARE_ONE_IN: u64 = 32;
+const RANDOM_LOSS_ONE_IN: u64 = 32;
 
 /// The longest burst of losses that is rare.
 const BURST_BYTES_MAX: u64 = 16 << 10;
 
 /// Slow start pauses while the queueing delay is above this. On a slow link it would otherwise go on until the queue overflows, and a third of a short upload would be sent twice.
-const START_QUEUE_MAX: Duration = Duration::from_millis(50);
+const SLOW_START_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Makes the controller of each connection.
 #[derive(Debug)]
@@ -31,13 +31,13 @@ impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(WINDOW_START_BYTES);
-        Box::new(Control { cubic: Arc::new(cubic).build(now, mtu), path: Path::new() })
+        Box::new(LossTolerantCubic { cubic: Arc::new(cubic).build(now, mtu), path: PathState::new() })
     }
 }
 
 /// What acknowledgements and losses have shown of the path.
 #[derive(Debug, Clone, Copy)]
-struct Path {
+struct PathState {
     /// Whether the round trip time exceeds 1.5 times the minimum. Cubic's reduced window then still fills the link.
     has_queue: bool,
     /// The bytes that may still be lost as rare.
@@ -45,21 +45,21 @@ struct Path {
     was_congested: bool,
 }
 
-impl Path {
+impl PathState {
     const fn new() -> Self {
         Self { has_queue: false, allowance_bytes: BURST_BYTES_MAX, was_congested: false }
     }
 
     /// Notes an acknowledgement. Returns whether the window may grow.
-    fn acknowledged(&mut self, bytes: u64, round_trip: Duration, shortest: Duration) -> bool {
+    fn on_ack(&mut self, bytes: u64, round_trip: Duration, shortest: Duration) -> bool {
         let queued = round_trip.saturating_sub(shortest);
         self.has_queue = queued > shortest / 2;
-        self.allowance_bytes = BURST_BYTES_MAX.min(self.allowance_bytes + bytes / RARE_ONE_IN);
-        self.was_congested || !self.has_queue || queued < START_QUEUE_MAX
+        self.allowance_bytes = BURST_BYTES_MAX.min(self.allowance_bytes + bytes / RANDOM_LOSS_ONE_IN);
+        self.was_congested || !self.has_queue || queued < SLOW_START_DELAY_MAX
     }
 
     /// Notes a loss, or a router's mark, which has no bytes. Returns whether it means congestion.
-    const fn lost(&mut self, bytes: u64) -> bool {
+    const fn on_loss(&mut self, bytes: u64) -> bool {
         let is_congestion = self.has_queue || bytes == 0 || bytes > self.allowance_bytes;
         self.allowance_bytes = self.allowance_bytes.saturating_sub(bytes);
         self.was_congested |= is_congestion;
@@ -67,20 +67,20 @@ impl Path {
     }
 }
 
-struct Control {
+struct LossTolerantCubic {
     cubic: Box<dyn Controller>,
-    path: Path,
+    path: PathState,
 }
 
-impl Controller for Control {
+impl Controller for LossTolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, idle: bool, rtt: &RttEstimator) {
-        let may_grow = self.path.acknowledged(bytes, rtt.conservative(), rtt.min());
+        let may_grow = self.path.on_ack(bytes, rtt.conservative(), rtt.min());
         self.cubic.on_ack(now, sent, bytes, idle || !may_grow, rtt);
     }
 
-    fn on_congestion_event(&mut self, now: Instant, sent: Instant, lasts: bool, lost_bytes: u64) {
-        if self.path.lost(lost_bytes) || lasts {
-            self.cubic.on_congestion_event(now, sent, lasts, lost_bytes);
+    fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
+        if self.path.on_loss(lost_bytes) || is_persistent {
+            self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
         }
     }
 
@@ -114,10 +114,10 @@ mod tests {
 
     /// How many of 100 losses count, if one packet in `every` is lost.
     fn congestions(every: u64, round_trip_ms: u64) -> usize {
-        let mut path = Path::new();
+        let mut path = PathState::new();
         let counts = |_: &u8| {
-            path.acknowledged((every - 1) * PACKET, Duration::from_millis(round_trip_ms), SHORTEST);
-            path.lost(PACKET)
+            path.on_ack((every - 1) * PACKET, Duration::from_millis(round_trip_ms), SHORTEST);
+            path.on_loss(PACKET)
         };
         (0..100).filter(counts).count()
     }
@@ -127,15 +127,15 @@ mod tests {
         assert_eq!(congestions(200, 45), 0);
         assert_eq!(congestions(200, 70), 100);
         assert!(congestions(10, 40) > 80);
-        assert!(Path::new().lost(0), "a router's mark");
+        assert!(PathState::new().on_loss(0), "a router's mark");
     }
 
     #[test]
     fn long_queue_pauses_only_slow_start() {
-        let (mut path, long) = (Path::new(), SHORTEST + START_QUEUE_MAX);
-        assert!(path.acknowledged(PACKET, SHORTEST, SHORTEST));
-        assert!(!path.acknowledged(PACKET, long, SHORTEST));
-        assert!(path.lost(PACKET));
-        assert!(path.acknowledged(PACKET, long, SHORTEST), "others' traffic may fill the queue");
+        let (mut path, long) = (PathState::new(), SHORTEST + SLOW_START_DELAY_MAX);
+        assert!(path.on_ack(PACKET, SHORTEST, SHORTEST));
+        assert!(!path.on_ack(PACKET, long, SHORTEST));
+        assert!(path.on_loss(PACKET));
+        assert!(path.on_ack(PACKET, long, SHORTEST), "others' traffic may fill the queue");
     }
 }

@@ -35,7 +35,7 @@ impl ConnectionInner {
             PeerIdentityError::Revoked { .. } => CloseCode::Revoked,
             _ => CloseCode::Refused,
         };
-        self.quinn.close(code.wire(), why.to_string().as_bytes());
+        self.quinn.close(code.to_wire(), why.to_string().as_bytes());
     }
 }
 
@@ -47,9 +47,9 @@ impl Connection {
     ) -> Result<Self, PeerIdentityError> {
         let (cluster, role) = (own.own().cluster, own.own().role);
         let peer = PeerIdentity::of_connection(&quinn)
-            .and_then(|peer| peer.of_cluster(cluster))
+            .and_then(|peer| peer.check_cluster(cluster))
             .inspect_err(|error| {
-                quinn.close(CloseCode::Refused.wire(), error.to_string().as_bytes());
+                quinn.close(CloseCode::Refused.to_wire(), error.to_string().as_bytes());
             })?;
         let label = format!("{peer} at {}", quinn.remote_address()).into();
         let inner = Arc::new(ConnectionInner { quinn, peer, label, cluster, role });
@@ -83,17 +83,17 @@ impl Connection {
 
     /// Waits until the connection has ended, and says why.
     pub async fn closed(&self) -> Cause {
-        Cause::of(&self.0.quinn.closed().await)
+        Cause::from_error(&self.0.quinn.closed().await)
     }
 
     /// Why the connection has ended, if it has.
     pub fn close_cause(&self) -> Option<Cause> {
-        self.0.quinn.close_reason().map(|error| Cause::of(&error))
+        self.0.quinn.close_reason().map(|error| Cause::from_error(&error))
     }
 
     /// Ends the connection at once; data on the way is lost. The peer is told code and reason.
     pub fn close(&self, code: CloseCode, reason: &str) {
-        self.0.quinn.close(code.wire(), reason.as_bytes());
+        self.0.quinn.close(code.to_wire(), reason.as_bytes());
     }
 
     /// The raw connection, for measurements. Data sent on it outside links is not checked.
@@ -102,7 +102,7 @@ impl Connection {
     }
 
     /// Cluster and role of this process.
-    pub(super) fn own(&self) -> (ClusterId, Role) {
+    pub(super) fn own_cluster_and_role(&self) -> (ClusterId, Role) {
         (self.0.cluster, self.0.role)
     }
 }

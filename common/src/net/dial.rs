@@ -12,14 +12,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
-use super::log_throttle::Complaint;
+use super::log_throttle::LogThrottle;
 use super::connection::Connection;
-use super::endpoint::{ConnectError, Endpoint, Expected};
+use super::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use super::handshake::{OpenError, open_link};
 use super::link::{Link, LinkError, LinkSender};
-use super::host_port::Place;
+use super::host_port::HostPort;
 use super::random;
-use crate::bulk::Carries;
+use crate::bulk::HasBulk;
 use crate::chain::chain;
 use crate::frame::Message;
 use crate::id::CoordinatorId;
@@ -28,7 +28,7 @@ use crate::id::CoordinatorId;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Waits between attempts: short at first, for a coordinator that is just starting.
-const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// How long a closing link may take to send its remaining messages.
 const FINISH_DEADLINE: Duration = Duration::from_millis(500);
@@ -47,12 +47,12 @@ pub enum Event<Out, In> {
     /// A message has come.
     Received(In),
     /// The link could not be opened, or has ended.
-    Down(Down),
+    Down(LinkDown),
 }
 
 /// Why there is no link.
 #[derive(Debug, thiserror::Error)]
-pub enum Down {
+pub enum LinkDown {
     #[error(
         "the peer closed the connection: it is shutting down, or is no longer the leading \
          coordinator"
@@ -66,7 +66,7 @@ pub enum Down {
     Open(#[from] OpenError),
 }
 
-impl Down {
+impl LinkDown {
     /// Whether dialling the same address again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
@@ -90,7 +90,7 @@ impl Down {
 #[derive(Clone, Debug)]
 pub struct Dialler {
     pub endpoint: Endpoint,
-    pub place: Place,
+    pub address: HostPort,
     pub purpose: Purpose,
     /// Release of this process, for the other side's log.
     pub build: &'static str,
@@ -103,34 +103,34 @@ impl Dialler {
     /// The attempt times out, the peer is not the expected one, or the link is refused.
     pub async fn dial<Out: Message, In: Message>(
         &self,
-    ) -> Result<(Link<Out, In>, Connection), Down> {
-        let addresses = self.endpoint.addresses_of(&self.place).await?;
-        let expected = Expected { role: Role::Coordinator, name: None };
+    ) -> Result<(Link<Out, In>, Connection), LinkDown> {
+        let addresses = self.endpoint.addresses_of(&self.address).await?;
+        let expected = ExpectedPeer { role: Role::Coordinator, name: None };
         let connection = connect(&self.endpoint, &addresses, expected, CONNECT_DEADLINE).await?;
         let (link, _) = open_link(&connection, self.purpose, self.build).await?;
         Ok((link, connection))
     }
 
     /// Keeps a link up until `tell` returns false. Logs outages, rate-limited by [`Complaint`], and recoveries.
-    pub async fn keep<Out, In, Told>(&self, tell: impl Fn(Event<Out, In>) -> Told)
+    pub async fn maintain<Out, In, Fut>(&self, on_event: impl Fn(Event<Out, In>) -> Fut)
     where
-        Out: Message + Carries,
-        In: Message + Carries,
-        Told: Future<Output = bool>,
+        Out: Message + HasBulk,
+        In: Message + HasBulk,
+        Fut: Future<Output = bool>,
     {
-        let name = self.place.name();
-        let mut complaint = Complaint::default();
-        let mut pause = RETRY.0;
+        let name = self.address.name();
+        let mut throttle = LogThrottle::default();
+        let mut pause = RETRY_BACKOFF.0;
         loop {
             let down = match self.dial().await {
                 Ok((link, connection)) => {
                     let coordinator = coordinator_of(&connection.peer().name);
                     drop(connection);
-                    if complaint.settle() {
+                    if throttle.clear() {
                         tracing::info!(coordinator = name, "reconnected");
                     }
-                    pause = RETRY.0;
-                    match serve(link, coordinator, &tell).await {
+                    pause = RETRY_BACKOFF.0;
+                    match serve(link, coordinator, &on_event).await {
                         Some(down) => down,
                         None => return,
                     }
@@ -139,17 +139,17 @@ impl Dialler {
             };
             let cause = chain(&down);
             // A leader that steps down ends its links, and accepts new ones at once.
-            let has_ended = matches!(down, Down::Ended);
-            if !tell(Event::Down(down)).await {
+            let has_ended = matches!(down, LinkDown::Ended);
+            if !on_event(Event::Down(down)).await {
                 return;
             }
-            if !has_ended && complaint.is_due(&cause, Instant::now()) {
+            if !has_ended && throttle.should_log(&cause, Instant::now()) {
                 tracing::warn!(coordinator = name, cause, "no connection to the coordinator");
             } else {
                 tracing::debug!(coordinator = name, cause, "no connection to the coordinator");
             }
             sleep(with_jitter(pause)).await;
-            pause = (2 * pause).min(RETRY.1);
+            pause = (2 * pause).min(RETRY_BACKOFF.1);
         }
     }
 }
@@ -166,7 +166,7 @@ fn with_jitter(pause: Duration) -> Duration {
 pub async fn connect(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
-    expected: Expected<'_>,
+    expected: ExpectedPeer<'_>,
     deadline: Duration,
 ) -> Result<Connection, ConnectError> {
     if let [address] = addresses {
@@ -177,7 +177,7 @@ pub async fn connect(
         let (endpoint, role) = (endpoint.clone(), expected.role);
         let name = expected.name.map(str::to_owned);
         dialling.spawn(async move {
-            let expected = Expected { role, name: name.as_deref() };
+            let expected = ExpectedPeer { role, name: name.as_deref() };
             endpoint.connect(address, expected, deadline).await
         });
     }
@@ -201,56 +201,56 @@ pub async fn connect(
             }
         }
     }
-    Err(failed.unwrap_or(ConnectError::Nowhere))
+    Err(failed.unwrap_or(ConnectError::NoAddress))
 }
 
 /// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped the sender of
 /// [`Event::Up`]. A user whose `tell` returns false must drop that sender too.
-pub async fn serve<Out, In, Told>(
+pub async fn serve<Out, In, Fut>(
     link: Link<Out, In>,
     coordinator: Option<CoordinatorId>,
-    tell: impl Fn(Event<Out, In>) -> Told,
-) -> Option<Down>
+    on_event: impl Fn(Event<Out, In>) -> Fut,
+) -> Option<LinkDown>
 where
-    Out: Message + Carries,
-    In: Message + Carries,
-    Told: Future<Output = bool>,
+    Out: Message + HasBulk,
+    In: Message + HasBulk,
+    Fut: Future<Output = bool>,
 {
     let version = link.version();
     let (sender, mut receiver) = link.split();
     let (out, outgoing) = unbounded_channel();
-    if !tell(Event::Up { coordinator, version, out }).await {
+    if !on_event(Event::Up { coordinator, version, out }).await {
         return None;
     }
     let reading = async {
         loop {
-            match receiver.hear().await {
+            match receiver.recv_message().await {
                 Ok(Some(message)) => {
-                    if !tell(Event::Received(message)).await {
+                    if !on_event(Event::Received(message)).await {
                         // Queued messages are still sent.
                         pending::<()>().await;
                     }
                 }
-                Ok(None) => return Some(Down::Ended),
+                Ok(None) => return Some(LinkDown::Ended),
                 Err(error) => return Some(error.into()),
             }
         }
     };
     tokio::select! {
         ended = reading => ended,
-        written = write(sender, outgoing) => written.err().map(Down::Lost),
+        written = write(sender, outgoing) => written.err().map(LinkDown::Lost),
     }
 }
 
 /// Sends queued messages, many per flush, until the channel is closed.
-async fn write<Out: Message + Carries>(
+async fn write<Out: Message + HasBulk>(
     mut sender: LinkSender<Out>,
     mut outgoing: UnboundedReceiver<Out>,
 ) -> Result<(), LinkError> {
     while let Some(message) = outgoing.recv().await {
-        sender.say(message).await?;
+        sender.feed_message(message).await?;
         while let Ok(message) = outgoing.try_recv() {
-            sender.say(message).await?;
+            sender.feed_message(message).await?;
         }
         sender.flush().await?;
     }

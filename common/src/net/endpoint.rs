@@ -22,7 +22,7 @@ use super::connection::Connection;
 use super::identity::Identity;
 use super::join::Joiner;
 use super::peer::PeerIdentityError;
-use super::host_port::Place;
+use super::host_port::HostPort;
 use super::transport::{self, Traffic};
 use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};
@@ -44,7 +44,7 @@ pub const BULK_SOCKETS_MAX: usize = 8;
 pub const HANDSHAKES_MAX: usize = 256;
 
 /// From this many handshakes in progress on, a newcomer must first prove that it owns its address.
-const HANDSHAKES_UNPROVEN: usize = 64;
+const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
 
 /// First packets that wait for [`Endpoint::accept`], and the bytes that they may hold in all.
 const INCOMING_MAX: usize = 256;
@@ -72,14 +72,14 @@ pub struct Endpoint {
     client: ClientConfig,
     identity: Identity,
     traffic: Traffic,
-    idle: Duration,
-    is_open: bool,
+    idle_timeout: Duration,
+    accepts_joiners: bool,
     handshakes: Arc<Semaphore>,
 }
 
 /// The peer that a dialler expects.
 #[derive(Clone, Copy, Debug)]
-pub struct Expected<'a> {
+pub struct ExpectedPeer<'a> {
     /// The role, checked in the TLS handshake.
     pub role: Role,
     /// The peer's name, if a specific one is needed (a Raft node, a holder of chunks).
@@ -123,15 +123,15 @@ impl Endpoint {
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
         let fresh_ports = Arc::new(FreshPorts::new(config.clone(), address));
         // Whoever has loaded the identity has warned.
-        let gateways = Gateway::of(&identity, drop);
+        let gateways = Gateway::load_all(&identity, drop);
         let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
         let tunnel = tunnel.transpose().map_err(failed)?;
         let crypto = tls::client(&identity).map_err(|source| BindError::Tls { source })?;
         let client = ClientConfig::new(Arc::new(crypto));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-        let (idle, is_open) = (transport::IDLE, false);
-        Self { sockets, fresh_ports, tunnel, client, identity, traffic, idle, is_open, handshakes }
-            .configured()
+        let (idle_timeout, accepts_joiners) = (transport::IDLE_TIMEOUT, false);
+        Self { sockets, fresh_ports, tunnel, client, identity, traffic, idle_timeout, accepts_joiners, handshakes }
+            .apply_config()
     }
 
     /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
@@ -139,9 +139,9 @@ impl Endpoint {
     ///
     /// # Errors
     /// TLS cannot use the identity.
-    pub fn with_idle_timeout(mut self, idle: Duration) -> Result<Self, BindError> {
-        self.idle = idle;
-        self.configured()
+    pub fn with_idle_timeout(mut self, idle_timeout: Duration) -> Result<Self, BindError> {
+        self.idle_timeout = idle_timeout;
+        self.apply_config()
     }
 
     /// Also accepts machines without a certificate that want to [join](super::join). [`Arriving::greet`] tells them
@@ -150,15 +150,15 @@ impl Endpoint {
     /// # Errors
     /// TLS cannot use the identity.
     pub fn open_to_joiners(mut self) -> Result<Self, BindError> {
-        self.is_open = true;
-        self.configured()
+        self.accepts_joiners = true;
+        self.apply_config()
     }
 
-    fn configured(mut self) -> Result<Self, BindError> {
+    fn apply_config(mut self) -> Result<Self, BindError> {
         let unusable = |source| BindError::Tls { source };
-        let transport = Arc::new(transport::config(self.traffic, self.idle));
-        let (crypto, server_transport) = match self.is_open {
-            true => (tls::open_server(&self.identity), transport::config_for_joiners(self.idle)),
+        let transport = Arc::new(transport::config(self.traffic, self.idle_timeout));
+        let (crypto, server_transport) = match self.accepts_joiners {
+            true => (tls::server_with_joiners(&self.identity), transport::config_for_joiners(self.idle_timeout)),
             false => (tls::server(&self.identity), Arc::clone(&transport)),
         };
         let mut server = ServerConfig::with_crypto(Arc::new(crypto.map_err(unusable)?));
@@ -174,21 +174,21 @@ impl Endpoint {
 
     /// Binds any port, for dialling `places`. The socket is dual-stack if one of them may be an IPv6 address and this
     /// machine supports IPv6. Must be called inside a tokio runtime.
-    pub fn bind_to_dial(identity: Identity, places: &[Place]) -> Result<Self, BindError> {
+    pub fn bind_to_dial(identity: Identity, places: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(Traffic::Control, identity, places)
     }
 
     /// As [`Self::bind_to_dial`], for chunks: for dialling nodes in the same network as `places`.
-    pub fn bind_bulk_to_dial(identity: Identity, places: &[Place]) -> Result<Self, BindError> {
+    pub fn bind_bulk_to_dial(identity: Identity, places: &[HostPort]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(Traffic::Bulk, identity, places)
     }
 
     fn bind_to_dial_for(
         traffic: Traffic,
         identity: Identity,
-        places: &[Place],
+        places: &[HostPort],
     ) -> Result<Self, BindError> {
-        if places.iter().any(Place::may_be_ipv6) {
+        if places.iter().any(HostPort::may_be_ipv6) {
             let any = (Ipv6Addr::UNSPECIFIED, 0).into();
             let both = Self::bind_for(traffic, identity.clone(), any);
             if !matches!(both, Err(BindError::Socket { .. })) {
@@ -210,7 +210,7 @@ impl Endpoint {
 
     /// Waits for a login that is under way. Returns since when a tunnel is open, and to where.
     pub async fn tunnel(&self) -> Option<(Instant, Gateway)> {
-        self.tunnel.as_ref()?.settled().await
+        self.tunnel.as_ref()?.wait_for_login().await
     }
 
     /// The gateway, if the latest successful dial went through the tunnel. Dialling a dead peer opens the tunnel too, so an open tunnel does not mean that UDP is blocked.
@@ -222,10 +222,10 @@ impl Endpoint {
     /// Resolves `place` here, or else at a gateway.
     pub(super) async fn addresses_of(
         &self,
-        place: &Place,
+        place: &HostPort,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
         // This machine's name server may take seconds to fail again.
-        if let Some(tunnel) = self.tunnel.as_ref().filter(|tunnel| tunnel.knows(place.name())) {
+        if let Some(tunnel) = self.tunnel.as_ref().filter(|tunnel| tunnel.has_resolved(place.name())) {
             let found = tunnel.lookup(place.name()).await;
             if !found.is_empty() {
                 return Ok(found);
@@ -248,7 +248,7 @@ impl Endpoint {
     pub async fn connect(
         &self,
         address: SocketAddr,
-        expected: Expected<'_>,
+        expected: ExpectedPeer<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
         let direct = self.connect_over_udp(address, expected, deadline);
@@ -285,7 +285,7 @@ impl Endpoint {
     async fn connect_over_udp(
         &self,
         address: SocketAddr,
-        expected: Expected<'_>,
+        expected: ExpectedPeer<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
         let (usual, fresh) = (self.sockets.next_to_dial(), self.fresh_ports.for_dial(address));
@@ -313,7 +313,7 @@ impl Endpoint {
         &self,
         socket: &quinn::Endpoint,
         address: SocketAddr,
-        expected: Expected<'_>,
+        expected: ExpectedPeer<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
         let host = peer::host_name(self.identity.own().cluster, expected.role);
@@ -325,13 +325,13 @@ impl Endpoint {
             .map_err(|_| ConnectError::Failed { address, source: Cause::NoResponse })?
             .map_err(|error| ConnectError::Failed {
                 address,
-                source: match Cause::of(&error) {
-                    Cause::Silent => Cause::NoResponse,
+                source: match Cause::from_error(&error) {
+                    Cause::Unresponsive => Cause::NoResponse,
                     cause => cause,
                 },
             })?;
         let connection = Connection::identify(quinn, &self.identity)
-            .map_err(|source| ConnectError::Stranger { address, source })?;
+            .map_err(|source| ConnectError::Unauthenticated { address, source })?;
         let got = connection.peer();
         if got.role != expected.role || expected.name.is_some_and(|name| name != got.name) {
             let expected = match expected.name {
@@ -339,7 +339,7 @@ impl Endpoint {
                 None => format!("a {}", expected.role),
             };
             connection.close(CloseCode::Refused, &format!("looking for {expected}"));
-            return Err(ConnectError::OtherPeer { address, expected, got: got.to_string() });
+            return Err(ConnectError::WrongPeer { address, expected, got: got.to_string() });
         }
         Ok(connection)
     }
@@ -347,11 +347,11 @@ impl Endpoint {
     /// The next incoming connection; `None` once the endpoint is closed.
     ///
     /// Run [`Arriving::establish`] in a task of its own, so that a slow handshake delays nobody.
-    pub async fn accept(&self) -> Option<Arriving> {
+    pub async fn accept(&self) -> Option<PendingConnection> {
         loop {
             let incoming = self.sockets.accept().await?;
             let under_way = HANDSHAKES_MAX - self.handshakes.available_permits();
-            if under_way >= HANDSHAKES_UNPROVEN && incoming.may_retry() {
+            if under_way >= UNVALIDATED_HANDSHAKES_MAX && incoming.may_retry() {
                 if incoming.retry().is_err() {
                     tracing::debug!("refused a connection: cannot verify the peer's address");
                 }
@@ -359,8 +359,8 @@ impl Endpoint {
             }
             match Arc::clone(&self.handshakes).try_acquire_owned() {
                 Ok(permit) => {
-                    let (identity, is_open) = (self.identity.clone(), self.is_open);
-                    return Some(Arriving { incoming, identity, is_open, permit });
+                    let (identity, accepts_joiners) = (self.identity.clone(), self.accepts_joiners);
+                    return Some(PendingConnection { incoming, identity, accepts_joiners, permit });
                 }
                 Err(_) => incoming.refuse(),
             }
@@ -378,11 +378,11 @@ impl Endpoint {
     }
 
     async fn close_as(&self, code: CloseCode, reason: &str) {
-        let fresh = self.fresh_ports.open();
+        let fresh = self.fresh_ports.open_ports();
         let all = || {
             self.sockets.all().chain(&fresh).chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic))
         };
-        all().for_each(|one| one.close(code.wire(), reason.as_bytes()));
+        all().for_each(|one| one.close(code.to_wire(), reason.as_bytes()));
         for one in all() {
             one.wait_idle().await;
         }
@@ -391,23 +391,23 @@ impl Endpoint {
 
 /// An incoming connection before its handshake.
 #[derive(Debug)]
-pub struct Arriving {
+pub struct PendingConnection {
     incoming: quinn::Incoming,
     identity: Identity,
-    is_open: bool,
+    accepts_joiners: bool,
     permit: OwnedSemaphorePermit,
 }
 
 /// An incoming connection after its handshake.
 #[derive(Debug)]
-pub enum Arrived {
+pub enum AcceptedConnection {
     /// A peer with a certificate.
     Peer(Connection),
     /// A machine that wants a certificate.
     Joiner(Joiner),
 }
 
-impl Arriving {
+impl PendingConnection {
     /// Where the first packet came from. Nothing is proven yet.
     pub fn remote_address(&self) -> SocketAddr {
         self.incoming.remote_address()
@@ -416,37 +416,37 @@ impl Arriving {
     /// Completes the handshake: afterwards the peer's certificate is verified and read.
     pub async fn establish(self) -> Result<Connection, AcceptError> {
         let address = self.incoming.remote_address();
-        match self.greet().await? {
-            Arrived::Peer(connection) => Ok(connection),
-            Arrived::Joiner(_) => {
+        match self.handshake().await? {
+            AcceptedConnection::Peer(connection) => Ok(connection),
+            AcceptedConnection::Joiner(_) => {
                 let source = PeerIdentityError::NoCertificate;
-                Err(AcceptError::Stranger { address, source })
+                Err(AcceptError::Unauthenticated { address, source })
             }
         }
     }
 
     /// As [`Self::establish`], but also accepts joiners.
-    pub async fn greet(self) -> Result<Arrived, AcceptError> {
+    pub async fn handshake(self) -> Result<AcceptedConnection, AcceptError> {
         let address = self.incoming.remote_address();
         let quinn = tokio::time::timeout(HANDSHAKE_DEADLINE, self.incoming)
             .await
-            .map_err(|_| AcceptError::Failed { address, source: Cause::Silent })?
-            .map_err(|error| AcceptError::Failed { address, source: Cause::of(&error) })?;
-        if joins(&quinn) {
-            return Ok(Arrived::Joiner(Joiner::new(quinn, self.permit)));
+            .map_err(|_| AcceptError::Failed { address, source: Cause::Unresponsive })?
+            .map_err(|error| AcceptError::Failed { address, source: Cause::from_error(&error) })?;
+        if is_joiner(&quinn) {
+            return Ok(AcceptedConnection::Joiner(Joiner::new(quinn, self.permit)));
         }
         drop(self.permit);
         let connection = Connection::identify(quinn, &self.identity)
-            .map_err(|source| AcceptError::Stranger { address, source })?;
-        if self.is_open {
+            .map_err(|source| AcceptError::Unauthenticated { address, source })?;
+        if self.accepts_joiners {
             transport::widen_receive_window(connection.quinn());
         }
-        Ok(Arrived::Peer(connection))
+        Ok(AcceptedConnection::Peer(connection))
     }
 }
 
 /// Whether the connection uses the join protocol.
-fn joins(connection: &quinn::Connection) -> bool {
+fn is_joiner(connection: &quinn::Connection) -> bool {
     let handshake =
         connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
     handshake.and_then(|handshake| handshake.protocol).is_some_and(|name| name == tls::JOIN_ALPN)

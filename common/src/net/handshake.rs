@@ -95,14 +95,14 @@ pub async fn open_link<Out: Message, In: Message>(
 ) -> Result<(Link<Out, In>, Welcome), OpenError> {
     let peer = connection.label();
     if purpose.kinds() != (Out::KIND, In::KIND) {
-        return Err(OpenError::Kinds { purpose, out: Out::KIND, back: In::KIND });
+        return Err(OpenError::WrongKinds { purpose, out: Out::KIND, back: In::KIND });
     }
-    let (cluster, _) = connection.own();
+    let (cluster, _) = connection.own_cluster_and_role();
     let hello = Hello { cluster, purpose, build: build.to_owned() };
     let exchange =
         async {
             let (send, receive) = connection.quinn().open_bi().await.map_err(|error| {
-                LinkError::Lost { peer: peer.clone(), source: Cause::of(&error) }
+                LinkError::Lost { peer: peer.clone(), source: Cause::from_error(&error) }
             })?;
             let mut writer = FrameWriter::new(send, connection);
             let mut reader = FrameReader::new(receive, connection);
@@ -129,16 +129,16 @@ pub async fn open_link<Out: Message, In: Message>(
 ///
 /// Not cancel-safe: run it in a loop of its own, one per connection. An error concerns that stream alone
 /// unless [`AdmitError::connection_is_gone`].
-pub async fn accept_link(connection: &Connection) -> Result<Option<Applicant>, AdmitError> {
+pub async fn accept_link(connection: &Connection) -> Result<Option<IncomingLink>, AdmitError> {
     let peer = connection.label();
     let (send, receive) = match connection.quinn().accept_bi().await {
         Ok(streams) => streams,
         Err(error) => {
-            let source = Cause::of(&error);
-            return if source.in_order() {
+            let source = Cause::from_error(&error);
+            return if source.is_graceful() {
                 Ok(None)
             } else {
-                Err(AdmitError::Gone { peer: peer.clone(), source })
+                Err(AdmitError::ConnectionLost { peer: peer.clone(), source })
             };
         }
     };
@@ -146,7 +146,7 @@ pub async fn accept_link(connection: &Connection) -> Result<Option<Applicant>, A
     let mut reader = FrameReader::new(receive, connection);
     let greeting = tokio::time::timeout(HANDSHAKE_DEADLINE, reader.message::<Hello>())
         .await
-        .map_err(|_| AdmitError::Silent { peer: peer.clone() })?;
+        .map_err(|_| AdmitError::NoHello { peer: peer.clone() })?;
     let hello = match greeting {
         Ok(Some((hello, _))) => hello,
         Ok(None) => return Err(LinkError::Truncated { peer: peer.clone() }.into()),
@@ -156,7 +156,7 @@ pub async fn accept_link(connection: &Connection) -> Result<Option<Applicant>, A
         }
         Err(error) => return Err(error.into()),
     };
-    let (cluster, role) = connection.own();
+    let (cluster, role) = connection.own_cluster_and_role();
     if hello.cluster != cluster {
         let refusal = Refusal::Cluster { theirs: hello.cluster, ours: cluster };
         return Err(refuse(writer, connection, refusal).await);
@@ -166,19 +166,19 @@ pub async fn accept_link(connection: &Connection) -> Result<Option<Applicant>, A
         let refusal = Refusal::Role { opener, purpose: hello.purpose, acceptor: role };
         return Err(refuse(writer, connection, refusal).await);
     }
-    Ok(Some(Applicant { connection: connection.clone(), hello, writer, reader }))
+    Ok(Some(IncomingLink { connection: connection.clone(), hello, writer, reader }))
 }
 
 /// A peer that may open the link that it asked for.
 #[derive(Debug)]
-pub struct Applicant {
+pub struct IncomingLink {
     connection: Connection,
     hello: Hello,
     writer: FrameWriter,
     reader: FrameReader,
 }
 
-impl Applicant {
+impl IncomingLink {
     pub fn connection(&self) -> &Connection {
         &self.connection
     }
@@ -194,7 +194,7 @@ impl Applicant {
     ) -> Result<Link<Out, In>, AdmitError> {
         let purpose = self.hello.purpose;
         if purpose.kinds() != (In::KIND, Out::KIND) {
-            return Err(AdmitError::Kinds { purpose, out: Out::KIND, back: In::KIND });
+            return Err(AdmitError::WrongKinds { purpose, out: Out::KIND, back: In::KIND });
         }
         self.writer.queue(&Welcome { build: build.to_owned() }, Bytes::new())?;
         self.writer.flush().await?;
@@ -210,11 +210,11 @@ impl Applicant {
 /// Sends the refusal, waits for its acknowledgement or the deadline, and returns the error for the log.
 async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusal) -> AdmitError {
     let peer = connection.label().clone();
-    let told = async {
+    let send_refusal = async {
         writer.queue(&Refused { reason: reason.clone() }, Bytes::new())?;
         writer.finish().await
     };
-    match tokio::time::timeout(HANDSHAKE_DEADLINE, told).await {
+    match tokio::time::timeout(HANDSHAKE_DEADLINE, send_refusal).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             tracing::debug!(%peer, %error, "cannot tell the peer that its connection was refused")

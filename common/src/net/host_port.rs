@@ -23,9 +23,9 @@ pub const CACHE_VARIABLE: &str = "ALLHANDS_CACHE";
 /// The file with the coordinators' addresses in a cluster's directory.
 pub const ADDRESSES_FILE: &str = "cluster";
 /// A program's identity in that directory, and its name.
-pub const CLIENT: &str = "client";
+pub const CLIENT_IDENTITY: &str = "client";
 /// The operator's identity in that directory, and its name.
-pub const ADMIN: &str = "admin";
+pub const ADMIN_IDENTITY: &str = "admin";
 
 /// The timeout of a name lookup.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
 /// An address to dial, `HOST:PORT`, as written. It is resolved at each dial, because a machine may come back at another
 /// address.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct HostPort {
     name: String,
     /// The last resolved addresses. They keep a cluster working while its name server is down.
     last_resolved: Arc<Mutex<Vec<SocketAddr>>>,
@@ -43,16 +43,16 @@ pub struct Place {
 
 /// Why an address is invalid or cannot be resolved.
 #[derive(Debug, thiserror::Error)]
-pub enum PlaceError {
+pub enum HostPortError {
     #[error("{name:?} is not an address: HOST:PORT is expected, as in c1:7100 or [::1]:7100")]
-    Form { name: String },
+    Malformed { name: String },
     #[error("cannot resolve {name:?}")]
-    Unknown { name: String, source: io::Error },
+    Unresolved { name: String, source: io::Error },
     #[error(
         "the list of addresses is empty: give HOST:PORT,HOST:PORT,… or exec:COMMAND, where \
          COMMAND prints the list"
     )]
-    Nobody,
+    EmptyList,
     #[error("cannot list the coordinators: `{command}` failed: {cause}")]
     Command { command: String, cause: String },
 }
@@ -70,8 +70,8 @@ pub fn cache_directory() -> PathBuf {
 }
 
 /// The path of the programs' identity in a cluster's directory. That is the subdirectory [`CLIENT_IDENTITY`], or else the directory itself if it has a certificate, since a Kubernetes Secret has no subdirectories.
-pub fn client_in(directory: &Path) -> PathBuf {
-    let subdirectory = directory.join(CLIENT);
+pub fn client_identity_path(directory: &Path) -> PathBuf {
+    let subdirectory = directory.join(CLIENT_IDENTITY);
     if !subdirectory.exists() && directory.join("cert.pem").exists() {
         directory.to_owned()
     } else {
@@ -96,12 +96,12 @@ pub fn builds_directory() -> PathBuf {
 ///
 /// # Errors
 /// The list is empty, an entry is not an address, or the command fails.
-pub fn parse(list: &str) -> Result<Vec<Place>, PlaceError> {
+pub fn parse(list: &str) -> Result<Vec<HostPort>, HostPortError> {
     let Some(command) = command_of(list) else {
-        return names(list)?.into_iter().map(Place::new).collect();
+        return split_list(list)?.into_iter().map(HostPort::new).collect();
     };
-    let listing = Listing::begin(command)?;
-    let place = |(index, name): (usize, String)| Place {
+    let listing = Listing::new(command)?;
+    let place = |(index, name): (usize, String)| HostPort {
         name,
         last_resolved: Arc::default(),
         listed: Some((Arc::clone(&listing), index)),
@@ -113,39 +113,39 @@ pub fn parse(list: &str) -> Result<Vec<Place>, PlaceError> {
 ///
 /// # Errors
 /// The list is empty, or an entry is not an address.
-pub fn check_list(list: &str) -> Result<(), PlaceError> {
+pub fn check_list(list: &str) -> Result<(), HostPortError> {
     match command_of(list) {
-        Some(command) if command.trim().is_empty() => Err(PlaceError::Nobody),
+        Some(command) if command.trim().is_empty() => Err(HostPortError::EmptyList),
         Some(_) => Ok(()),
-        None => names(list)?.into_iter().try_for_each(|name| check(name).map(|_| ())),
+        None => split_list(list)?.into_iter().try_for_each(|name| split_host_port(name).map(|_| ())),
     }
 }
 
-fn names(list: &str) -> Result<Vec<&str>, PlaceError> {
+fn split_list(list: &str) -> Result<Vec<&str>, HostPortError> {
     let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
     let names: Vec<_> = names.collect();
-    if names.is_empty() { Err(PlaceError::Nobody) } else { Ok(names) }
+    if names.is_empty() { Err(HostPortError::EmptyList) } else { Ok(names) }
 }
 
 /// As [`parse`], but at least one name must resolve. For interactive programs. May block.
 ///
 /// # Errors
 /// As [`parse`], or no name resolves.
-pub fn resolve(list: &str) -> Result<Vec<Place>, PlaceError> {
+pub fn resolve(list: &str) -> Result<Vec<HostPort>, HostPortError> {
     let places = parse(list)?;
     let mut unknown = None;
     for place in &places {
         match place.name.to_socket_addrs().and_then(non_empty) {
             Ok(addresses) => {
-                place.learn(addresses);
+                place.set_resolved(addresses);
                 return Ok(places);
             }
             Err(source) => {
-                unknown = Some(PlaceError::Unknown { name: place.name.clone(), source });
+                unknown = Some(HostPortError::Unresolved { name: place.name.clone(), source });
             }
         }
     }
-    Err(unknown.unwrap_or(PlaceError::Nobody))
+    Err(unknown.unwrap_or(HostPortError::EmptyList))
 }
 
 /// Treats an empty lookup result as an error.
@@ -158,8 +158,8 @@ fn non_empty(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<Sock
 ///
 /// # Errors
 /// The syntax is wrong, or the port is not in 1..=65535.
-pub fn check(name: &str) -> Result<(&str, u16), PlaceError> {
-    let wrong = || PlaceError::Form { name: name.to_owned() };
+pub fn split_host_port(name: &str) -> Result<(&str, u16), HostPortError> {
+    let wrong = || HostPortError::Malformed { name: name.to_owned() };
     let (host, port) = name.rsplit_once(':').ok_or_else(wrong)?;
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     let is_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
@@ -172,13 +172,13 @@ pub fn check(name: &str) -> Result<(&str, u16), PlaceError> {
     }
 }
 
-impl Place {
+impl HostPort {
     /// Parses one `HOST:PORT`, without resolving it.
     ///
     /// # Errors
     /// The syntax is wrong.
-    pub fn new(name: &str) -> Result<Self, PlaceError> {
-        check(name)?;
+    pub fn new(name: &str) -> Result<Self, HostPortError> {
+        split_host_port(name)?;
         Ok(Self { name: name.to_owned(), last_resolved: Arc::default(), listed: None })
     }
 
@@ -192,7 +192,7 @@ impl Place {
     ///
     /// # Errors
     /// The name has never resolved.
-    pub async fn addresses(&self) -> Result<Vec<SocketAddr>, PlaceError> {
+    pub async fn addresses(&self) -> Result<Vec<SocketAddr>, HostPortError> {
         let listed = match &self.listed {
             Some((listing, index)) => listing.address(*index).await,
             None => None,
@@ -201,19 +201,19 @@ impl Place {
         let found = timeout(LOOKUP_DEADLINE, lookup_host(name)).await;
         match found.map_err(io::Error::from).flatten().and_then(non_empty) {
             Ok(addresses) => {
-                self.learn(addresses.clone());
+                self.set_resolved(addresses.clone());
                 Ok(addresses)
             }
             Err(source) => {
                 let last_resolved =
                     self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner).clone();
-                let unknown = || PlaceError::Unknown { name: self.name.clone(), source };
+                let unknown = || HostPortError::Unresolved { name: self.name.clone(), source };
                 if last_resolved.is_empty() { Err(unknown()) } else { Ok(last_resolved) }
             }
         }
     }
 
-    fn learn(&self, addresses: Vec<SocketAddr>) {
+    fn set_resolved(&self, addresses: Vec<SocketAddr>) {
         *self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
@@ -224,7 +224,7 @@ impl Place {
 }
 
 /// Filters `addresses` to those that a socket bound to `own` can reach. An IPv6 socket reaches both families.
-pub fn reached_from(own: IpAddr, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+pub fn reachable_from(own: IpAddr, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses.retain(|address| own.is_ipv6() || address.is_ipv4());
     addresses
 }
@@ -239,7 +239,7 @@ mod tests {
         assert_eq!(found[0].name(), "127.0.0.1:7001");
         assert_eq!(found[0].addresses().await.unwrap(), [([127, 0, 0, 1], 7001).into()]);
         assert_eq!(found[1].addresses().await.unwrap(), [(Ipv6Addr::LOCALHOST, 7002).into()]);
-        assert!(matches!(parse(" , "), Err(PlaceError::Nobody)));
+        assert!(matches!(parse(" , "), Err(HostPortError::EmptyList)));
     }
 
     #[tokio::test]
@@ -253,22 +253,22 @@ mod tests {
 
     #[tokio::test]
     async fn last_resolved_address_is_used_when_lookup_fails() {
-        let place = Place::new("no-such-host.invalid:1").unwrap();
+        let place = HostPort::new("no-such-host.invalid:1").unwrap();
         let last = vec![([10, 0, 0, 1], 1).into()];
-        place.learn(last.clone());
+        place.set_resolved(last.clone());
         assert_eq!(place.addresses().await.unwrap(), last);
-        let place = Place::new("127.0.0.1:1").unwrap();
-        place.learn(last);
+        let place = HostPort::new("127.0.0.1:1").unwrap();
+        place.set_resolved(last);
         assert_eq!(place.addresses().await.unwrap(), [([127, 0, 0, 1], 1).into()]);
     }
 
     #[test]
     fn malformed_addresses_are_rejected() {
         for right in ["c1:7100", "10.0.0.1:1", "[::1]:65535", "a-b.c_d:7"] {
-            assert!(check(right).is_ok(), "{right}");
+            assert!(split_host_port(right).is_ok(), "{right}");
         }
         for wrong in ["", "c1", "c1:", ":7100", "c1:0", "c1:99999", "a b:1", "::1:7100", "[x]:1"] {
-            let error = check(wrong).unwrap_err().to_string();
+            let error = split_host_port(wrong).unwrap_err().to_string();
             assert!(
                 error.contains(&format!("{wrong:?}")) && error.contains("HOST:PORT"),
                 "{error}"
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn ipv4_socket_reaches_only_ipv4_addresses() {
         let (v4, v6) = (([127, 0, 0, 1], 1).into(), (Ipv6Addr::LOCALHOST, 1).into());
-        assert_eq!(reached_from([0, 0, 0, 0].into(), vec![v6, v4]), [v4]);
-        assert_eq!(reached_from(Ipv6Addr::UNSPECIFIED.into(), vec![v6, v4]), [v6, v4]);
+        assert_eq!(reachable_from([0, 0, 0, 0].into(), vec![v6, v4]), [v4]);
+        assert_eq!(reachable_from(Ipv6Addr::UNSPECIFIED.into(), vec![v6, v4]), [v6, v4]);
     }
 }

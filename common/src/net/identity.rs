@@ -25,12 +25,12 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::authority::Validity;
-use super::log_throttle::Complaint;
+use super::log_throttle::LogThrottle;
 use super::peer::PeerIdentity;
 use super::revocations::Revocations;
 use super::tls;
 use crate::chain::chain;
-use crate::trust::Revoked;
+use crate::trust::RevokedName;
 
 mod error;
 mod files;
@@ -45,7 +45,7 @@ pub struct Identity(Arc<IdentityInner>);
 
 struct IdentityInner {
     own: PeerIdentity,
-    place: PathBuf,
+    directory: PathBuf,
     current: Mutex<CurrentCertificate>,
     authority: CertificateDer<'static>,
     authority_pem: Vec<u8>,
@@ -60,7 +60,7 @@ struct CurrentCertificate {
     certified: Arc<CertifiedKey>,
     validity: Validity,
     /// Rate-limits warnings about an unusable new certificate in the directory.
-    complaint: Complaint,
+    warning_throttle: LogThrottle,
 }
 
 impl core::fmt::Debug for Identity {
@@ -106,13 +106,13 @@ impl Identity {
     }
 
     /// Closes connections to revoked peers and refuses new ones, on all endpoints of this identity, until the process ends.
-    pub fn distrust(&self, revoked: impl IntoIterator<Item = Revoked>) {
-        self.0.revocations.learn(revoked);
+    pub fn add_revocations(&self, revoked: impl IntoIterator<Item = RevokedName>) {
+        self.0.revocations.add(revoked);
     }
 
     /// Whether this process knows the name to be revoked.
     pub fn is_revoked(&self, name: &str) -> bool {
-        self.0.revocations.has(name)
+        self.0.revocations.is_revoked(name)
     }
 
     pub(super) fn revocations(&self) -> &Revocations {
@@ -120,7 +120,7 @@ impl Identity {
     }
 
     /// The current certificate and key.
-    pub(super) fn certified(&self) -> Arc<CertifiedKey> {
+    pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.current().certified)
     }
 
@@ -130,8 +130,8 @@ impl Identity {
     }
 
     /// The directory that holds this identity's files.
-    pub(super) fn place(&self) -> &Path {
-        &self.0.place
+    pub(super) fn directory(&self) -> &Path {
+        &self.0.directory
     }
 
     /// The certificate of the cluster's authority.
@@ -146,48 +146,48 @@ impl Identity {
 
 impl IdentityInner {
     fn verify(files: &IdentityFiles, now: SystemTime) -> Result<Self, IdentityError> {
-        let place = |name: &str| files.place.join(name);
+        let path_of = |name: &str| files.directory.join(name);
         let chain = CertificateDer::pem_slice_iter(&files.cert_pem)
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|source| IdentityError::NotPem { path: place(files::CERT), source })?;
+            .map_err(|source| IdentityError::NotPem { path: path_of(files::CERT), source })?;
         let leaf =
-            chain.first().ok_or_else(|| IdentityError::Empty { path: place(files::CERT) })?;
+            chain.first().ok_or_else(|| IdentityError::Empty { path: path_of(files::CERT) })?;
         let key = PrivateKeyDer::from_pem_slice(&files.key_pem)
-            .map_err(|source| IdentityError::NotPem { path: place(files::KEY), source })?;
+            .map_err(|source| IdentityError::NotPem { path: path_of(files::KEY), source })?;
         let authority = CertificateDer::from_pem_slice(&files.ca_pem)
-            .map_err(|source| IdentityError::NotPem { path: place(files::CA), source })?;
+            .map_err(|source| IdentityError::NotPem { path: path_of(files::CA), source })?;
         let own = PeerIdentity::from_certificate(leaf)
-            .map_err(|source| IdentityError::NotOurs { path: place(files::CERT), source })?;
+            .map_err(|source| IdentityError::NotAllhands { path: path_of(files::CERT), source })?;
 
-        check_dates(&place(files::CERT), leaf, now)?;
-        check_dates(&place(files::CA), &authority, now)?;
+        check_dates(&path_of(files::CERT), leaf, now)?;
+        check_dates(&path_of(files::CA), &authority, now)?;
         tls::verifier(&authority)
-            .map_err(|source| IdentityError::Authority { path: place(files::CA), source })?
+            .map_err(|source| IdentityError::Authority { path: path_of(files::CA), source })?
             .verify_client_cert(leaf, &chain[1..], unix_time(now))
             .map_err(|source| match source {
                 rustls::Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
-                ) => IdentityError::OtherAuthority { place: files.place.clone() },
-                source => IdentityError::Invalid { path: place(files::CERT), source },
+                ) => IdentityError::AuthorityMismatch { place: files.directory.clone() },
+                source => IdentityError::Invalid { path: path_of(files::CERT), source },
             })?;
         let certified =
             CertifiedKey::from_der(chain, key, &tls::provider()).map_err(
                 |source| match source {
                     rustls::Error::InconsistentKeys(_) => {
-                        IdentityError::OtherKey { place: files.place.clone() }
+                        IdentityError::KeyMismatch { place: files.directory.clone() }
                     }
-                    source => IdentityError::Invalid { path: place(files::KEY), source },
+                    source => IdentityError::Invalid { path: path_of(files::KEY), source },
                 },
             )?;
         let current = CurrentCertificate {
             cert_pem: files.cert_pem.clone(),
             certified: Arc::new(certified),
             validity: own.validity,
-            complaint: Complaint::default(),
+            warning_throttle: LogThrottle::default(),
         };
         Ok(Self {
             own,
-            place: files.place.clone(),
+            directory: files.directory.clone(),
             current: Mutex::new(current),
             authority,
             authority_pem: files.ca_pem.clone(),
@@ -199,15 +199,15 @@ impl IdentityInner {
     /// Loads the directory's certificate if it differs from `current_pem`.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     fn reload(&self, current_pem: &[u8]) -> Result<Option<CurrentCertificate>, IdentityError> {
-        match fs::read(self.place.join(files::CERT)) {
+        match fs::read(self.directory.join(files::CERT)) {
             Ok(cert_pem) if cert_pem != current_pem => {}
             // If the directory is gone, keep the old certificate.
             Ok(_) | Err(_) => return Ok(None),
         }
-        let new = Self::verify(&IdentityFiles::load(&self.place)?, SystemTime::now())?;
+        let new = Self::verify(&IdentityFiles::load(&self.directory)?, SystemTime::now())?;
         let is_same = new.authority == self.authority && new.own.has_same_holder(&self.own);
-        let another = || IdentityError::Another {
-            place: self.place.clone(),
+        let another = || IdentityError::IdentityChanged {
+            place: self.directory.clone(),
             found: new.own.to_string(),
             own: self.own.to_string(),
         };
@@ -223,13 +223,13 @@ impl IdentityInner {
         match self.reload(&current.cert_pem) {
             Ok(None) => {}
             Ok(Some(new)) => {
-                tracing::info!(folder = %self.place.display(), "loaded a new certificate");
+                tracing::info!(folder = %self.directory.display(), "loaded a new certificate");
                 *current = new;
             }
             // The directory may be in the middle of being copied.
             Err(error) => {
                 let cause = chain(&error);
-                if current.complaint.is_due(&cause, Instant::now()) {
+                if current.warning_throttle.should_log(&cause, Instant::now()) {
                     tracing::warn!(
                         cause,
                         "cannot reload the certificate, so the previous one stays in use"

@@ -21,7 +21,7 @@ use super::authority::{self, AUTHORITY_DAYS, AuthorityError, Validity};
 use super::identity::{Identity, write_new};
 use super::peer::{self, PeerIdentity};
 use crate::id::{ClusterId, TokenId};
-use crate::trust::{JOINING, Serial};
+use crate::trust::{JOINABLE_ROLES, Serial};
 
 const CERTIFICATE: &str = "issuer.pem";
 const KEY: &str = "issuer.key";
@@ -33,14 +33,14 @@ pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 pub const TOKEN_FILE: &str = "token-id";
 
 /// The intermediate authority, with its private key.
-pub struct Issuing {
+pub struct IntermediateAuthority {
     cluster: ClusterId,
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
     standing_token: Option<TokenId>,
 }
 
-impl core::fmt::Debug for Issuing {
+impl core::fmt::Debug for IntermediateAuthority {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         write!(f, "Issuing({})", self.cluster)
     }
@@ -48,13 +48,13 @@ impl core::fmt::Debug for Issuing {
 
 /// A certificate issued to a joiner.
 #[derive(Debug)]
-pub struct Certified {
+pub struct IssuedCertificate {
     /// The joiner's certificate, then the issuer's.
     pub chain_pem: String,
     pub serial: Serial,
 }
 
-impl Issuing {
+impl IntermediateAuthority {
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub(super) fn create(
         cluster: ClusterId,
@@ -67,17 +67,17 @@ impl Issuing {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.use_authority_key_identifier_extension = true;
-        let hosts = JOINING.map(|role| GeneralSubtree::DnsName(peer::host_name(cluster, role)));
+        let hosts = JOINABLE_ROLES.map(|role| GeneralSubtree::DnsName(peer::host_name(cluster, role)));
         params.name_constraints = Some(NameConstraints {
             permitted_subtrees: hosts.into(),
             excluded_subtrees: Vec::new(),
         });
-        let key = KeyPair::generate().map_err(AuthorityError::generating)?;
+        let key = KeyPair::generate().map_err(AuthorityError::generation_failed)?;
         let made = CertifiedIssuer::signed_by(params.clone(), key, root)
-            .map_err(AuthorityError::generating)?;
+            .map_err(AuthorityError::generation_failed)?;
         let certificate_pem = made.pem();
         let key =
-            KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generating)?;
+            KeyPair::from_pem(&made.key().serialize_pem()).map_err(AuthorityError::generation_failed)?;
         Ok(Self {
             cluster,
             certificate_pem,
@@ -130,9 +130,9 @@ impl Issuing {
         let issuing =
             Self { cluster: identity.own().cluster, certificate_pem, issuer, standing_token };
         let now = SystemTime::now();
-        let [role, ..] = JOINING;
+        let [role, ..] = JOINABLE_ROLES;
         let trial =
-            issuing.certify(&request(&new_key()?)?, role, "trial", Validity::days(now, 1))?;
+            issuing.certify(&signing_request(&new_key()?)?, role, "trial", Validity::days(now, 1))?;
         identity
             .verify_chain(trial.chain_pem.as_bytes(), now)
             .map_err(|source| AuthorityError::Foreign { path: directory.join(CERTIFICATE), source })?;
@@ -151,16 +151,16 @@ impl Issuing {
         role: Role,
         name: &str,
         validity: Validity,
-    ) -> Result<Certified, AuthorityError> {
+    ) -> Result<IssuedCertificate, AuthorityError> {
         let request = CertificateSigningRequestParams::from_der(&request.into())
             .map_err(|source| AuthorityError::Request { source })?;
-        let certificate = authority::leaf(self.cluster, role, name, validity)?
+        let certificate = authority::leaf_params(self.cluster, role, name, validity)?
             .signed_by(&request.public_key, &self.issuer)
-            .map_err(AuthorityError::generating)?;
+            .map_err(AuthorityError::generation_failed)?;
         let own = PeerIdentity::from_certificate(certificate.der())
             .map_err(|source| AuthorityError::Unreadable { source })?;
         let chain_pem = format!("{}{}", certificate.pem(), self.certificate_pem);
-        Ok(Certified { chain_pem, serial: own.serial })
+        Ok(IssuedCertificate { chain_pem, serial: own.serial })
     }
 
     /// Renews a peer's certificate, with the same key and lifetime.
@@ -169,22 +169,22 @@ impl Issuing {
         request: &[u8],
         peer: &PeerIdentity,
         now: SystemTime,
-    ) -> Result<Certified, AuthorityError> {
-        let validity = Validity::lasting(now, peer.validity.life());
+    ) -> Result<IssuedCertificate, AuthorityError> {
+        let validity = Validity::for_duration(now, peer.validity.lifetime());
         let certified = self.certify(request, peer.role, &peer.name, validity)?;
         match certified.serial == peer.serial {
             true => Ok(certified),
-            false => Err(AuthorityError::OtherKey),
+            false => Err(AuthorityError::KeyMismatch),
         }
     }
 }
 
 pub(super) fn new_key() -> Result<KeyPair, AuthorityError> {
-    KeyPair::generate().map_err(AuthorityError::generating)
+    KeyPair::generate().map_err(AuthorityError::generation_failed)
 }
 
 /// Builds a certificate request for this key.
-pub(super) fn request(key: &KeyPair) -> Result<Vec<u8>, AuthorityError> {
+pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, AuthorityError> {
     let request = CertificateParams::default().serialize_request(key);
-    Ok(request.map_err(AuthorityError::generating)?.der().to_vec())
+    Ok(request.map_err(AuthorityError::generation_failed)?.der().to_vec())
 }

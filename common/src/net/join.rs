@@ -29,8 +29,8 @@ use super::access::Role;
 use super::cause::{Cause, CloseCode};
 use super::endpoint::HANDSHAKE_DEADLINE;
 use super::identity::{Identity, IdentityFiles, unix_time};
-use super::issuing::{new_key, request};
-use super::host_port::Place;
+use super::issuing::{new_key, signing_request};
+use super::host_port::HostPort;
 use super::{authority, random, tls};
 use crate::chain::chain;
 use crate::codec;
@@ -40,7 +40,7 @@ use crate::trust::{TrustError, UnixSeconds};
 
 mod error;
 
-pub use error::{JoinError, ServeError};
+pub use error::{JoinError, ExchangeError};
 
 /// How long a coordinator may take to answer, which includes a commit to the log.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
 
 /// The pause before all coordinators are asked again.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A placeholder TLS server name. The server is identified by its certificate.
 const PLACEHOLDER_SERVER_NAME: &str = "join.allhands";
@@ -63,7 +63,7 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// Generates a token for the cluster of `identity`. The cluster does not know it yet.
-    pub fn draw(identity: &Identity) -> io::Result<Self> {
+    pub fn generate(identity: &Identity) -> io::Result<Self> {
         let authority = tls::hash(identity.authority());
         Ok(Self { secret: TokenSecret(random::bytes()?), authority })
     }
@@ -162,7 +162,7 @@ pub enum JoinRefusal {
         "the clocks of this machine and of {coordinator} are {seconds} s apart; correct the \
          wrong one, because certificate validity depends on it"
     )]
-    Clocks { coordinator: String, seconds: u64 },
+    ClockSkew { coordinator: String, seconds: u64 },
     #[error(
         "{coordinator} cannot issue certificates: create a signing certificate and key with \
          `allhands init DIR --add issuer`, copy both into that coordinator's identity folder, and \
@@ -183,7 +183,7 @@ impl JoinRefusal {
     }
 }
 
-fn encode<T: Message>(message: &T) -> Result<Vec<u8>, ServeError> {
+fn encode<T: Message>(message: &T) -> Result<Vec<u8>, ExchangeError> {
     let mut bytes = vec![0; HEADER_BYTES];
     codec::encode(message, &mut bytes)?;
     let header = Header::new(T::KIND, bytes.len() - HEADER_BYTES, 0)?;
@@ -191,8 +191,8 @@ fn encode<T: Message>(message: &T) -> Result<Vec<u8>, ServeError> {
     Ok(bytes)
 }
 
-fn decode<T: Message>(bytes: &[u8]) -> Result<T, ServeError> {
-    let (header, head) = bytes.split_first_chunk().ok_or(ServeError::Short)?;
+fn decode<T: Message>(bytes: &[u8]) -> Result<T, ExchangeError> {
+    let (header, head) = bytes.split_first_chunk().ok_or(ExchangeError::Truncated)?;
     Header::decode(header)?.expect(T::KIND)?;
     Ok(codec::decode(head)?)
 }
@@ -225,68 +225,68 @@ impl Joiner {
     pub async fn serve<Fut: Future<Output = JoinReply>>(
         self,
         respond: impl FnOnce(JoinRequest) -> Fut,
-    ) -> Result<(), ServeError> {
-        let asked = async {
+    ) -> Result<(), ExchangeError> {
+        let receiving = async {
             let (send, mut receive) = self.connection.accept_bi().await?;
             let bytes = receive.read_to_end(bytes_max(Kind::JoinRequest)).await?;
-            Ok::<_, ServeError>((send, bytes))
+            Ok::<_, ExchangeError>((send, bytes))
         };
-        let asked = timeout(HANDSHAKE_DEADLINE, asked).await;
-        let (mut send, bytes) = asked.map_err(|_| ServeError::Silent)??;
+        let received = timeout(HANDSHAKE_DEADLINE, receiving).await;
+        let (mut send, bytes) = received.map_err(|_| ExchangeError::TimedOut)??;
         let (reply, read) = match decode(&bytes) {
             Ok(request) => (respond(request).await, Ok(())),
             Err(error) => (JoinReply::Refused(JoinRefusal::Unreadable), Err(error)),
         };
         let reply = encode(&reply)?;
-        let told = async {
+        let sending = async {
             if send.write_all(&reply).await.is_ok() && send.finish().is_ok() {
                 self.connection.closed().await;
             }
         };
         // It is the joiner's problem if the reply does not arrive.
-        _ = timeout(HANDSHAKE_DEADLINE, told).await;
+        _ = timeout(HANDSHAKE_DEADLINE, sending).await;
         read
     }
 }
 
 impl Drop for Joiner {
     fn drop(&mut self) {
-        self.connection.close(CloseCode::Done.wire(), b"");
+        self.connection.close(CloseCode::Done.to_wire(), b"");
     }
 }
 
 /// The joining side.
 #[derive(Clone, Debug)]
-pub struct Newcomer {
+pub struct JoinClient {
     pub token: JoinToken,
     pub role: Role,
     /// The name to request. A name in the token takes precedence.
     pub name: String,
 }
 
-impl Newcomer {
+impl JoinClient {
     /// Tries the `coordinators` until the leader responds. Returns an identity for `directory`, without writing it. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// The leader refuses, or no leader responds within `timeout`.
     pub async fn join(
         &self,
-        places: &[Place],
-        place: PathBuf,
+        coordinators: &[HostPort],
+        directory: PathBuf,
         timeout: Duration,
     ) -> Result<IdentityFiles, JoinError> {
         let deadline = Instant::now() + timeout;
         let key = new_key()?;
-        let request = request(&key)?;
-        let crypto = tls::joining(self.token.authority)?;
+        let request = signing_request(&key)?;
+        let crypto = tls::joiner_client(self.token.authority)?;
         let config = ClientConfig::new(Arc::new(crypto));
         loop {
-            let (mut tried, mut hopeless) = (String::new(), true);
-            for at in places {
-                match self.ask(at, &config, &request).await {
+            let (mut tried, mut all_permanent) = (String::new(), true);
+            for at in coordinators {
+                match self.request_certificate(at, &config, &request).await {
                     Ok((cert_pem, ca_pem)) => {
                         let files = IdentityFiles {
-                            place,
+                            directory,
                             cert_pem: cert_pem.into_bytes(),
                             key_pem: key.serialize_pem().into_bytes(),
                             ca_pem,
@@ -299,22 +299,22 @@ impl Newcomer {
                         return Err(refusal.into());
                     }
                     Err(error) => {
-                        hopeless &= !error.retry_can_help();
+                        all_permanent &= !error.retry_can_help();
                         tried += &format!("\n  {}: {}", at.name(), chain(&error));
                     }
                 }
             }
-            if hopeless || Instant::now() + PAUSE >= deadline {
-                return Err(JoinError::Nobody { tried });
+            if all_permanent || Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(JoinError::NoCoordinator { tried });
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Asks one coordinator. Returns the certificate chain and the authority's certificate.
-    async fn ask(
+    async fn request_certificate(
         &self,
-        at: &Place,
+        at: &HostPort,
         config: &ClientConfig,
         request: &[u8],
     ) -> Result<(String, Vec<u8>), JoinError> {
@@ -323,12 +323,12 @@ impl Newcomer {
             match connect(address, config).await {
                 Ok((endpoint, connection)) => {
                     let reply = timeout(RESPONSE_TIMEOUT, self.exchange(&connection, request));
-                    let reply = reply.await.map_err(|_| ServeError::Silent)??;
-                    connection.close(CloseCode::Done.wire(), b"");
+                    let reply = reply.await.map_err(|_| ExchangeError::TimedOut)??;
+                    connection.close(CloseCode::Done.to_wire(), b"");
                     _ = timeout(CLOSE_DEADLINE, endpoint.wait_idle()).await;
                     return match reply {
                         JoinReply::Certified { chain_pem, authority_pem } => {
-                            self.check(&authority_pem)?;
+                            self.check_authority(&authority_pem)?;
                             Ok((chain_pem, authority_pem))
                         }
                         JoinReply::Refused(refusal) => Err(refusal.into()),
@@ -337,15 +337,15 @@ impl Newcomer {
                 Err(error) => failed = Some(error),
             }
         }
-        Err(failed.unwrap_or(JoinError::Nowhere))
+        Err(failed.unwrap_or(JoinError::NoAddress))
     }
 
     async fn exchange(
         &self,
         connection: &quinn::Connection,
         request: &[u8],
-    ) -> Result<JoinReply, ServeError> {
-        let asked = JoinRequest {
+    ) -> Result<JoinReply, ExchangeError> {
+        let message = JoinRequest {
             secret: self.token.secret,
             role: self.role,
             name: self.name.clone(),
@@ -353,17 +353,17 @@ impl Newcomer {
             clock: UnixSeconds(unix_time(now()).as_secs()),
         };
         let (mut send, mut receive) = connection.open_bi().await?;
-        send.write_all(&encode(&asked)?).await?;
+        send.write_all(&encode(&message)?).await?;
         // If the peer is gone, the read below reports it.
         _ = send.finish();
         decode(&receive.read_to_end(bytes_max(Kind::JoinReply)).await?)
     }
 
     /// Checks that this is the authority named by the token, since this machine trusts it from now on.
-    fn check(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
+    fn check_authority(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
         let authority = CertificateDer::from_pem_slice(authority_pem);
-        let is_it = authority.is_ok_and(|one| tls::hash(&one) == self.token.authority);
-        if is_it { Ok(()) } else { Err(JoinError::OtherAuthority) }
+        let is_expected = authority.is_ok_and(|one| tls::hash(&one) == self.token.authority);
+        if is_expected { Ok(()) } else { Err(JoinError::OtherAuthority) }
     }
 }
 
@@ -384,7 +384,7 @@ async fn connect(
     let connected = timeout(HANDSHAKE_DEADLINE, connecting).await;
     let connection = connected
         .map_err(|_| failed(Cause::NoResponse))?
-        .map_err(|error| failed(Cause::of(&error)))?;
+        .map_err(|error| failed(Cause::from_error(&error)))?;
     Ok((endpoint, connection))
 }
 

@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
-use crate::frame::{Message, newest};
+use crate::frame::{Message, newest_version};
 
 mod with_bulk;
 mod error;
@@ -53,7 +53,7 @@ impl<Out: Message, In: Message> Link<Out, In> {
 
     /// The protocol version that both ends speak. Newer messages must not be sent on this link.
     pub fn version(&self) -> u16 {
-        newest().min(self.receiver.reader.version())
+        newest_version().min(self.receiver.reader.version())
     }
 
     /// The halves, for two tasks or two arms of a `select!`.

@@ -7,11 +7,11 @@ const REPEAT_AFTER: Duration = Duration::from_secs(30);
 
 /// The last logged error, and when it was logged.
 #[derive(Debug, Default)]
-pub struct Complaint(Option<(String, Instant)>);
+pub struct LogThrottle(Option<(String, Instant)>);
 
-impl Complaint {
+impl LogThrottle {
     /// Whether to log `cause` now: it differs from the last one, or was not logged recently.
-    pub fn is_due(&mut self, cause: &str, now: Instant) -> bool {
+    pub fn should_log(&mut self, cause: &str, now: Instant) -> bool {
         let is_repeat =
             |(logged, at): &(String, Instant)| logged == cause && now - *at < REPEAT_AFTER;
         if self.0.as_ref().is_some_and(is_repeat) {
@@ -22,7 +22,7 @@ impl Complaint {
     }
 
     /// Clears the error. Returns whether there was one.
-    pub fn settle(&mut self) -> bool {
+    pub fn clear(&mut self) -> bool {
         self.0.take().is_some()
     }
 }
@@ -34,13 +34,13 @@ mod tests {
     #[test]
     fn repeated_warnings_are_throttled_and_new_ones_are_not() {
         let now = Instant::now();
-        let mut complaint = Complaint::default();
-        assert!(!complaint.settle());
-        assert!(complaint.is_due("a", now) && !complaint.is_due("a", now));
-        assert!(complaint.is_due("b", now) && complaint.is_due("a", now));
+        let mut complaint = LogThrottle::default();
+        assert!(!complaint.clear());
+        assert!(complaint.should_log("a", now) && !complaint.should_log("a", now));
+        assert!(complaint.should_log("b", now) && complaint.should_log("a", now));
         let later = now + REPEAT_AFTER;
-        assert!(complaint.is_due("a", later) && !complaint.is_due("a", later));
-        assert!(complaint.settle());
-        assert!(complaint.is_due("a", later));
+        assert!(complaint.should_log("a", later) && !complaint.should_log("a", later));
+        assert!(complaint.clear());
+        assert!(complaint.should_log("a", later));
     }
 }

@@ -59,7 +59,7 @@ impl PeerIdentity {
         let (cluster, role, name) =
             parse_uri(uri).ok_or_else(|| PeerIdentityError::BadRole { uri: uri.to_owned() })?;
         if !names.contains(&GeneralName::DNSName(&host_name(cluster, role))) {
-            return Err(PeerIdentityError::OtherHost { role });
+            return Err(PeerIdentityError::MissingHostName { role });
         }
         let second = |time: ASN1Time| {
             UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or_default())
@@ -79,7 +79,7 @@ impl PeerIdentity {
     }
 
     /// Checks the cluster id. This keeps two clusters apart even if they should share an authority's key.
-    pub(super) fn of_cluster(self, ours: ClusterId) -> Result<Self, PeerIdentityError> {
+    pub(super) fn check_cluster(self, ours: ClusterId) -> Result<Self, PeerIdentityError> {
         if self.cluster == ours {
             Ok(self)
         } else {
@@ -126,7 +126,7 @@ pub enum PeerIdentityError {
         "the certificate is invalid: it has the role {role}, but lacks the DNS name that allhands \
          puts in every {role} certificate"
     )]
-    OtherHost { role: Role },
+    MissingHostName { role: Role },
     #[error("certificate {serial} of {name} was revoked; ask for a new identity")]
     Revoked { name: String, serial: Serial },
 }

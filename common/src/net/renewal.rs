@@ -13,15 +13,15 @@ use tokio::time::{sleep, timeout};
 
 use super::access::{Purpose, Role};
 use super::authority::AuthorityError;
-use super::dial::{Dialler, Down};
+use super::dial::{Dialler, LinkDown};
 use super::endpoint::{BindError, Endpoint};
 use super::identity::{Identity, IdentityError, IdentityFiles};
-use super::issuing::{Issuing, request};
+use super::issuing::{IntermediateAuthority, signing_request};
 use super::join::JoinRefusal;
 use super::link::Link;
 use super::peer::PeerIdentity;
-use super::host_port::Place;
-use crate::bulk::{Bulk, Carries};
+use super::host_port::HostPort;
+use crate::bulk::{Bulk, HasBulk};
 use crate::chain::chain;
 use crate::frame::{Kind, Message};
 
@@ -29,7 +29,7 @@ use crate::frame::{Kind, Message};
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Bounds of the delay between attempts, which is an eighth of the remaining validity.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
+const RETRY_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
 
 /// How long a coordinator may take to answer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,11 +50,11 @@ impl Message for RenewalReply {
     const KIND: Kind = Kind::RenewalReply;
 }
 
-impl Carries for RenewalRequest {
+impl HasBulk for RenewalRequest {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-impl Carries for RenewalReply {
+impl HasBulk for RenewalReply {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
@@ -63,10 +63,10 @@ pub async fn serve(
     link: Link<RenewalReply, RenewalRequest>,
     peer: &PeerIdentity,
     coordinator: &str,
-    issuing: Option<&Issuing>,
+    issuing: Option<&IntermediateAuthority>,
 ) {
     let (mut sender, mut receiver) = link.split();
-    while let Ok(Some(RenewalRequest(request))) = receiver.hear().await {
+    while let Ok(Some(RenewalRequest(request))) = receiver.recv_message().await {
         let coordinator = coordinator.to_owned();
         let certified = match issuing.map(|issuing| issuing.renew(&request, peer, now())) {
             None => Err(JoinRefusal::NoIssuer { coordinator }),
@@ -76,7 +76,7 @@ pub async fn serve(
             }),
         };
         let reply = RenewalReply(certified.map(|certified| certified.chain_pem));
-        if sender.say(reply).await.is_err() || sender.flush().await.is_err() {
+        if sender.feed_message(reply).await.is_err() || sender.flush().await.is_err() {
             return;
         }
     }
@@ -89,7 +89,7 @@ enum RenewalError {
         "{role} certificates are not renewed automatically: create a new one with `allhands init \
          DIR --add {role}:NAME`, and copy it into {directory}; this process reloads it from there"
     )]
-    ByHand { role: Role, directory: PathBuf },
+    ManualOnly { role: Role, directory: PathBuf },
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error("cannot make a renewal request with this worker's private key")]
@@ -97,7 +97,7 @@ enum RenewalError {
     #[error("cannot prepare a connection to the coordinators")]
     Socket(#[from] BindError),
     #[error("no coordinator renewed the certificate{tried}")]
-    Nobody { tried: String },
+    NoCoordinator { tried: String },
     #[error("cannot write the certificate to {directory}")]
     Write { directory: PathBuf, source: io::Error },
 }
@@ -106,15 +106,15 @@ enum RenewalError {
 #[derive(Debug, thiserror::Error)]
 enum RenewalRequestError {
     #[error(transparent)]
-    Down(#[from] Down),
+    Down(#[from] LinkDown),
     #[error("the coordinator did not answer in time")]
-    Silent,
+    TimedOut,
     #[error(transparent)]
     Refused(#[from] JoinRefusal),
 }
 
 /// Renews this process's certificate whenever it is due, and never returns. Warns if it must be renewed by hand.
-pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
+pub async fn keep_renewed(identity: Identity, coordinators: Vec<HostPort>) {
     loop {
         let (now, validity) = (now(), identity.validity());
         let wait = validity.renewal_due().duration_since(now).unwrap_or_default();
@@ -130,30 +130,30 @@ pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
                 left.as_secs() / 3600
             );
         }
-        sleep((left / 8).clamp(RETRY.0, RETRY.1)).await;
+        sleep((left / 8).clamp(RETRY_DELAY_BOUNDS.0, RETRY_DELAY_BOUNDS.1)).await;
     }
 }
 
-async fn renew(identity: &Identity, coordinators: &[Place]) -> Result<(), RenewalError> {
-    let directory = identity.place().to_owned();
+async fn renew(identity: &Identity, coordinators: &[HostPort]) -> Result<(), RenewalError> {
+    let directory = identity.directory().to_owned();
     let role = identity.own().role;
     if role != Role::Worker {
-        return Err(RenewalError::ByHand { role, directory });
+        return Err(RenewalError::ManualOnly { role, directory });
     }
     let mut files = IdentityFiles::load(&directory)?;
     let key = KeyPair::from_pem(&String::from_utf8_lossy(&files.key_pem))
-        .map_err(AuthorityError::generating)?;
-    let request = request(&key)?;
+        .map_err(AuthorityError::generation_failed)?;
+    let request = signing_request(&key)?;
     let endpoint = Endpoint::bind_to_dial(identity.clone(), coordinators)?;
     let mut tried = String::new();
     for place in coordinators {
         let dialler = Dialler {
             endpoint: endpoint.clone(),
-            place: place.clone(),
+            address: place.clone(),
             purpose: Purpose::Renewal,
             build: "",
         };
-        match ask(&dialler, RenewalRequest(request.clone())).await {
+        match request_renewal(&dialler, RenewalRequest(request.clone())).await {
             Ok(chain_pem) => {
                 files.cert_pem = chain_pem.into_bytes();
                 Identity::verify(&files, now())?;
@@ -163,19 +163,19 @@ async fn renew(identity: &Identity, coordinators: &[Place]) -> Result<(), Renewa
             Err(error) => tried += &format!("\n  {}: {}", place.name(), chain(&error)),
         }
     }
-    Err(RenewalError::Nobody { tried })
+    Err(RenewalError::NoCoordinator { tried })
 }
 
-async fn ask(dialler: &Dialler, request: RenewalRequest) -> Result<String, RenewalRequestError> {
+async fn request_renewal(dialler: &Dialler, request: RenewalRequest) -> Result<String, RenewalRequestError> {
     let (link, _connection) = dialler.dial().await?;
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
-        sender.say(request).await?;
+        sender.feed_message(request).await?;
         sender.flush().await?;
-        receiver.hear().await?.ok_or(Down::Ended)
+        receiver.recv_message().await?.ok_or(LinkDown::Ended)
     };
     let response =
-        timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| RenewalRequestError::Silent)?;
+        timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| RenewalRequestError::TimedOut)?;
     let RenewalReply(certified) = response?;
     Ok(certified?)
 }

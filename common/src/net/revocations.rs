@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::connection::ConnectionInner;
 use super::peer::{PeerIdentity, PeerIdentityError};
-use crate::trust::{Revoked, Serial};
+use crate::trust::{RevokedName, Serial};
 
 /// The revoked names and open connections, shared by all endpoints of an identity.
 #[derive(Debug, Default)]
@@ -45,12 +45,12 @@ impl Revocations {
     }
 
     /// Whether the name is revoked. One later certificate of that name may still be valid.
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn is_revoked(&self, name: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).names.contains_key(name)
     }
 
     /// Adds revocations, and closes the connections of the revoked peers.
-    pub(super) fn learn(&self, revoked: impl IntoIterator<Item = Revoked>) {
+    pub(super) fn add(&self, revoked: impl IntoIterator<Item = RevokedName>) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.names.extend(revoked);
         // These may be the last references to connections, and must not be dropped under the lock.

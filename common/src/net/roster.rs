@@ -3,7 +3,7 @@
 //! It is not known in advance which coordinator answers at which address. So a link to an address from the membership
 //! list may turn out to duplicate another link, and is then ended.
 
-use super::host_port::Place;
+use super::host_port::HostPort;
 use crate::id::{CoordinatorId, LogIndex, Term};
 use crate::wire::members::Members;
 
@@ -12,14 +12,14 @@ use crate::wire::members::Members;
 pub struct Roster {
     links: Vec<RosterLink>,
     /// Number of initial links. These are never ended as duplicates.
-    given: usize,
+    initial_links: usize,
     /// The log entry of the last applied membership list.
-    since: Option<(Term, LogIndex)>,
+    members_version: Option<(Term, LogIndex)>,
 }
 
 #[derive(Debug)]
 struct RosterLink {
-    place: String,
+    address: String,
     /// The coordinator at that address, once it has answered.
     coordinator: Option<CoordinatorId>,
     has_ended: bool,
@@ -27,18 +27,18 @@ struct RosterLink {
 
 /// The changes caused by a new membership list.
 #[derive(Debug, Default)]
-pub struct Turnover {
+pub struct RosterChanges {
     /// Links to open.
-    pub come: Vec<(usize, Place)>,
+    pub added: Vec<(usize, HostPort)>,
     /// Links to end: their coordinators were removed.
-    pub gone: Vec<usize>,
+    pub removed: Vec<usize>,
 }
 
 impl Roster {
     /// A link to each of `places`.
-    pub fn new(places: &[Place]) -> Self {
-        let entry = |place: &Place| RosterLink::new(place.name());
-        Self { links: places.iter().map(entry).collect(), given: places.len(), since: None }
+    pub fn new(places: &[HostPort]) -> Self {
+        let entry = |place: &HostPort| RosterLink::new(place.name());
+        Self { links: places.iter().map(entry).collect(), initial_links: places.len(), members_version: None }
     }
 
     /// The number of links that should exist.
@@ -52,41 +52,41 @@ impl Roster {
     }
 
     /// Records which coordinator answered on `link`. Returns a link to end, if two now lead to that coordinator.
-    pub fn met(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
+    pub fn record_coordinator(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
         self.links.get_mut(link)?.coordinator = Some(coordinator);
         let same = |(_, entry): &(usize, &RosterLink)| entry.coordinator == Some(coordinator);
         let theirs: Vec<usize> = self.live().filter(same).map(|(number, _)| number).collect();
-        let double = theirs.into_iter().skip(1).find(|number| *number >= self.given)?;
-        self.links[double].has_ended = true;
-        Some(double)
+        let duplicate = theirs.into_iter().skip(1).find(|number| *number >= self.initial_links)?;
+        self.links[duplicate].has_ended = true;
+        Some(duplicate)
     }
 
     /// Applies a membership list. A list that is not newer than the last one changes nothing.
-    pub fn learn(&mut self, members: &Members) -> Turnover {
-        if Some(members.since) <= self.since {
-            return Turnover::default();
+    pub fn apply_members(&mut self, members: &Members) -> RosterChanges {
+        if Some(members.since) <= self.members_version {
+            return RosterChanges::default();
         }
-        self.since = Some(members.since);
+        self.members_version = Some(members.since);
         let is_gone =
             |entry: &RosterLink| entry.coordinator.is_some_and(|id| members.get(id).is_none());
         let gone = self.live().filter(|(_, entry)| is_gone(entry)).map(|(number, _)| number);
-        let mut turnover = Turnover { gone: gone.collect(), come: Vec::new() };
-        for number in &turnover.gone {
+        let mut changes = RosterChanges { removed: gone.collect(), added: Vec::new() };
+        for number in &changes.removed {
             self.links[*number].has_ended = true;
         }
         for one in &members.all {
             let leads_there = |entry: &RosterLink| {
-                entry.coordinator.map_or(entry.place == one.place, |id| id == one.coordinator)
+                entry.coordinator.map_or(entry.address == one.address, |id| id == one.coordinator)
             };
             if self.live().any(|(_, entry)| leads_there(entry)) {
                 continue;
             }
-            if let Ok(place) = Place::new(&one.place) {
-                turnover.come.push((self.links.len(), place));
-                self.links.push(RosterLink::new(&one.place));
+            if let Ok(place) = HostPort::new(&one.address) {
+                changes.added.push((self.links.len(), place));
+                self.links.push(RosterLink::new(&one.address));
             }
         }
-        turnover
+        changes
     }
 
     fn live(&self) -> impl Iterator<Item = (usize, &RosterLink)> {
@@ -96,7 +96,7 @@ impl Roster {
 
 impl RosterLink {
     fn new(place: &str) -> Self {
-        Self { place: place.to_owned(), coordinator: None, has_ended: false }
+        Self { address: place.to_owned(), coordinator: None, has_ended: false }
     }
 }
 
@@ -105,41 +105,41 @@ mod tests {
     use super::*;
     use crate::wire::members::Member;
 
-    fn places(names: &[&str]) -> Vec<Place> {
-        names.iter().map(|name| Place::new(name).unwrap()).collect()
+    fn places(names: &[&str]) -> Vec<HostPort> {
+        names.iter().map(|name| HostPort::new(name).unwrap()).collect()
     }
 
     fn members(since: u64, all: &[(u64, &str)]) -> Members {
         let member = |(id, place): &(u64, &str)| Member {
             coordinator: CoordinatorId(*id),
-            place: (*place).to_owned(),
-            votes: true,
+            address: (*place).to_owned(),
+            is_voter: true,
         };
         Members { since: (Term(1), LogIndex(since)), all: all.iter().map(member).collect() }
     }
 
-    fn numbers(turnover: &Turnover) -> (Vec<usize>, &[usize]) {
-        (turnover.come.iter().map(|(number, _)| *number).collect(), &turnover.gone)
+    fn numbers(turnover: &RosterChanges) -> (Vec<usize>, &[usize]) {
+        (turnover.added.iter().map(|(number, _)| *number).collect(), &turnover.removed)
     }
 
     #[test]
     fn coordinator_list_stays_current_even_after_all_original_members_are_replaced() {
         let mut roster = Roster::new(&places(&["a:1", "b:1"]));
-        assert_eq!(roster.met(0, CoordinatorId(1)), None);
-        assert_eq!(roster.met(1, CoordinatorId(2)), None);
-        let founders = roster.learn(&members(0, &[(1, "10.0.0.1:1"), (2, "10.0.0.2:1")]));
+        assert_eq!(roster.record_coordinator(0, CoordinatorId(1)), None);
+        assert_eq!(roster.record_coordinator(1, CoordinatorId(2)), None);
+        let founders = roster.apply_members(&members(0, &[(1, "10.0.0.1:1"), (2, "10.0.0.2:1")]));
         assert_eq!(
             numbers(&founders),
             (vec![], &[][..]),
             "they are known, whatever their addresses"
         );
 
-        let one_came = roster.learn(&members(9, &[(1, "a:1"), (3, "c:1")]));
+        let one_came = roster.apply_members(&members(9, &[(1, "a:1"), (3, "c:1")]));
         assert_eq!(numbers(&one_came), (vec![2], &[1][..]));
-        assert_eq!(numbers(&roster.learn(&members(8, &[(1, "a:1")]))), (vec![], &[][..]), "old");
-        assert_eq!(roster.met(2, CoordinatorId(3)), None);
+        assert_eq!(numbers(&roster.apply_members(&members(8, &[(1, "a:1")]))), (vec![], &[][..]), "old");
+        assert_eq!(roster.record_coordinator(2, CoordinatorId(3)), None);
         // The machine is the same, the coordinator another one.
-        let all_others = roster.learn(&members(12, &[(3, "c:1"), (4, "a:1")]));
+        let all_others = roster.apply_members(&members(12, &[(3, "c:1"), (4, "a:1")]));
         assert_eq!(numbers(&all_others), (vec![3], &[0][..]));
         assert_eq!(roster.count(), 2);
     }
@@ -147,10 +147,10 @@ mod tests {
     #[test]
     fn second_link_is_closed_when_two_addresses_lead_to_the_same_coordinator() {
         let mut roster = Roster::new(&places(&["a:1"]));
-        let named = roster.learn(&members(0, &[(1, "10.0.0.1:1")]));
+        let named = roster.apply_members(&members(0, &[(1, "10.0.0.1:1")]));
         assert_eq!(numbers(&named), (vec![1], &[][..]), "nobody has answered at a:1 yet");
-        assert_eq!(roster.met(1, CoordinatorId(1)), None);
-        assert_eq!(roster.met(0, CoordinatorId(1)), Some(1));
+        assert_eq!(roster.record_coordinator(1, CoordinatorId(1)), None);
+        assert_eq!(roster.record_coordinator(0, CoordinatorId(1)), Some(1));
         assert_eq!(roster.count(), 1);
     }
 }

@@ -78,13 +78,13 @@ pub(super) fn verifier(
 
 /// A server that requires a client certificate.
 pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
-    serving(verifier(identity.authority())?, identity, &[ALPN])
+    quic_server(verifier(identity.authority())?, identity, &[ALPN])
 }
 
 /// A server that also accepts joiners. TLS then requires no client certificate, but a peer that speaks [`ALPN`] without
 /// one gets no [`Connection`](super::connection::Connection).
-pub(super) fn open_server(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
-    serving(open_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
+pub(super) fn server_with_joiners(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
+    quic_server(optional_cert_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
 }
 
 /// A server for browsers, over TCP. A client certificate is optional. The server presents `own`, or else the identity's
@@ -103,10 +103,10 @@ pub fn https(
             Arc::new(SingleCertAndKey::from(certified.map_err(|source| TlsError::Key { source })?))
         }
     };
-    server_config(open_verifier(identity)?, resolver, &[b"http/1.1"])
+    server_config(optional_cert_verifier(identity)?, resolver, &[b"http/1.1"])
 }
 
-fn open_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+fn optional_cert_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
         .allow_unauthenticated()
         .build()
@@ -119,7 +119,7 @@ struct IdentityResolver(Identity);
 
 impl ResolvesServerCert for IdentityResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let mut certified = self.0.certified();
+        let mut certified = self.0.certified_key();
         if hello.alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN)) {
             Arc::make_mut(&mut certified).cert.push(self.0.authority().clone());
         }
@@ -129,7 +129,7 @@ impl ResolvesServerCert for IdentityResolver {
 
 impl ResolvesClientCert for IdentityResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.certified())
+        Some(self.0.certified_key())
     }
 
     fn has_certs(&self) -> bool {
@@ -137,7 +137,7 @@ impl ResolvesClientCert for IdentityResolver {
     }
 }
 
-fn serving(
+fn quic_server(
     verifier: Arc<dyn ClientCertVerifier>,
     identity: &Identity,
     protocols: &[&[u8]],
@@ -176,8 +176,8 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
 }
 
 /// A client for a joiner, which has no certificate and knows only the authority's hash.
-pub(super) fn joining(authority: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
-    let pinned = Pinned { authority, provider: provider() };
+pub(super) fn joiner_client(authority: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
+    let pinned = PinnedAuthorityVerifier { authority, provider: provider() };
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
@@ -193,12 +193,12 @@ pub(super) fn joining(authority: AuthorityHash) -> Result<QuicClientConfig, TlsE
 /// Accepts only a coordinator whose chain ends at the authority with this hash. With any other peer, the handshake
 /// fails before data is sent.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedAuthorityVerifier {
     authority: AuthorityHash,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedAuthorityVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,

@@ -29,7 +29,7 @@ const KEEP_ALIVE: Duration = Duration::from_millis(crate::limit::HEARTBEAT_MS + 
 
 /// A connection silent for so long is dead (quinn: or 3 × PTO, if that is longer; on a LAN it is not). The
 /// leader's death is noticed by push and sooner than this.
-pub(super) const IDLE: Duration = Duration::from_millis(1_500);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Before the first sample. quinn's 333 ms make the loss of a first packet cost a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);

@@ -23,10 +23,10 @@ mod stream;
 pub use gateway::{GATEWAYS_FILE, Gateway};
 pub use login::LOGIN_DEADLINE;
 use login::Login;
-use stream::{Datagrams, Frame, Outbox, Queued};
+use stream::{Datagrams, Frame, Outbox, FrameQueue};
 
 /// Waits after no gateway could be used. The longest is well within a session's lease.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
 
 /// The longest wait if no login has ever worked. UDP may reach all but a dead peer, and hosts ban who keeps failing.
 const RETRY_UNPROVEN_MAX: Duration = Duration::from_secs(3600);
@@ -45,13 +45,13 @@ pub(super) struct Tunnel {
     /// Whether the latest successful dial went through the tunnel.
     pub(super) is_needed: AtomicBool,
     outbox: Outbox,
-    wanted: mpsc::Sender<()>,
+    open_sender: mpsc::Sender<()>,
     state: watch::Receiver<State>,
-    names: watch::Receiver<Names>,
+    names: watch::Receiver<ResolvedNames>,
 }
 
 /// What the exit has resolved.
-type Names = BTreeMap<String, Vec<SocketAddr>>;
+type ResolvedNames = BTreeMap<String, Vec<SocketAddr>>;
 
 #[derive(Debug, Clone)]
 enum State {
@@ -73,17 +73,17 @@ impl Tunnel {
             socket,
             Arc::new(TokioRuntime),
         )?;
-        let (wanted, wants) = mpsc::channel(1);
+        let (open_sender, open_requests) = mpsc::channel(1);
         let (state, names) = (watch::Sender::new(State::Closed), watch::Sender::default());
         let tunnel = Self {
             quic,
             is_needed: AtomicBool::new(false),
             outbox,
-            wanted,
+            open_sender,
             state: state.subscribe(),
             names: names.subscribe(),
         };
-        tokio::spawn(Driver { queued, received, state, names }.run(gateways, wants));
+        tokio::spawn(Driver { queued, received, state, names }.run(gateways, open_requests));
         Ok(tunnel)
     }
 
@@ -95,7 +95,7 @@ impl Tunnel {
                 State::Open { .. } => return Ok(()),
                 State::Failed(cause) => return Err(cause.clone()),
                 // If the channel is full, another dial has asked already.
-                State::Closed => _ = self.wanted.try_send(()),
+                State::Closed => _ = self.open_sender.try_send(()),
                 State::Opening => {}
             }
             state.changed().await.map_err(|_| "the tunnel has ended")?;
@@ -103,7 +103,7 @@ impl Tunnel {
     }
 
     /// Waits for a login that is under way. Returns since when the tunnel is open, and to where.
-    pub(super) async fn settled(&self) -> Option<(Instant, Gateway)> {
+    pub(super) async fn wait_for_login(&self) -> Option<(Instant, Gateway)> {
         let mut state = self.state.clone();
         match &*state.wait_for(|state| !matches!(state, State::Opening)).await.ok()? {
             State::Open { since, gateway } => Some((*since, gateway.clone())),
@@ -112,7 +112,7 @@ impl Tunnel {
     }
 
     /// Whether the tunnel is open, and its exit has resolved this name before.
-    pub(super) fn knows(&self, name: &str) -> bool {
+    pub(super) fn has_resolved(&self, name: &str) -> bool {
         matches!(*self.state.borrow(), State::Open { .. })
             && self.names.borrow().get(name).is_some_and(|found| !found.is_empty())
     }
@@ -128,21 +128,21 @@ impl Tunnel {
 
 /// The task that runs the gateway's process.
 struct Driver {
-    queued: Queued,
+    queued: FrameQueue,
     received: mpsc::Sender<Datagrams>,
     state: watch::Sender<State>,
-    names: watch::Sender<Names>,
+    names: watch::Sender<ResolvedNames>,
 }
 
 impl Driver {
-    async fn run(mut self, mut gateways: Vec<Gateway>, mut wants: mpsc::Receiver<()>) {
-        let (mut pause, mut pause_max) = (RETRY.0, RETRY_UNPROVEN_MAX);
-        while wants.recv().await.is_some() {
+    async fn run(mut self, mut gateways: Vec<Gateway>, mut open_requests: mpsc::Receiver<()>) {
+        let (mut pause, mut pause_max) = (RETRY_BACKOFF.0, RETRY_UNPROVEN_MAX);
+        while open_requests.recv().await.is_some() {
             self.state.send_replace(State::Opening);
             match log_in(&mut gateways).await {
                 Ok((login, gateway)) => {
-                    (pause, pause_max) = RETRY;
-                    self.carry(login, gateway).await;
+                    (pause, pause_max) = RETRY_BACKOFF;
+                    self.forward(login, gateway).await;
                 }
                 Err(cause) => {
                     self.state.send_replace(State::Failed(cause));
@@ -154,7 +154,7 @@ impl Driver {
         }
     }
 
-    async fn carry(&mut self, mut login: Login, gateway: Gateway) {
+    async fn forward(&mut self, mut login: Login, gateway: Gateway) {
         let name = gateway.name();
         tracing::info!(
             gateway = name,
@@ -167,10 +167,10 @@ impl Driver {
                 match stream::read(&mut login.output, login::SILENCE_MAX).await? {
                     // It fails once the endpoint is gone, which ends the writing too.
                     Frame::Datagrams(datagrams) => _ = received.send(datagrams).await,
-                    Frame::Found(name, addresses) => {
+                    Frame::Resolved(name, addresses) => {
                         names.send_modify(|names| _ = names.insert(name, addresses));
                     }
-                    Frame::Beat | Frame::Lookup(_) => {}
+                    Frame::Heartbeat | Frame::Lookup(_) => {}
                 }
             }
         };

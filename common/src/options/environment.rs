@@ -25,7 +25,7 @@ pub const SESSION: &str = "ALLHANDS_SESSION";
 pub const REMOVALS: &str = "ALLHANDS_REMOVALS";
 
 /// The end of [`SESSION`] if the job goes on without its program.
-pub const DETACHED: &str = " detached";
+pub const DETACHED_SUFFIX: &str = " detached";
 
 /// From the worker: the directory of the executor's workspace. Empty if the worker sees the program's directory.
 pub const WORKSPACE: &str = "ALLHANDS_WORKSPACE";

@@ -76,7 +76,7 @@ impl BatchOptions {
     }
 
     /// Sets the option of this name. Returns `false` if there is none, or if the value is none of its values.
-    fn read(&mut self, name: &str, value: &str) -> bool {
+    fn set_option(&mut self, name: &str, value: &str) -> bool {
         fn set<T>(option: &mut Option<T>, value: Option<T>) -> bool {
             *option = value;
             option.is_some()
@@ -86,15 +86,15 @@ impl BatchOptions {
             *option
         }
         match name {
-            ISOLATION => set(&mut self.isolation, isolation(value)),
+            ISOLATION => set(&mut self.isolation, parse_isolation(value)),
             AFFINITY => set(&mut self.affinity, u64::from_str_radix(value, 16).ok()),
-            CACHE_STEP => set(&mut self.cache_step, cache_step(value)),
+            CACHE_STEP => set(&mut self.cache_step, parse_cache_step(value)),
             PYTHON_TREE => set(&mut self.trees.python.stamp, Some(value.into())),
             FILES_TREE => set(&mut self.trees.files.stamp, Some(value.into())),
-            PYTHON_LISTING => set(&mut self.trees.python.listing, listing(value)),
-            FILES_LISTING => set(&mut self.trees.files.listing, listing(value)),
+            PYTHON_LISTING => set(&mut self.trees.python.listing, parse_listing(value)),
+            FILES_LISTING => set(&mut self.trees.files.listing, parse_listing(value)),
             LIBRARIES_TREE => set(&mut self.trees.libraries.stamp, Some(value.into())),
-            LIBRARIES_LISTING => set(&mut self.trees.libraries.listing, listing(value)),
+            LIBRARIES_LISTING => set(&mut self.trees.libraries.listing, parse_listing(value)),
             OUTPUTS => set(&mut self.outputs, Some(value.into())),
             MANY_THREADS => flag(&mut self.has_many_threads, value),
             SPECULATE => flag(&mut self.speculates, value),
@@ -106,7 +106,7 @@ impl BatchOptions {
 impl Extend<(String, String)> for BatchOptions {
     fn extend<All: IntoIterator<Item = (String, String)>>(&mut self, variables: All) {
         for (name, value) in variables {
-            if !self.read(&name, &value) {
+            if !self.set_option(&name, &value) {
                 self.env.push((name, value));
             }
         }
@@ -159,7 +159,7 @@ impl From<BatchOptions> for Variables {
 }
 
 /// Reads the value of [`ISOLATION`].
-pub fn isolation(value: &str) -> Option<Isolation> {
+pub fn parse_isolation(value: &str) -> Option<Isolation> {
     [Isolation::Job, Isolation::Task].into_iter().find(|one| isolation_text(*one) == value)
 }
 
@@ -170,7 +170,7 @@ const fn isolation_text(isolation: Isolation) -> &'static str {
     }
 }
 
-fn cache_step(value: &str) -> Option<CacheStep> {
+fn parse_cache_step(value: &str) -> Option<CacheStep> {
     match value.split_once(' ').unwrap_or((value, "")) {
         ("find", _) => Some(CacheStep::Find),
         ("reserve", _) => Some(CacheStep::Reserve),
@@ -191,7 +191,7 @@ fn cache_step_text(step: CacheStep) -> String {
     }
 }
 
-fn listing(value: &str) -> Option<BlobRef> {
+fn parse_listing(value: &str) -> Option<BlobRef> {
     let (id, bytes) = value.split_once(' ')?;
     Some(BlobRef { id: id.parse().ok()?, bytes: bytes.parse().ok()? })
 }
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn each_cache_step_keeps_its_released_text() {
         for text in ["find", "reserve", "release", "store 7", "upload 8"] {
-            assert_eq!(cache_step(text).map(cache_step_text).as_deref(), Some(text));
+            assert_eq!(parse_cache_step(text).map(cache_step_text).as_deref(), Some(text));
         }
     }
 

@@ -11,7 +11,7 @@ use crate::id::WorkerId;
 use crate::time::Instant;
 
 /// Most bytes that are asked for at a time. They fill a line of 1 Gbit/s and 60 ms.
-const ASKED_BYTES_MAX: usize = 8 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 
 /// How long work waits for a new link, which may have to find its way through the relay.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const REDIAL_EVERY: Duration = Duration::from_secs(5);
 
 /// A message that the owner of a [`Fetcher`] must send.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Request {
+pub enum FetchAction {
     /// Ask the leader for a worker's address, and dial it.
     Link(WorkerId),
     Replica(WorkerId, Vec<ValueId>),
@@ -33,10 +33,10 @@ pub enum Request {
 
 /// Whether a worker can be asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reach {
-    Now,
-    Soon,
-    No,
+pub enum Reachability {
+    Connected,
+    Connecting,
+    Unreachable,
 }
 
 /// The values that a reader waits for, and its links to replicas.
@@ -49,7 +49,7 @@ pub struct Fetcher {
     fetches: BTreeMap<ValueId, Fetch>,
     fetching_bytes: usize,
     /// The fetches whose source was not asked yet.
-    unasked: Vec<ValueId>,
+    unrequested: Vec<ValueId>,
     links: BTreeMap<WorkerId, Link>,
     /// The deadline of each link that is being dialled or has outstanding requests.
     deadlines: BTreeMap<WorkerId, Instant>,
@@ -60,7 +60,7 @@ struct Fetch {
     value: Resident,
     /// How many replicas have failed to deliver the value.
     failures: usize,
-    is_asked: bool,
+    is_requested: bool,
 }
 
 impl Fetch {
@@ -74,7 +74,7 @@ impl Fetch {
 enum Link {
     Dialling,
     Up { outstanding: usize },
-    Down { redial: Instant },
+    Down { redial_at: Instant },
 }
 
 impl Fetcher {
@@ -90,12 +90,12 @@ impl Fetcher {
     }
 
     /// Drops a value, unless it is on its way.
-    pub fn unwant(&mut self, id: &ValueId) {
+    pub fn remove_queued(&mut self, id: &ValueId) {
         self.queued.remove(id);
     }
 
     /// Drops all fetches, and returns their values.
-    pub fn give_up(&mut self) -> Vec<Resident> {
+    pub fn cancel_all(&mut self) -> Vec<Resident> {
         let fetching = core::mem::take(&mut self.fetches).into_values().map(|fetch| fetch.value);
         self.fetching_bytes = 0;
         fetching.chain(core::mem::take(&mut self.queued).into_values()).collect()
@@ -111,64 +111,64 @@ impl Fetcher {
     }
 
     /// Appends the requests that are due to `out`.
-    pub fn poll(&mut self, now: Instant, out: &mut Vec<Request>) {
+    pub fn poll(&mut self, now: Instant, out: &mut Vec<FetchAction>) {
         while let Some((&worker, _)) = self.deadlines.iter().find(|(_, at)| **at <= now) {
             self.links.insert(worker, Link::Dialling);
             self.link_down(now, worker);
         }
-        while self.fetching_bytes < ASKED_BYTES_MAX
+        while self.fetching_bytes < IN_FLIGHT_BYTES_MAX
             && let Some(id) = self.order.pop_front()
         {
             if let Some(value) = self.queued.remove(&id) {
                 self.fetching_bytes += value.bytes as usize;
-                self.fetches.insert(id, Fetch { value, failures: 0, is_asked: false });
-                self.unasked.push(id);
+                self.fetches.insert(id, Fetch { value, failures: 0, is_requested: false });
+                self.unrequested.push(id);
             }
         }
-        let mut asked = BTreeMap::<Option<WorkerId>, Vec<ValueId>>::new();
-        for id in core::mem::take(&mut self.unasked) {
+        let mut requests = BTreeMap::<Option<WorkerId>, Vec<ValueId>>::new();
+        for id in core::mem::take(&mut self.unrequested) {
             let Some(mut fetch) = self.fetches.remove(&id) else { continue };
             let reach = loop {
-                match fetch.source().map_or(Reach::Now, |worker| self.reach(now, worker, out)) {
-                    Reach::No => fetch.failures += 1,
+                match fetch.source().map_or(Reachability::Connected, |worker| self.ensure_link(now, worker, out)) {
+                    Reachability::Unreachable => fetch.failures += 1,
                     reach => break reach,
                 }
             };
-            fetch.is_asked = reach == Reach::Now;
-            match fetch.is_asked {
-                true => asked.entry(fetch.source()).or_default().push(id),
-                false => self.unasked.push(id),
+            fetch.is_requested = reach == Reachability::Connected;
+            match fetch.is_requested {
+                true => requests.entry(fetch.source()).or_default().push(id),
+                false => self.unrequested.push(id),
             }
             self.fetches.insert(id, fetch);
         }
-        for (source, ids) in asked {
+        for (source, ids) in requests {
             out.push(match source {
                 Some(worker) => {
                     self.expect_responses(now, worker, ids.len());
-                    Request::Replica(worker, ids)
+                    FetchAction::Replica(worker, ids)
                 }
-                None => Request::Leader(ids),
+                None => FetchAction::Leader(ids),
             });
         }
     }
 
     /// Whether a worker can be asked. Has it dialled if that is due.
-    pub fn reach(&mut self, now: Instant, worker: WorkerId, out: &mut Vec<Request>) -> Reach {
+    pub fn ensure_link(&mut self, now: Instant, worker: WorkerId, out: &mut Vec<FetchAction>) -> Reachability {
         match self.links.get_mut(&worker) {
-            Some(Link::Up { .. }) => Reach::Now,
-            Some(Link::Dialling) => Reach::Soon,
-            Some(Link::Down { redial }) => {
-                if *redial <= now {
-                    *redial = now + REDIAL_EVERY;
-                    out.push(Request::Link(worker));
+            Some(Link::Up { .. }) => Reachability::Connected,
+            Some(Link::Dialling) => Reachability::Connecting,
+            Some(Link::Down { redial_at }) => {
+                if *redial_at <= now {
+                    *redial_at = now + REDIAL_EVERY;
+                    out.push(FetchAction::Link(worker));
                 }
-                Reach::No
+                Reachability::Unreachable
             }
             None => {
                 self.links.insert(worker, Link::Dialling);
                 self.deadlines.insert(worker, now + DIAL_TIMEOUT);
-                out.push(Request::Link(worker));
-                Reach::Soon
+                out.push(FetchAction::Link(worker));
+                Reachability::Connecting
             }
         }
     }
@@ -189,21 +189,21 @@ impl Fetcher {
         match self.links.get(&worker) {
             // Idle links are closed, which says nothing about the worker.
             Some(Link::Up { outstanding: 0 }) | None => self.links.remove(&worker),
-            Some(_) => self.links.insert(worker, Link::Down { redial: now + REDIAL_EVERY }),
+            Some(_) => self.links.insert(worker, Link::Down { redial_at: now + REDIAL_EVERY }),
         };
         self.deadlines.remove(&worker);
-        self.ask_again(Some(worker));
+        self.requeue_requests(Some(worker));
     }
 
     /// Repeats the requests that an earlier leader has not answered.
     pub fn leader_changed(&mut self) {
-        self.ask_again(None);
+        self.requeue_requests(None);
     }
 
-    fn ask_again(&mut self, source: Option<WorkerId>) {
+    fn requeue_requests(&mut self, source: Option<WorkerId>) {
         for (id, fetch) in &mut self.fetches {
-            if fetch.source() == source && core::mem::take(&mut fetch.is_asked) {
-                self.unasked.push(*id);
+            if fetch.source() == source && core::mem::take(&mut fetch.is_requested) {
+                self.unrequested.push(*id);
             }
         }
     }
@@ -217,7 +217,7 @@ impl Fetcher {
     }
 
     /// Records that one expected response has arrived from a worker.
-    pub fn heard(&mut self, now: Instant, worker: WorkerId) {
+    pub fn count_response(&mut self, now: Instant, worker: WorkerId) {
         if let Some(Link::Up { outstanding }) = self.links.get_mut(&worker) {
             *outstanding = outstanding.saturating_sub(1);
             match outstanding {
@@ -236,9 +236,9 @@ impl Fetcher {
     ) -> Option<Resident> {
         let fetch = self.fetches.get_mut(&id)?;
         if !has_bytes && from.is_some() {
-            if fetch.source() == from && core::mem::take(&mut fetch.is_asked) {
+            if fetch.source() == from && core::mem::take(&mut fetch.is_requested) {
                 fetch.failures += 1;
-                self.unasked.push(id);
+                self.unrequested.push(id);
             }
             return None;
         }
@@ -264,7 +264,7 @@ mod tests {
         Resident { id: ValueId { task, attempt: AttemptId::default() }, bytes: 1 << 20, replicas }
     }
 
-    fn poll(fetcher: &mut Fetcher, now: Instant) -> Vec<Request> {
+    fn poll(fetcher: &mut Fetcher, now: Instant) -> Vec<FetchAction> {
         let mut out = Vec::new();
         fetcher.poll(now, &mut out);
         out
@@ -275,13 +275,13 @@ mod tests {
         let (mut fetcher, id) = (Fetcher::default(), value(0).id);
         fetcher.want(value(0), false);
         fetcher.link_up(REPLICAS[1]);
-        assert_eq!(poll(&mut fetcher, START), [Request::Link(REPLICAS[0])]);
+        assert_eq!(poll(&mut fetcher, START), [FetchAction::Link(REPLICAS[0])]);
         let now = fetcher.next_deadline().unwrap();
-        assert_eq!(poll(&mut fetcher, now), [Request::Replica(REPLICAS[1], vec![id])]);
+        assert_eq!(poll(&mut fetcher, now), [FetchAction::Replica(REPLICAS[1], vec![id])]);
         let now = fetcher.next_deadline().unwrap();
-        assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
+        assert_eq!(poll(&mut fetcher, now), [FetchAction::Leader(vec![id])]);
         fetcher.leader_changed();
-        assert_eq!(poll(&mut fetcher, now), [Request::Leader(vec![id])]);
+        assert_eq!(poll(&mut fetcher, now), [FetchAction::Leader(vec![id])]);
 
         assert_eq!(fetcher.on_response(Some(REPLICAS[1]), id, false), None, "only the leader knows");
         assert_eq!(fetcher.on_response(None, id, false), Some(value(0)));
@@ -294,10 +294,10 @@ mod tests {
         fetcher.link_up(REPLICAS[0]);
         (0..20).for_each(|index| fetcher.want(value(index), false));
         let first = (0..8).map(|index| value(index).id).collect();
-        assert_eq!(poll(&mut fetcher, START), [Request::Replica(REPLICAS[0], first)]);
+        assert_eq!(poll(&mut fetcher, START), [FetchAction::Replica(REPLICAS[0], first)]);
         fetcher.want(value(19), true);
         assert_eq!(poll(&mut fetcher, START), []);
         fetcher.on_response(Some(REPLICAS[0]), value(0).id, true);
-        assert_eq!(poll(&mut fetcher, START), [Request::Replica(REPLICAS[0], vec![value(19).id])]);
+        assert_eq!(poll(&mut fetcher, START), [FetchAction::Replica(REPLICAS[0], vec![value(19).id])]);
     }
 }

@@ -18,12 +18,12 @@ use crate::range::TaskRange;
 const CODEC: u8 = u8::MAX;
 
 /// The codec byte of [`dropped`]. No executor knows it.
-pub const DROPPED: u8 = CODEC - 1;
+pub const DROPPED_CODEC: u8 = CODEC - 1;
 
 /// Stands for arguments that the client no longer has, because their tasks have ended elsewhere. Executors fail such tasks at
 /// once.
 pub fn dropped(tasks: u32) -> Bytes {
-    SegmentBuilder::repeated(DROPPED, DONE, &[&[]], tasks)
+    SegmentBuilder::repeated(DROPPED_CODEC, DONE, &[&[]], tasks)
 }
 
 /// The string of each task of a stub.
@@ -63,7 +63,7 @@ impl Stub {
 
     /// Reads a stub. Returns `None` for any other segment.
     #[inline]
-    pub fn of(segment: &Segment) -> Option<Self> {
+    pub fn from_segment(segment: &Segment) -> Option<Self> {
         if segment.codec() != CODEC {
             return None;
         }
@@ -76,7 +76,7 @@ impl Stub {
             return None;
         }
         let segment = Segment::parse(bytes.clone()).ok()?;
-        Some((Self::of(&segment)?, segment.tasks()))
+        Some((Self::from_segment(&segment)?, segment.tasks()))
     }
 
     /// The length of a segment, or that of the bytes for which it stands.

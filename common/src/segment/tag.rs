@@ -26,7 +26,7 @@ pub const FORWARDED: u16 = 4;
 
 /// Tag of an outcome: the call was merged with an equal one, and shares its outcome. The string is the other call's
 /// [task](crate::id::TaskId::to_bytes).
-pub const SAME: u16 = 8;
+pub const MERGED: u16 = 8;
 
 /// Tag of an outcome: the value of a task that returned, in the memory of two workers; the string is a
 /// [`Resident`](crate::resident::Resident).
@@ -34,7 +34,7 @@ pub const RESIDENT: u16 = 9;
 
 /// Whether a task with this tag has a value.
 pub const fn is_value(tag: u16) -> bool {
-    matches!(tag, DONE | STORED | FORWARDED | SAME | RESIDENT)
+    matches!(tag, DONE | STORED | FORWARDED | MERGED | RESIDENT)
 }
 
 /// Tag of an outcome: there is no value; the string is an encoded [`crate::failure::Failed`].
@@ -42,10 +42,10 @@ pub const ERROR: u16 = 2;
 
 /// Tag of an outcome from a worker: like [`FAILED`], but the function's `when` forbids a retry. The leader rewrites it
 /// to [`FAILED`].
-pub const FAILED_FOR_GOOD: u16 = 5;
+pub const FAILED_NO_RETRY: u16 = 5;
 
 /// Like [`FAILED_FOR_GOOD`], for an [`ERROR`].
-pub const ERROR_FOR_GOOD: u16 = 6;
+pub const ERROR_NO_RETRY: u16 = 6;
 
 /// Tag of an outcome from a worker: a recurring task needs another round. The leader does not pass it on.
-pub const AGAIN: u16 = 7;
+pub const RUN_AGAIN: u16 = 7;

@@ -9,14 +9,14 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::bulk::{Bulk, Carries};
+use crate::bulk::{Bulk, HasBulk};
 use crate::caching::{CacheResponse, CacheRequest};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
-use crate::trust::{Change, Issued, Token};
-use crate::wire::history::{Excerpt, Live, Summaries, Summary};
+use crate::trust::{TrustChange, IssuedIdentity, Token};
+use crate::wire::history::{Excerpt, LiveJob, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
@@ -57,9 +57,9 @@ pub enum AdminRequest {
     /// A request to the result cache.
     Cache(CacheRequest),
     /// The status of the asked coordinator itself. Any coordinator answers.
-    Own,
+    NodeStatus,
     /// Adds or removes a token, or revokes an identity.
-    Trust(Change),
+    Trust(TrustChange),
     /// The join tokens.
     Tokens,
     /// The identities that are connected, have joined with a token, or are revoked.
@@ -69,11 +69,11 @@ pub enum AdminRequest {
     /// Takes the next step of a membership change. The caller repeats it until the change is done.
     ChangeMembers(MemberChange),
     /// Summaries of the jobs that the leader still has.
-    Running,
+    RunningJobs,
     /// One of those jobs. The leader first passes its observations to the history.
-    Live(JobId),
+    LiveJob(JobId),
     /// Summaries of finished jobs.
-    Over,
+    FinishedJobs,
     /// One excerpt of a job's history.
     History {
         job: JobId,
@@ -95,18 +95,18 @@ pub enum AdminRequest {
     Tasks {
         job: JobId,
         /// Whether workers should capture the tasks' stacks. The stacks appear in later responses.
-        take_stacks: bool,
+        capture_stacks: bool,
     },
     /// Protocol 18's form of [`InspectRequest::pool_resources`].
     Demand(Resources),
     /// Announces the end of the cluster to pools, and to workers with an idle timeout.
-    Dismiss,
+    DismissWorkers,
     /// Passes [`ToWorker::Drain`](super::worker::ToWorker::Drain) on. The caller repeats it until it is done.
     Drain { worker: WorkerId, now: bool },
     /// Protocol 18's form of [`InspectRequest::workers`], which gives only their paths.
     Paths,
     /// As [`Self::Demand`], for workers with this processor.
-    DemandOn { offer: Resources, arch: String },
+    DemandForArch { offer: Resources, arch: String },
     /// The facts about the cluster that its fields select. New facts are added here.
     Inspect(InspectRequest),
 }
@@ -151,8 +151,8 @@ pub enum AdminResponse {
     Notes(NotesView),
     /// To [`AdminRequest::Cache`].
     Cache(CacheResponse),
-    /// To [`AdminRequest::Own`].
-    Own(OwnView),
+    /// To [`AdminRequest::NodeStatus`].
+    NodeStatus(NodeStatusView),
     /// The request was understood and refused. The text says why.
     Refused(String),
     /// To [`AdminRequest::Tokens`].
@@ -162,13 +162,13 @@ pub enum AdminResponse {
     /// To [`AdminRequest::Members`].
     Members(Members),
     /// One step was taken and more remain. The text describes the step.
-    Underway(String),
+    InProgress(String),
     /// The next step needs a node that does not answer yet. The text names it and says what to do.
-    Awaits(String),
-    /// To [`AdminRequest::Running`] and [`AdminRequest::Over`].
+    WaitingForNode(String),
+    /// To [`AdminRequest::RunningJobs`] and [`AdminRequest::FinishedJobs`].
     Summaries(Summaries),
-    /// To [`AdminRequest::Live`].
-    Live(Box<Live>),
+    /// To [`AdminRequest::LiveJob`].
+    LiveJob(Box<LiveJob>),
     /// To [`AdminRequest::History`].
     History(Box<Excerpt>),
     /// To [`AdminRequest::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
@@ -176,15 +176,15 @@ pub enum AdminResponse {
     /// To [`AdminRequest::Batches`].
     Batches(Vec<BatchId>),
     /// A response with the report of each of its summaries. This form is used only on the wire: see [`Self::attach_reports`].
-    Reported(Summarised, Vec<Report>),
+    WithReports(SummaryResponse, Vec<Report>),
     /// To [`AdminRequest::Usage`].
     Usage(Usage),
     /// To [`AdminRequest::Tasks`].
     Tasks(RunningTasks),
-    /// To [`AdminRequest::Demand`]. `None` after [`AdminRequest::Dismiss`].
+    /// To [`AdminRequest::Demand`]. `None` after [`AdminRequest::DismissWorkers`].
     Demand(Option<Demand>),
     /// To [`AdminRequest::Paths`]. A worker that has not said it is left out.
-    Paths(Vec<(WorkerId, super::measurement::Paths)>),
+    Paths(Vec<(WorkerId, super::measurement::PathMode)>),
     /// To [`AdminRequest::Inspect`].
     Inspect(InspectResponse),
 }
@@ -202,13 +202,13 @@ pub struct Demand {
 
 /// The responses that have summaries.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Summarised {
+pub enum SummaryResponse {
     Summaries(Summaries),
-    Live(Box<Live>),
+    Live(Box<LiveJob>),
     History(Box<Excerpt>),
 }
 
-impl Summarised {
+impl SummaryResponse {
     fn summaries(&mut self) -> &mut [Summary] {
         match self {
             Self::Summaries(all) => &mut all.jobs,
@@ -221,34 +221,34 @@ impl Summarised {
 impl AdminResponse {
     /// Converts the response to its wire form. Reports travel beside their summaries, because the encoding of a summary has no field for them.
     #[must_use]
-    pub fn sent(self) -> Self {
+    pub fn attach_reports(self) -> Self {
         let mut response = match self {
-            Self::Summaries(all) => Summarised::Summaries(all),
-            Self::Live(live) => Summarised::Live(live),
-            Self::History(excerpt) => Summarised::History(excerpt),
+            Self::Summaries(all) => SummaryResponse::Summaries(all),
+            Self::LiveJob(live) => SummaryResponse::Live(live),
+            Self::History(excerpt) => SummaryResponse::History(excerpt),
             response => return response,
         };
         let reports = response.summaries().iter_mut().map(|job| core::mem::take(&mut job.report));
         let reports = reports.collect();
-        Self::Reported(response, reports)
+        Self::WithReports(response, reports)
     }
 
     /// Undoes [`Self::sent`].
     #[must_use]
-    pub fn received(self) -> Self {
-        let Self::Reported(mut response, reports) = self else { return self };
+    pub fn merge_reports(self) -> Self {
+        let Self::WithReports(mut response, reports) = self else { return self };
         response.summaries().iter_mut().zip(reports).for_each(|(job, report)| job.report = report);
         match response {
-            Summarised::Summaries(all) => Self::Summaries(all),
-            Summarised::Live(live) => Self::Live(live),
-            Summarised::History(excerpt) => Self::History(excerpt),
+            SummaryResponse::Summaries(all) => Self::Summaries(all),
+            SummaryResponse::Live(live) => Self::LiveJob(live),
+            SummaryResponse::History(excerpt) => Self::History(excerpt),
         }
     }
 
-    /// The job, if this is the response to [`AdminRequest::Live`] and the leader has it.
-    pub fn into_live(self) -> Option<Live> {
+    /// The job, if this is the response to [`AdminRequest::LiveJob`] and the leader has it.
+    pub fn into_live(self) -> Option<LiveJob> {
         match self {
-            Self::Live(live) => Some(*live),
+            Self::LiveJob(live) => Some(*live),
             _ => None,
         }
     }
@@ -260,7 +260,7 @@ pub struct Identities {
     /// Sorted by name; at most [`crate::trust::IDENTITIES_SHOWN_MAX`].
     pub identities: Vec<IdentityView>,
     /// Number of identities left out.
-    pub more: u64,
+    pub omitted: u64,
 }
 
 /// One identity.
@@ -271,19 +271,19 @@ pub struct IdentityView {
     /// Known only if it is connected or has joined with a token.
     pub role: Option<Role>,
     /// The certificate issued for a token. The cluster does not know those that `allhands init` issues.
-    pub issued: Option<Issued>,
+    pub issued: Option<IssuedIdentity>,
     pub is_connected: bool,
     pub is_revoked: bool,
 }
 
 /// A coordinator's view of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnView {
+pub struct NodeStatusView {
     pub coordinator: CoordinatorId,
     /// The leader that it hears from; its own id if it leads.
     pub leader: Option<CoordinatorId>,
     /// Whether its log has every entry that it ever acknowledged. False while it recovers from a lost directory.
-    pub whole: bool,
+    pub is_log_complete: bool,
 }
 
 /// Most tasks in [`NotesView::progress`].
@@ -297,7 +297,7 @@ pub struct NotesView {
     /// The latest lines, oldest first, each with the time at which the leader received it. Contains no progress notes.
     pub lines: Vec<(Moment, Note)>,
     /// Number of older lines that were dropped.
-    pub forgotten: u64,
+    pub dropped_lines: u64,
     /// `(task, done, total)` of running tasks that have reported progress. At most [`PROGRESS_SHOWN_MAX`].
     pub progress: Vec<(TaskId, u64, u64)>,
 }
@@ -308,7 +308,7 @@ pub struct Blobs {
     /// Sorted by id; at most [`BLOBS_SHOWN_MAX`].
     pub blobs: Vec<BlobView>,
     /// Number of blobs left out.
-    pub more: u64,
+    pub omitted: u64,
 }
 
 /// Most blobs in one [`AdminResponse::Blobs`]. With 8 names of 32 bytes each, they fill half a message.
@@ -370,14 +370,14 @@ pub struct CoordinatorView {
     /// Its address in the membership list.
     pub address: String,
     /// Time since the leader last heard from it. `None` if it never did, and for the leader itself.
-    pub heard_ms: Option<u64>,
+    pub since_contact_ms: Option<u64>,
     /// How many log entries it lacks, if known.
-    pub behind: Option<u64>,
+    pub entries_behind: Option<u64>,
 }
 
 /// How a worker was lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Loss {
+pub struct WorkerLoss {
     pub ago_ms: u64,
     /// Whether it fell silent while its connection was still open.
     pub silent: bool,
@@ -398,9 +398,9 @@ pub struct WorkerView {
     /// Number of tasks assigned to it.
     pub tasks: u64,
     /// Why it is passed over: see [`WorkerDetails::into_refusal`].
-    pub refuses: Option<String>,
+    pub refusal_reason: Option<String>,
     /// Set if it was lost. Its tasks have then gone to other workers.
-    pub lost: Option<Loss>,
+    pub lost: Option<WorkerLoss>,
 }
 
 impl WorkerView {
@@ -425,7 +425,7 @@ pub const BATCHES_SHOWN_MAX: usize = 1000;
 pub const TEXT_SHOWN_BYTES_MAX: usize = 128;
 
 /// Truncates a name to [`TEXT_SHOWN_BYTES_MAX`].
-pub fn shown(text: &str) -> String {
+pub fn truncate_name(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_SHOWN_BYTES_MAX)].into()
 }
 
@@ -435,7 +435,7 @@ pub struct Jobs {
     /// The latest jobs, sorted by id; at most [`JOBS_SHOWN_MAX`].
     pub jobs: Vec<JobSummary>,
     /// Number of older jobs left out.
-    pub more: u64,
+    pub omitted: u64,
 }
 
 /// A job at a glance.
@@ -457,7 +457,7 @@ pub struct JobSummary {
     /// Tasks assigned to workers.
     pub running: u64,
     /// Executions, and calls made by tasks, that have not ended.
-    pub open: u64,
+    pub open_executions: u64,
 }
 
 /// A job with its batches.
@@ -467,7 +467,7 @@ pub struct JobView {
     /// At most [`BATCHES_SHOWN_MAX`]: unfinished batches first, then in order of arrival.
     pub batches: Vec<BatchView>,
     /// Number of batches left out.
-    pub more: u64,
+    pub omitted: u64,
 }
 
 /// A batch at a glance.
@@ -492,11 +492,11 @@ pub struct BatchView {
     pub stopped: bool,
 }
 
-impl Carries for AdminRequest {
+impl HasBulk for AdminRequest {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-impl Carries for AdminResponse {
+impl HasBulk for AdminResponse {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
@@ -510,9 +510,9 @@ mod tests {
     fn job_listing_keeps_exit_status_and_task_total_on_a_link() {
         let report = Report { total: Some(7), exit: Some(Exit::Interrupted), ..Report::default() };
         let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
-        let response = AdminResponse::Summaries(Summaries { jobs, more: 0 });
+        let response = AdminResponse::Summaries(Summaries { jobs, omitted: 0 });
         let mut bytes = Vec::new();
-        codec::encode(&response.clone().sent(), &mut bytes).unwrap();
-        assert_eq!(codec::decode::<AdminResponse>(&bytes).unwrap().received(), response);
+        codec::encode(&response.clone().attach_reports(), &mut bytes).unwrap();
+        assert_eq!(codec::decode::<AdminResponse>(&bytes).unwrap().merge_reports(), response);
     }
 }

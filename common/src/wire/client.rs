@@ -10,9 +10,9 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-use crate::bulk::{Bulk, Carries};
+use crate::bulk::{Bulk, HasBulk};
 use crate::caching::{CacheResponse, CacheRequest};
-use crate::execution::{Awaited, Dependency, Given};
+use crate::execution::{Awaited, Dependency, OutcomeReply};
 use crate::failure::Failed;
 use crate::id::{
     BatchId, BlobId, CoordinatorId, JobId, RequestId, SegmentId, SessionId, Term, WorkerId,
@@ -24,7 +24,7 @@ use crate::wire::admin::JobSummary;
 use crate::wire::data::Holder;
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::members::Members;
-use crate::wire::needs::Needs;
+use crate::wire::needs::SegmentNeeds;
 use crate::wire::note::Note;
 use crate::wire::report::Exit;
 use crate::wire::resident::{FromReader, ToReader};
@@ -43,12 +43,12 @@ pub enum FromClient {
     Attach {
         session: SessionId,
         /// The low-water mark: the client has the responses to all requests below it.
-        low: RequestId,
+        low_water_mark: RequestId,
         /// For each unfinished batch, the number of outcome segments received.
         batches: Vec<(BatchId, u32)>,
     },
     /// A heartbeat. Sent every [`crate::limit::HEARTBEAT_MS`] when nothing else is.
-    Alive,
+    Heartbeat,
     /// Offers the program to a coordinator, leader or not, so that a detached job survives a change of leader.
     /// Answered by [`ToClient::HasProgram`].
     Program(Program),
@@ -60,7 +60,7 @@ pub enum FromClient {
         /// Display name.
         name: String,
         /// Set for a detached job: how many milliseconds its outcomes are kept once it is over and no client is attached.
-        detached: Option<u64>,
+        detached_retention_ms: Option<u64>,
     },
     /// Opens a batch, which grows by `Append` until `Seal`. It can carry the first tasks and the seal, so a short call
     /// is a single message.
@@ -82,7 +82,7 @@ pub enum FromClient {
         /// Whether no more tasks follow.
         sealed: bool,
         /// Whether outcomes stay until the batch is forgotten, even if acknowledged, because others may ask for them.
-        kept: bool,
+        keeps_outcomes: bool,
         /// References from these tasks to other tasks, sorted by the referring task. At most
         /// [`crate::limit::DEPENDENCIES_MAX`].
         dependencies: Vec<Dependency>,
@@ -119,8 +119,8 @@ pub enum FromClient {
     Detach,
     /// Cancels the unfinished tasks in a range. The rest of the batch continues.
     CancelTasks { batch: BatchId, range: TaskRange },
-    /// The client has complete copies of these blobs, and serves them on [`ToClient::Wanted`]. Resent after each
-    /// attach. At most [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::SESSION_OFFERS_MAX`] in total.
+    /// The client has complete copies of these blobs, and serves them on [`ToClient::BlobWanted`]. Resent after each
+    /// attach. At most [`crate::limit::BLOB_UPDATES_MAX`] per message and [`crate::limit::SESSION_OFFERS_MAX`] in total.
     Offer { blobs: Vec<Offer> },
     /// Undoes `Offer`.
     Withdraw { blobs: Vec<BlobId> },
@@ -129,17 +129,17 @@ pub enum FromClient {
     WantBlob {
         blob: BlobRef,
         /// Set if the named holders are unreachable. A coordinator then relays the chunks.
-        pass_on: bool,
+        use_relay: bool,
     },
     /// Undoes `WantBlob`: the client has the blob, or no longer needs it.
     UnwantBlob { blob: BlobId },
-    /// Asks for outcomes of tasks outside the client's own batches. Each comes in a [`ToClient::Given`] once it exists.
+    /// Asks for outcomes of tasks outside the client's own batches. Each comes in a [`ToClient::AwaitedOutcomes`] once it exists.
     /// Resent after each attach. At most [`crate::limit::AWAITED_MAX`], per message and in total.
     Await(Vec<Awaited>),
     /// Undoes `Await`.
     Unawait(Vec<Awaited>),
-    /// A request to the result cache. Answered by [`ToClient::CacheSays`]. Resent after each attach.
-    AskCache {
+    /// A request to the result cache. Answered by [`ToClient::CacheResponse`]. Resent after each attach.
+    QueryCache {
         /// A request number, which the response repeats.
         request: u64,
         query: CacheRequest,
@@ -151,9 +151,9 @@ pub enum FromClient {
         job: JobId,
     },
     /// Subscribes to batches of an attached job, each from the given outcome segment on. The outcomes arrive like those
-    /// of the client's own batches. Resent after each attach. At most [`crate::limit::READING_MAX`] in total.
+    /// of the client's own batches. Resent after each attach. At most [`crate::limit::READ_BATCHES_MAX`] in total.
     Read(Vec<(BatchId, u32)>),
-    /// Asks for the progress of an attached job. Answered by [`ToClient::JobSeen`].
+    /// Asks for the progress of an attached job. Answered by [`ToClient::JobProgress`].
     PollJob(JobId),
     /// Cancels a job. Its unfinished tasks end as `Cancelled`.
     CancelJob {
@@ -164,11 +164,11 @@ pub enum FromClient {
     /// Cancels a group's tasks in all jobs of the session, including tasks called by other tasks.
     CancelGroup { group: String },
     /// The client has handles on these blobs, so workers must keep them. Resent after each attach. At most
-    /// [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::SESSION_KEEPS_MAX`] in total.
+    /// [`crate::limit::BLOB_UPDATES_MAX`] per message and [`crate::limit::SESSION_PINS_MAX`] in total.
     Keep {
-        blobs: Vec<Keep>,
+        blobs: Vec<KeepRequest>,
         /// Whether the list sent since the attach is now complete. The leader then releases every blob not in it.
-        all: bool,
+        is_complete: bool,
     },
     /// Undoes `Keep`: the client has no handle on these blobs any more.
     Release { blobs: Vec<BlobId> },
@@ -180,11 +180,11 @@ pub enum FromClient {
         batch: BatchId,
         /// Index of the first of these tasks.
         first: u32,
-        needs: Needs,
+        needs: SegmentNeeds,
     },
     /// Calls of a detached job refer to these blobs, so workers must keep them while the job needs them. Answered by
     /// [`ToClient::Placements`], possibly more than once. Resent after each attach until all are kept. At most
-    /// [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::JOB_BLOBS_MAX`] in total.
+    /// [`crate::limit::BLOB_UPDATES_MAX`] per message and [`crate::limit::JOB_BLOBS_MAX`] in total.
     Persist { job: JobId, blobs: Vec<PersistRequest> },
     /// How many milliseconds the session may be disconnected before its jobs are cancelled. The default is
     /// [`CLIENT_LEASE_MS`]. Sent after each attach.
@@ -201,14 +201,14 @@ pub enum FromClient {
     Arguments(WorkerId, Arguments),
     /// How many tasks the program has called and knows that it will call; `None` while it reads calls from a source of unknown
     /// length. Resent after each attach.
-    Expect(Option<u64>),
+    ExpectedTasks(Option<u64>),
     /// How the program ends. Sent right before `Detach`, if the program knows.
     Exit(Exit),
     /// For this worker, or for all.
     Tree(Option<WorkerId>, FromProgram),
     /// Precedes a program's manifest: its chunks can be sent as [`Piece::Compressed`], against any of the `earlier` builds. The
     /// most similar one comes first.
-    Compresses { program: ProgramId, earlier: Vec<ProgramId> },
+    OfferCompression { program: ProgramId, earlier: Vec<ProgramId> },
     /// This and the following message are only for a leader that has sent [`ToReader::Allow`].
     Reader(FromReader),
     /// The program has no execution of these tasks any more, which have left values or arrays on workers. Resent after each attach.
@@ -247,24 +247,24 @@ pub struct Offer {
     pub blob: BlobRef,
     /// Set if the blob was a file used in place that has since changed, so the client can no longer serve it. The
     /// file's path, at most [`crate::limit::CHANGED_PATH_BYTES_MAX`] long.
-    pub changed: Option<String>,
+    pub changed_path: Option<String>,
     /// Whether a leader has told the client to hold it ([`ToClient::Hold`]).
     pub held: bool,
 }
 
 /// A blob that workers must keep for a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keep {
+pub struct KeepRequest {
     pub blob: BlobRef,
     /// Number of copies; at most [`crate::limit::REPLICAS_MAX`].
     pub replicas: u8,
     /// A worker with a complete copy, as far as the session knows.
-    pub at: Option<WorkerId>,
-    /// Whether the session can recompute it. If so, a task that finds it lost waits for that ([`ToClient::Lost`]).
-    pub again: bool,
+    pub known_holder: Option<WorkerId>,
+    /// Whether the session can recompute it. If so, a task that finds it lost waits for that ([`ToClient::BlobLost`]).
+    pub is_recomputable: bool,
 }
 
-impl Carries for FromClient {
+impl HasBulk for FromClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::OpenBatch { context, segment, .. } => {
@@ -276,7 +276,7 @@ impl Carries for FromClient {
             }
             Self::Arguments(_, arguments) => visit(&mut arguments.segment),
             Self::Attach { .. }
-            | Self::Alive
+            | Self::Heartbeat
             | Self::Program(_)
             | Self::OpenJob { .. }
             | Self::Seal { .. }
@@ -286,7 +286,7 @@ impl Carries for FromClient {
             | Self::Offer { .. }
             | Self::Withdraw { .. }
             | Self::WantBlob { .. }
-            | Self::AskCache { .. }
+            | Self::QueryCache { .. }
             | Self::UnwantBlob { .. }
             | Self::Await(_)
             | Self::Unawait(_)
@@ -304,9 +304,9 @@ impl Carries for FromClient {
             | Self::WantWorker
             | Self::Tree(..)
             | Self::WantRelay { .. }
-            | Self::Expect(_)
+            | Self::ExpectedTasks(_)
             | Self::Exit(_)
-            | Self::Compresses { .. }
+            | Self::OfferCompression { .. }
             | Self::Reader(_)
             | Self::Dropped { .. }
             | Self::Detach => {}
@@ -338,7 +338,7 @@ pub enum ToClient {
         job: JobId,
     },
     /// How many tasks of these batches are committed.
-    Appended(Vec<Appended>),
+    Appended(Vec<CommittedTasks>),
     /// The next outcomes of a batch.
     Outcomes {
         batch: BatchId,
@@ -356,7 +356,7 @@ pub enum ToClient {
         /// The total number of its outcome segments.
         segments: u32,
         /// The failure of all tasks that have no outcome; `None` if every task has one.
-        rest: Option<Failed>,
+        remaining_failure: Option<Failed>,
     },
     /// Asks for a [`FromClient::ProgramPiece`].
     WantProgram {
@@ -389,7 +389,7 @@ pub enum ToClient {
     Workers(Vec<(WorkerId, String)>),
     /// A worker wants a blob that this client offers. The client dials the worker's bulk endpoint, and the worker
     /// requests chunks over that connection.
-    Wanted {
+    BlobWanted {
         blob: BlobId,
         /// The worker and its addresses.
         by: Holder,
@@ -398,16 +398,16 @@ pub enum ToClient {
     Holders {
         blob: BlobId,
         /// Workers with chunks of the blob, and whether each is known to have all of it. Empty if nobody has it. At
-        /// most [`crate::limit::HOLDERS_NAMED_MAX`].
+        /// most [`crate::limit::HOLDERS_LISTED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
     /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or sends a [`Keep`]
     /// without `again`. Sent once for each try of such a task.
-    Lost {
+    BlobLost {
         blob: BlobId,
     },
     /// Outcomes requested with [`FromClient::Await`].
-    Given(Vec<Given>),
+    AwaitedOutcomes(Vec<OutcomeReply>),
     /// The response to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the outcomes of the job's
     /// batches.
     JobAttached {
@@ -418,10 +418,10 @@ pub enum ToClient {
         /// The job's batches, except those called by tasks.
         batches: Vec<JobBatch>,
         /// Whether another `JobAttached` follows with more batches.
-        more: bool,
+        has_more: bool,
     },
     /// The response to [`FromClient::PollJob`].
-    JobSeen(JobSummary),
+    JobProgress(JobSummary),
     /// This coordinator has stored the program durably.
     HasProgram(ProgramId),
     /// Log lines and progress of the client's tasks. Best effort.
@@ -435,15 +435,15 @@ pub enum ToClient {
         /// The outcomes.
         segment: Bulk,
     },
-    /// The response to [`FromClient::AskCache`].
-    CacheSays {
+    /// The response to [`FromClient::QueryCache`].
+    CacheResponse {
         request: u64,
         response: CacheResponse,
     },
     /// The state of blobs named in [`FromClient::Persist`]. Sent when it changes.
     Placements(Vec<(BlobId, Placement)>),
     /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::Release`], even
-    /// if it has no handle on them. At most [`crate::limit::BLOB_NEWS_MAX`].
+    /// if it has no handle on them. At most [`crate::limit::BLOB_UPDATES_MAX`].
     Hold(Vec<BlobId>),
     /// Undoes `Hold`.
     Release(Vec<BlobId>),
@@ -474,26 +474,26 @@ pub struct JobBatch {
     /// Display name.
     pub name: String,
     /// The name of its function's return type; empty if its functions return different types.
-    pub returns: String,
+    pub return_type: String,
     /// A hash of that type's structure; 0 if unknown.
-    pub shape: u64,
+    pub shape_hash: u64,
     pub tasks: u32,
 }
 
 /// The number of committed tasks of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Appended {
+pub struct CommittedTasks {
     pub batch: BatchId,
     pub tasks: u32,
     /// Whether `tasks` is final.
     pub sealed: bool,
 }
 
-impl Carries for ToClient {
+impl HasBulk for ToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes { segment, .. } | Self::CacheHits { segment, .. } => visit(segment),
-            Self::Given(given) => given.iter_mut().for_each(|given| visit(&mut given.outcome)),
+            Self::AwaitedOutcomes(given) => given.iter_mut().for_each(|given| visit(&mut given.outcome)),
             Self::Reader(ToReader::Value(value)) => value.each_bulk(visit),
             Self::Attached { .. }
             | Self::Reader(ToReader::Allow | ToReader::Address(..))
@@ -507,16 +507,16 @@ impl Carries for ToClient {
             | Self::SegmentUnreadable { .. }
             | Self::Slots { .. }
             | Self::Workers(_)
-            | Self::Wanted { .. }
+            | Self::BlobWanted { .. }
             | Self::JobAttached { .. }
             | Self::Notes(_)
-            | Self::CacheSays { .. }
-            | Self::JobSeen(_)
+            | Self::CacheResponse { .. }
+            | Self::JobProgress(_)
             | Self::HasProgram(_)
             | Self::Placements(_)
             | Self::Hold(_)
             | Self::Release(_)
-            | Self::Lost { .. }
+            | Self::BlobLost { .. }
             | Self::Members(_)
             | Self::AllowDirect
             | Self::Dial(_)

@@ -9,7 +9,7 @@ use core::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::bulk::{Bulk, Carries};
+use crate::bulk::{Bulk, HasBulk};
 use crate::id::BlobId;
 /// A set of chunks of one blob.
 pub use crate::range::RangeSet as ChunkSet;
@@ -26,8 +26,8 @@ pub const HAVE_RUNS_MAX: usize = 1 << 12;
 /// Most nodes in one [`DataResponse::Have`]. This is more than a node asks at once.
 pub const HAVE_OTHERS_MAX: usize = 16;
 
-/// Most failed holders that one [`Ask::Chunk`] may list.
-pub const FAILED_MAX: usize = 8;
+/// Most failed holders that one [`DataRequest::Chunk`] may list.
+pub const FAILED_HOLDERS_MAX: usize = 8;
 
 /// Most addresses of one node.
 pub const ADDRESSES_MAX: usize = 8;
@@ -59,9 +59,9 @@ pub struct Holder {
 
 /// A request to a holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum DataRequest {
     /// The first message on the link. It gives the requester's addresses, so that the holder can redirect other nodes to it.
-    Here {
+    Hello {
         /// The addresses of the requester's bulk endpoint; empty if it cannot be dialled.
         addresses: Vec<SocketAddr>,
     },
@@ -89,7 +89,7 @@ pub enum Ask {
     Unfollow { blob: BlobId },
 }
 
-/// A holder's message. `request` is the number of the [`Ask`] that it answers.
+/// A holder's message. `request` is the number of the [`DataRequest`] that it answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataResponse {
     /// A page of a manifest.
@@ -110,7 +110,7 @@ pub enum DataResponse {
     NotHere { request: u64 },
     /// The holder may have it, but has too many requests now.
     Busy { request: u64 },
-    /// An update after [`Ask::Follow`]. Lists only chunks and nodes that were not sent before.
+    /// An update after [`DataRequest::Follow`]. Lists only chunks and nodes that were not sent before.
     Have {
         blob: BlobId,
         chunks: Vec<ChunkRange>,
@@ -119,10 +119,10 @@ pub enum DataResponse {
     },
 }
 
-impl Carries for Ask {
+impl HasBulk for DataRequest {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Here { .. }
+            Self::Hello { .. }
             | Self::Manifest { .. }
             | Self::Chunk { .. }
             | Self::Cancel { .. }
@@ -132,7 +132,7 @@ impl Carries for Ask {
     }
 }
 
-impl Carries for DataResponse {
+impl HasBulk for DataResponse {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Manifest { ids, .. } => visit(ids),
@@ -173,15 +173,15 @@ mod tests {
     fn encoding_of_requests_matches_golden_bytes() {
         let seven = [7; 32];
         let golden = |head: &[u8], tail: &[u8]| [head, &seven, tail].concat();
-        let here = Ask::Here { addresses: vec!["127.0.0.1:7100".parse().unwrap()] };
+        let here = DataRequest::Hello { addresses: vec!["127.0.0.1:7100".parse().unwrap()] };
         assert_eq!(bytes_of(&here), [0, 1, 0, 127, 0, 0, 1, 251, 188, 27]);
-        let manifest = Ask::Manifest { request: 1, blob: blob(), first: 2 };
+        let manifest = DataRequest::Manifest { request: 1, blob: blob(), first: 2 };
         assert_eq!(bytes_of(&manifest), golden(&[1, 1], &[2]));
-        let chunk = Ask::Chunk { request: 3, blob: blob(), chunk: 300, failed: vec![node("w")] };
+        let chunk = DataRequest::Chunk { request: 3, blob: blob(), chunk: 300, failed: vec![node("w")] };
         assert_eq!(bytes_of(&chunk), golden(&[2, 3], &[251, 44, 1, 1, 1, 1, b'w']));
-        assert_eq!(bytes_of(&Ask::Cancel { request: 4 }), [3, 4]);
-        assert_eq!(bytes_of(&Ask::Follow { blob: blob() }), golden(&[4], &[]));
-        assert_eq!(bytes_of(&Ask::Unfollow { blob: blob() }), golden(&[5], &[]));
+        assert_eq!(bytes_of(&DataRequest::Cancel { request: 4 }), [3, 4]);
+        assert_eq!(bytes_of(&DataRequest::Follow { blob: blob() }), golden(&[4], &[]));
+        assert_eq!(bytes_of(&DataRequest::Unfollow { blob: blob() }), golden(&[5], &[]));
     }
 
     /// These bytes are the protocol: a change here is a new `PROTOCOL_VERSION`.
@@ -221,13 +221,13 @@ mod tests {
         };
         assert_eq!(sent.bytes, got.bytes);
         assert!(codec::decode::<DataResponse>(&[6]).is_err());
-        assert!(codec::decode::<Ask>(&[6]).is_err());
+        assert!(codec::decode::<DataRequest>(&[6]).is_err());
     }
 
     #[test]
     fn the_longest_messages_fit_a_frame() {
         use crate::frame::{Kind, Message};
-        assert_eq!((Ask::KIND, DataResponse::KIND), (Kind::ChunkRequest, Kind::ChunkReply));
+        assert_eq!((DataRequest::KIND, DataResponse::KIND), (Kind::ChunkRequest, Kind::ChunkReply));
         let name = "n".repeat(255);
         let addresses = vec!["[ffff::ffff]:65535".parse().unwrap(); ADDRESSES_MAX];
         let holder = Holder { node: node(&name), addresses };

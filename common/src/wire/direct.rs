@@ -8,7 +8,7 @@ use alloc::string::String;
 
 use serde::{Deserialize, Serialize};
 
-use crate::bulk::{Bulk, Carries};
+use crate::bulk::{Bulk, HasBulk};
 use crate::id::{AttemptId, BatchId, JobId};
 use crate::range::TaskRange;
 use crate::wire::resident::{FromReplica, ToReplica};
@@ -34,12 +34,12 @@ pub struct Arguments {
 
 /// The next bytes of an executor's standard output or error.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Printed {
+pub struct PrintedOutput {
     /// A random name of that stream.
     pub stream: u64,
     /// The piece's sequence number in its stream. A piece is resent if its link closes before it is acknowledged.
     pub number: u64,
-    pub is_error: bool,
+    pub is_stderr: bool,
     /// Whether an unfinished line is to be printed too, because no task is left to finish it.
     pub is_last: bool,
     pub bytes: Bulk,
@@ -54,7 +54,7 @@ pub enum WorkerToClient {
     /// [`ClientToWorker::Received`].
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
     /// Answered by [`ClientToWorker::Printed`].
-    Printed(Printed),
+    Printed(PrintedOutput),
     /// The response to [`ClientToWorker::Resident`].
     Resident(FromReplica),
 }
@@ -63,11 +63,11 @@ pub enum WorkerToClient {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ClientToWorker {
     /// First on a link to the relay: names the worker, as its certificate does.
-    To {
+    RelayTo {
         worker: String,
     },
     /// What the relay sends in place of `To`: the name in the client's certificate.
-    From {
+    RelayedFrom {
         owner: String,
     },
     /// First on the link, or after `From`: names the client's job. The worker uses the link only if the client's certificate is that of
@@ -89,7 +89,7 @@ pub enum ClientToWorker {
     Resident(ToReplica),
 }
 
-impl Carries for WorkerToClient {
+impl HasBulk for WorkerToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes { segment, .. } => visit(segment),
@@ -100,14 +100,14 @@ impl Carries for WorkerToClient {
     }
 }
 
-impl Carries for ClientToWorker {
+impl HasBulk for ClientToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Arguments(arguments) => visit(&mut arguments.segment),
             Self::Resident(ToReplica::Keep { value, .. }) => value.each_bulk(visit),
             Self::Resident(ToReplica::Want(_))
-            | Self::To { .. }
-            | Self::From { .. }
+            | Self::RelayTo { .. }
+            | Self::RelayedFrom { .. }
             | Self::Job(_)
             | Self::Received { .. }
             | Self::Printed { .. } => {}

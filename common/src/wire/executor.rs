@@ -25,9 +25,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::{BlobRef, Content, FileRef};
-use crate::bulk::{self, Bulk, BulkMismatch, Carries};
+use crate::bulk::{self, Bulk, BulkMismatch, HasBulk};
 use crate::codec::{self, DecodeError, EncodeError};
-use crate::execution::{Awaited, Dependency, Earlier, Given};
+use crate::execution::{Awaited, Dependency, EarlierTries, OutcomeReply};
 use crate::failure::Cause;
 use crate::function::FunctionName;
 use crate::id::{AttemptId, BatchId, JobId, WorkerId};
@@ -36,10 +36,10 @@ use crate::range::TaskRange;
 use crate::wire::note::TaskMessage;
 
 /// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
-pub const REFUSES: i32 = 78;
+pub const EXIT_CANNOT_RUN: i32 = 78;
 
 /// Exit code of an executor that could not reach its worker, or hit a protocol error.
-pub const BROKEN: i32 = 71;
+pub const EXIT_LINK_FAILED: i32 = 71;
 
 /// Version of these messages and of the cell.
 pub const VERSION: u16 = 13;
@@ -81,7 +81,7 @@ pub enum ToExecutor {
         lanes: u32,
     },
     /// The shared data of a batch. Precedes the batch's first load.
-    Batch(Common),
+    Batch(BatchData),
     /// Run these tasks.
     Load(Load),
     /// No load of this batch will follow.
@@ -89,27 +89,27 @@ pub enum ToExecutor {
     /// Exit. Sent only when no load is outstanding.
     Stop,
     /// An outcome that tasks of this process wait for.
-    Give(Given),
+    AwaitedOutcome(OutcomeReply),
     /// This many more of the batches submitted by the executor's tasks are committed.
-    Opened { batches: u32 },
+    BatchesCommitted { batches: u32 },
     /// A started task was cancelled. The executor notifies the task.
-    Cancel { task: Begun },
+    Cancel { task: StartedTaskRef },
     /// The response to [`FromExecutor::Poll`] if the outcome does not exist yet.
-    NotYet { of: Awaited },
+    NotReady { awaited: Awaited },
 }
 
 /// Identifies a task that an executor has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Begun {
+pub struct StartedTaskRef {
     /// The [`Load::sequence`] of its load. Valid until the task ends, even if the load is over.
     pub sequence: u32,
     /// Its index in the load, from 0.
-    pub place: u32,
+    pub position: u32,
 }
 
 /// The data shared by all loads of a batch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Common {
+pub struct BatchData {
     pub batch: BatchId,
     pub job: JobId,
     /// How long each task may run, in milliseconds.
@@ -125,7 +125,7 @@ pub struct Common {
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
     /// Whether other tasks may depend on these. If so, an outcome without a value includes the text of its call.
-    pub kept: bool,
+    pub keeps_outcomes: bool,
     /// Extra environment variables of its executors. Calls made by its tasks inherit them.
     pub env: Vec<(String, String)>,
     /// Whether the history records the text of its calls and errors.
@@ -148,11 +148,11 @@ pub struct Load {
     /// Whether each task after the first takes the previous task's value. If one has no value, the rest are not started.
     pub chained: bool,
     /// The outcomes that the tasks take as arguments.
-    pub given: Vec<Given>,
+    pub input_outcomes: Vec<OutcomeReply>,
     /// What the tasks need to know of their earlier tries, sorted by task.
-    pub earlier: Vec<Earlier>,
+    pub previous_tries: Vec<EarlierTries>,
     /// Deadlines, sorted by task: the first task that each applies to, and the milliseconds left.
-    pub ends: Vec<(u32, u64)>,
+    pub deadlines: Vec<(u32, u64)>,
 }
 
 /// A message from an executor to its worker.
@@ -170,57 +170,57 @@ pub enum FromExecutor {
     /// A task waits for the outcomes of other tasks. All earlier outcomes of its load have been sent. The load's
     /// unstarted tasks will not start here, so the load is over except for this task.
     Blocked {
-        task: Begun,
+        task: StartedTaskRef,
         /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Further ones go in a `Watch`.
         on: Vec<Awaited>,
         /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
     },
-    /// A blocked task continues. Its outcome comes in a [`FromExecutor::Late`].
-    Resumed { task: Begun },
+    /// A blocked task continues. Its outcome comes in a [`FromExecutor::LateOutcome`].
+    Resumed { task: StartedTaskRef },
     /// A task that had blocked has ended.
-    Late {
-        task: Begun,
+    LateOutcome {
+        task: StartedTaskRef,
         /// Its outcome. The range counts tasks of the batch, not of the load.
-        part: Part,
+        part: OutcomePart,
     },
     /// A task submits a batch.
-    Submit(Box<Submitted>),
+    Submit(Box<SubmittedBatch>),
     /// A task cancels other tasks.
     Cancel { batch: BatchId, tasks: TaskRange },
     /// A task cancels its job, or one group of it.
     CancelJob {
-        by: Begun,
+        by: StartedTaskRef,
         /// Only this group.
         group: Option<String>,
         /// Shown to users.
         reason: String,
     },
     /// Log lines and progress of tasks. Those of a task that has ended meanwhile are dropped.
-    Notes(Vec<(Begun, TaskMessage)>),
-    /// Subscribes a task to outcomes without blocking it, until the task ends. Each comes in a [`ToExecutor::Give`]
+    Notes(Vec<(StartedTaskRef, TaskMessage)>),
+    /// Subscribes a task to outcomes without blocking it, until the task ends. Each comes in a [`ToExecutor::AwaitedOutcome`]
     /// once it exists.
     Watch {
-        task: Begun,
+        task: StartedTaskRef,
         /// At most [`crate::limit::WATCHED_MAX`].
-        of: Vec<Awaited>,
+        awaited: Vec<Awaited>,
     },
     /// From now on the executor reads its socket while tasks run, so they can be notified of cancellation.
-    Hears,
-    /// A task polls for an outcome without blocking. Answered by [`ToExecutor::Give`] or [`ToExecutor::NotYet`], if at all.
-    Poll { of: Awaited },
-    /// A task of a [recorded](Common::recorded) batch starts. `text` is its function and arguments.
-    Begins { task: Begun, text: String },
+    Listening,
+    /// A task polls for an outcome without blocking. Answered by [`ToExecutor::AwaitedOutcome`] or [`ToExecutor::NotReady`], if at all.
+    Poll { awaited: Awaited },
+    /// A task of a [recorded](BatchData::recorded) batch starts. `text` is its function and arguments.
+    TaskStarted { task: StartedTaskRef, text: String },
     /// A task that is about to block may have threads, and asks that no other task starts here until it ends. `is_needed` says
     /// that such threads have made calls.
-    Reserve { task: Begun, is_needed: bool },
+    Reserve { task: StartedTaskRef, is_needed: bool },
 }
 
 /// A batch submitted by a task.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Submitted {
+pub struct SubmittedBatch {
     /// The calling task.
-    pub parent: Begun,
+    pub parent: StartedTaskRef,
     pub batch: BatchId,
     /// Batches of one parent with the same number share one `n_jobs` limit.
     pub call: u32,
@@ -234,7 +234,7 @@ pub struct Submitted {
     /// References from its tasks to other tasks.
     pub dependencies: Vec<Dependency>,
     /// The arrays that its arguments and context have handles on, each once. Files used in place appear under their
-    /// [names](FileRef::name).
+    /// [names](FileRef::pseudo_blob).
     pub arrays: Vec<BlobRef>,
 }
 
@@ -244,14 +244,14 @@ pub struct Outcomes {
     /// The [`Load::sequence`] of the load.
     pub sequence: u32,
     /// Their outcomes, in order.
-    pub parts: Vec<Part>,
+    pub parts: Vec<OutcomePart>,
     /// Whether the load is over.
     pub finished: bool,
 }
 
 /// The outcomes of contiguous tasks.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Part {
+pub struct OutcomePart {
     pub range: TaskRange,
     /// Their outcome segment.
     pub segment: Bulk,
@@ -266,7 +266,7 @@ pub const BLOB_REQUEST_BYTES_MAX: usize = 8 << 10;
 
 /// The only unsolicited message of a worker on the blob socket: its store needs the space of the blobs that the
 /// executor keeps mapped for later tasks.
-pub const CROWDED: &[u8] = b"crowded";
+pub const RELEASE_MAPPED_BLOBS: &[u8] = b"crowded";
 
 /// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Stream`]).
 pub const WRITERS_MAX: usize = 16;
@@ -279,17 +279,17 @@ pub enum BlobRequest {
     /// Hands over an array or a large result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
     Deposit {
         /// The task that returned it.
-        task: Begun,
+        task: StartedTaskRef,
         bytes: u64,
     },
     /// Streams an array of unknown length through a pipe, whose descriptor follows that of the reply socket. For the
     /// framing, see `allhands_store::pieces`.
     Stream {
         /// The task that writes it.
-        task: Begun,
+        task: StartedTaskRef,
     },
     /// Like [`BlobRequest::Deposit`], for a large result. Unlike an array, a result has no handle by which others could request it.
-    Result { task: Begun, bytes: u64 },
+    Result { task: StartedTaskRef, bytes: u64 },
 }
 
 /// The response to a [`BlobRequest`].
@@ -306,38 +306,38 @@ pub enum Reply {
         in_place: Option<FileRef>,
     },
     /// The result is stored.
-    Kept(BlobRef),
+    Stored(BlobRef),
     /// The request failed.
     Refused(Cause),
 }
 
-impl Carries for ToExecutor {
+impl HasBulk for ToExecutor {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Batch(common) => visit(&mut common.context),
             Self::Load(load) => {
                 load.segments.iter_mut().for_each(&mut *visit);
-                load.given.iter_mut().for_each(|given| visit(&mut given.outcome));
+                load.input_outcomes.iter_mut().for_each(|given| visit(&mut given.outcome));
             }
-            Self::Give(given) => visit(&mut given.outcome),
+            Self::AwaitedOutcome(given) => visit(&mut given.outcome),
             Self::Welcome { .. }
             | Self::Forget { .. }
             | Self::Stop
-            | Self::Opened { .. }
-            | Self::NotYet { .. }
+            | Self::BatchesCommitted { .. }
+            | Self::NotReady { .. }
             | Self::Cancel { .. } => {}
         }
     }
 }
 
-impl Carries for FromExecutor {
+impl HasBulk for FromExecutor {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes(loads) => {
                 let parts = loads.iter_mut().flat_map(|load| &mut load.parts);
                 parts.for_each(|part| visit(&mut part.segment));
             }
-            Self::Late { part, .. } => visit(&mut part.segment),
+            Self::LateOutcome { part, .. } => visit(&mut part.segment),
             Self::Submit(submitted) => {
                 visit(&mut submitted.context);
                 visit(&mut submitted.segment);
@@ -346,8 +346,8 @@ impl Carries for FromExecutor {
             | Self::Blocked { .. }
             | Self::Resumed { .. }
             | Self::Notes(_)
-            | Self::Hears
-            | Self::Begins { .. }
+            | Self::Listening
+            | Self::TaskStarted { .. }
             | Self::Reserve { .. }
             | Self::Poll { .. }
             | Self::Watch { .. }
@@ -397,7 +397,7 @@ pub fn read_header(header: [u8; HEADER_BYTES]) -> Result<(usize, usize), FrameEr
 ///
 /// # Errors
 /// When the message cannot be encoded.
-pub fn write_frame<T: Serialize + Carries>(
+pub fn write_frame<T: Serialize + HasBulk>(
     message: &mut T,
     head: &mut Vec<u8>,
     bulk: &mut Vec<Bytes>,
@@ -423,7 +423,7 @@ pub fn write_frame<T: Serialize + Carries>(
 ///
 /// # Errors
 /// The head does not decode, or the bulk does not match it.
-pub fn read_frame<T: DeserializeOwned + Carries>(
+pub fn read_frame<T: DeserializeOwned + HasBulk>(
     head: &[u8],
     bulk: Bytes,
 ) -> Result<T, FrameError> {
@@ -437,7 +437,7 @@ mod tests {
     use super::*;
 
     fn outcomes() -> FromExecutor {
-        let part = |start, bytes: &'static [u8]| Part {
+        let part = |start, bytes: &'static [u8]| OutcomePart {
             range: TaskRange::new(start, start + 1),
             segment: Bytes::from_static(bytes).into(),
             run_us: 300,

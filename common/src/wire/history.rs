@@ -19,7 +19,7 @@ use crate::wire::report::{Exit, Report};
 pub const TEXT_BYTES_MAX: usize = 1024;
 
 /// Truncates a text to [`TEXT_BYTES_MAX`].
-pub fn kept(text: &str) -> String {
+pub fn truncate_text(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].into()
 }
 
@@ -78,7 +78,7 @@ impl Summary {
     }
 
     /// How long it took, or has taken until `now_ms`.
-    pub fn took_ms(&self, now_ms: u64) -> u64 {
+    pub fn duration_ms(&self, now_ms: u64) -> u64 {
         self.ended_ms.unwrap_or(now_ms).saturating_sub(self.started_ms)
     }
 
@@ -149,7 +149,7 @@ pub struct Details {
     pub job: JobId,
     pub term: Term,
     /// Added to the cluster time of its moments, gives milliseconds since 1970.
-    pub clock_ms: u64,
+    pub clock_offset_ms: u64,
     /// Slots of the cluster.
     pub slots: u32,
     /// The names that [`Span::function`] indexes.
@@ -159,7 +159,7 @@ pub struct Details {
     pub spans: Vec<Span>,
     pub events: Vec<(Moment, Event)>,
     /// Whether observations were dropped because of a limit.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
 /// A page is the older encoding of the same stretches. It has neither slots nor reasons for queueing.
@@ -168,7 +168,7 @@ impl From<Page> for Details {
         let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
             let batch = (0..).zip(&page.batches).find(|(_, one)| one.batch == stretch.batch);
             let (function, parent) = batch.map_or((u32::MAX, None), |(at, one)| (at, one.parent));
-            Span { stretch, function, parent, queued_for: QueuedFor::Slot, slots: 0 }
+            Span { stretch, function, parent, queued_for: QueueReason::Slot, slots: 0 }
         });
         Self {
             job: page.job,
@@ -188,21 +188,21 @@ pub struct Span {
     pub function: u32,
     /// The calling task.
     pub parent: Option<TaskId>,
-    pub queued_for: QueuedFor,
+    pub queued_for: QueueReason,
     /// Slots that it occupies.
     pub slots: u32,
 }
 
 /// Why ready tasks are queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum QueuedFor {
+pub enum QueueReason {
     Slot,
     /// A worker has memory for fewer of them than it has slots for.
     Memory,
     /// Like `Memory`, for a custom resource.
     Resource,
     /// `n_jobs` allows fewer at once than there are slots.
-    Cap,
+    ConcurrencyLimit,
     /// They wait for the cache's response, or for an equal call to end.
     Cache,
 }
@@ -234,7 +234,7 @@ pub enum Event {
         worker: WorkerId,
     },
     /// Dispatch is paused because the program does not read its results.
-    Unread,
+    ResultsUnread,
 }
 
 /// A worker's observation of an attempt.
@@ -248,7 +248,7 @@ pub enum Observation {
 
 /// A job that the leader still has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Live {
+pub struct LiveJob {
     pub summary: Summary,
     /// The time of the request, on the clock of `details`.
     pub now: Moment,
@@ -262,7 +262,7 @@ pub struct Summaries {
     /// The newest first, each [brief](Summary::brief).
     pub jobs: Vec<Summary>,
     /// Number of older jobs left out.
-    pub more: u64,
+    pub omitted: u64,
 }
 
 /// One page of a job's history.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::id::{AttemptId, JobId};
-use crate::wire::usage::{Load, Running, Used};
+use crate::wire::usage::{Load, TaskSample, FunctionUsage};
 
 /// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to any release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,22 +21,22 @@ pub enum Measurement {
     /// Whether the worker has been idle for its `--idle-timeout`, and leaves as soon as it keeps no blob.
     Leaving(bool),
     /// The bytes of memory that a task needs, for the batches of these attempts.
-    Needs(Vec<(AttemptId, u64)>),
+    MemoryNeeds(Vec<(AttemptId, u64)>),
     /// What functions have used since the last heartbeat.
-    Used(Vec<(JobId, String, Used)>),
+    Used(Vec<(JobId, String, FunctionUsage)>),
     /// What all executors use, and the oldest running tasks. Sent every second while any run.
-    Running(Load, Vec<Running>),
+    Running(Load, Vec<TaskSample>),
     /// The worker cannot write to its disk. Sent with each heartbeat while that lasts.
     Disk(DiskFault),
     /// Which paths the files of programs have here. Sent once to each leader.
-    Paths(Paths),
+    Paths(PathMode),
     /// The worker has so many slots from now on. Only that of an embedded cluster changes them.
     Slots(u32),
 }
 
 /// Which paths a worker gives the files of a program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Paths {
+pub enum PathMode {
     /// Those that the program has, by means of a mount namespace.
     Same,
     /// Others, for this reason.
@@ -47,7 +47,7 @@ pub enum Paths {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskFault {
     /// For people.
-    pub what: String,
+    pub description: String,
     /// Whether writes hang. Otherwise they fail.
     pub hangs: bool,
 }

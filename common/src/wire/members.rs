@@ -22,9 +22,9 @@ pub struct Members {
 pub struct Member {
     pub coordinator: CoordinatorId,
     /// Its address, `HOST:PORT`.
-    pub place: String,
+    pub address: String,
     /// False while a new member is still copying the log.
-    pub votes: bool,
+    pub is_voter: bool,
 }
 
 impl Members {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::BlobId;
 use crate::wire::data::ChunkRange;
 
-/// Most runs in one [`Needs`]; neighbours are merged to stay within it. A segment is dispatched in about 64 ranges or
+/// Most runs in one [`SegmentNeeds`]; neighbours are merged to stay within it. A segment is dispatched in about 64 ranges or
 /// fewer, so finer runs would not change placement.
 pub const RUNS_MAX: usize = 64;
 
@@ -28,7 +28,7 @@ pub const BLOB_BYTES_MIN: u64 = 256 << 10;
 
 /// The chunks that the tasks of one segment map.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Needs {
+pub struct SegmentNeeds {
     /// The table that [`BlobPart::blob`] indexes.
     pub blobs: Vec<BlobId>,
     /// Consecutive, starting at the segment's first task.
@@ -46,12 +46,12 @@ pub struct Run {
 /// Chunks of one blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobPart {
-    /// Index into [`Needs::blobs`].
+    /// Index into [`SegmentNeeds::blobs`].
     pub blob: u16,
     pub chunks: ChunkRange,
 }
 
-impl Needs {
+impl SegmentNeeds {
     /// Whether no task maps anything.
     pub fn is_empty(&self) -> bool {
         self.blobs.is_empty()
@@ -74,8 +74,8 @@ impl Needs {
 mod tests {
     use super::*;
 
-    fn needs(parts: Vec<BlobPart>, tasks: u32) -> Needs {
-        Needs { blobs: [BlobId([1; 32])].into(), runs: [Run { tasks, parts }].into() }
+    fn needs(parts: Vec<BlobPart>, tasks: u32) -> SegmentNeeds {
+        SegmentNeeds { blobs: [BlobId([1; 32])].into(), runs: [Run { tasks, parts }].into() }
     }
 
     #[test]
@@ -88,7 +88,7 @@ mod tests {
         assert!(!needs([part(0, 3, 4)].into(), 0).is_valid(), "no task");
         assert!(!needs([part(0, 3, 4); PARTS_MAX + 1].into(), 1).is_valid());
         let one = needs([part(0, 3, 4)].into(), 1);
-        let many = Needs { runs: alloc::vec![one.runs[0].clone(); RUNS_MAX + 1], ..one };
+        let many = SegmentNeeds { runs: alloc::vec![one.runs[0].clone(); RUNS_MAX + 1], ..one };
         assert!(!many.is_valid());
     }
 }

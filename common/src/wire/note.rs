@@ -22,16 +22,16 @@ pub const FIELDS_MAX: usize = 16;
 pub const NOTES_MAX: usize = 128;
 
 /// The environment variable that says whether a program echoes what its tasks print.
-pub const ECHO: &str = "ALLHANDS_ECHO";
+pub const ECHO_VARIABLE: &str = "ALLHANDS_ECHO";
 
 /// The field that marks a line as printed by a task. Its value is `stdout` or `stderr`.
-pub const PRINTED: &str = "printed";
+pub const PRINTED_FIELD: &str = "printed";
 
 /// The value of a second field [`PRINTED`]: the program has got the line on a direct link, so this is only for the history.
-pub const COPY: &str = "copy";
+pub const HISTORY_COPY: &str = "copy";
 
 /// The field that marks a warning about a task's surroundings. A program shows one warning for each value.
-pub const ABOUT: &str = "allhands.about";
+pub const WARNING_TOPIC_FIELD: &str = "allhands.about";
 
 /// The field that marks a list of a task's lookups. Only the program can tell whether they are worth a warning. The value is the executor's random id, a space, and the number of such lists that the executor has sent before.
 pub const LOOKUPS_FIELD: &str = "allhands.looked_for";
@@ -56,12 +56,12 @@ impl Note {
 
     /// Whether it is a [`COPY`].
     pub fn is_copy(&self) -> bool {
-        self.field(PRINTED).any(|value| value == COPY)
+        self.field(PRINTED_FIELD).any(|value| value == HISTORY_COPY)
     }
 
     /// Whether it is a [finding](crate::findings).
     pub fn is_finding(&self) -> bool {
-        self.field(ABOUT).chain(self.field(LOOKUPS_FIELD)).next().is_some()
+        self.field(WARNING_TOPIC_FIELD).chain(self.field(LOOKUPS_FIELD)).next().is_some()
     }
 
     /// About how much room it takes.
@@ -146,7 +146,7 @@ impl Line {
 
     /// Where it comes from, for people: the stream to which it was printed, or else its level.
     pub fn origin(&self) -> &str {
-        let printed = self.fields.iter().find(|(name, _)| name == PRINTED);
+        let printed = self.fields.iter().find(|(name, _)| name == PRINTED_FIELD);
         printed.map_or_else(|| self.level.name(), |(_, stream)| stream)
     }
 
@@ -160,7 +160,7 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        let mut own = self.fields.iter().filter(|(name, _)| name != PRINTED && name != ABOUT);
+        let mut own = self.fields.iter().filter(|(name, _)| name != PRINTED_FIELD && name != WARNING_TOPIC_FIELD);
         own.try_for_each(|(name, value)| write!(f, " {name}={value}"))
     }
 }
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn line_that_a_task_prints_to_stdout_is_displayed_without_log_formatting() {
-        let line = Line::new(Level::Info, "fetching", &[(PRINTED, &"stdout")]);
+        let line = Line::new(Level::Info, "fetching", &[(PRINTED_FIELD, &"stdout")]);
         assert_eq!((line.to_string().as_str(), line.origin()), ("fetching", "stdout"));
     }
 }

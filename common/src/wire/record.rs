@@ -30,7 +30,7 @@ impl Moment {
 pub const PAUSES_MAX: usize = 32;
 
 /// Most tasks listed in one pause, which may wait for thousands.
-pub const PAUSE_ON_MAX: usize = 16;
+pub const PAUSE_AWAITED_MAX: usize = 16;
 
 /// Most dependencies listed in one stretch.
 pub const STRETCH_EDGES_MAX: usize = 1024;
@@ -52,20 +52,20 @@ pub struct Page {
     /// Only on the last page: tasks waiting for other tasks or for a slot. At most [`WAITING_SHOWN_MAX`] stretches.
     pub waiting: Vec<Stretch>,
     /// Number of waiting stretches left out.
-    pub more_waiting: u64,
+    pub omitted_waiting: u64,
     /// The batches that the stretches refer to.
-    pub batches: Vec<Recorded>,
+    pub batches: Vec<PageBatch>,
     /// The names of the workers that the stretches refer to.
     pub workers: Vec<(WorkerId, String)>,
     /// Number of older stretches that were dropped.
-    pub forgotten: u64,
+    pub dropped_stretches: u64,
     /// Where the next page begins, if there is one.
     pub next: Option<u64>,
 }
 
 /// The data of a batch that is needed to show its stretches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recorded {
+pub struct PageBatch {
     pub batch: BatchId,
     /// Its function's name, or the call's name if it has several functions.
     pub function: String,
@@ -92,7 +92,7 @@ pub struct Stretch {
     pub pauses: Vec<Pause>,
     /// When the last task ended or was given up.
     pub finished: Option<Moment>,
-    pub end: Option<End>,
+    pub end: Option<EndReason>,
     /// When the last outcome was committed.
     pub committed: Option<Moment>,
     /// Number of tasks that ran and ended without a value.
@@ -104,7 +104,7 @@ pub struct Stretch {
     /// Their references to other tasks; at most [`STRETCH_EDGES_MAX`].
     pub edges: Vec<Dependency>,
     /// Number of references left out.
-    pub more_edges: u32,
+    pub omitted_edges: u32,
 }
 
 impl Stretch {
@@ -126,7 +126,7 @@ impl Stretch {
             rounds: 0,
             run_us: 0,
             edges: Vec::new(),
-            more_edges: 0,
+            omitted_edges: 0,
         }
     }
 
@@ -137,17 +137,17 @@ impl Stretch {
 
     /// Whether it counts as a try. Tasks that were given back unstarted continue in another stretch.
     pub const fn is_try(&self) -> bool {
-        !matches!(self.end, Some(End::Returned))
+        !matches!(self.end, Some(EndReason::Returned))
     }
 }
 
 /// A period in which a started task waited for other tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// The awaited tasks; at most [`PAUSE_ON_MAX`].
-    pub on: Vec<TaskId>,
+    /// The awaited tasks; at most [`PAUSE_AWAITED_MAX`].
+    pub awaited: Vec<TaskId>,
     /// Number of awaited tasks left out.
-    pub more: u32,
+    pub omitted: u32,
     pub since: Moment,
     /// `None` while it lasts.
     pub until: Option<Moment>,
@@ -155,7 +155,7 @@ pub struct Pause {
 
 /// How tasks of an attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum End {
+pub enum EndReason {
     /// They ran to an outcome.
     Ran,
     /// They were given back unstarted.
@@ -171,7 +171,7 @@ pub enum End {
     /// The leader gave up the attempt: the worker was lost, or the tasks ended in another way.
     GivenUp,
     /// A dependency will never have a value, so no attempt was made.
-    Hopeless,
+    DependencyFailed,
     /// They ended while queued: they were cancelled, or an outcome arrived late.
     NotRun,
 }

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::wire::usage::Used;
+use crate::wire::usage::FunctionUsage;
 
 /// What a job's [summary](super::history::Summary) cannot know from the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -17,7 +17,7 @@ pub struct Report {
     /// `None` if the program runs, has left without saying how it fared, or is not needed by its job.
     pub exit: Option<Exit>,
     /// What its functions have used, under the latest leader.
-    pub used: Vec<(String, Used)>,
+    pub used: Vec<(String, FunctionUsage)>,
     /// The run time so far of a task that takes far longer than its peers, or 0 if there is no such task.
     pub straggler_ms: u64,
 }

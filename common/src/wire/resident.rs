@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::bulk::{Bulk, Carries};
+use crate::bulk::{Bulk, HasBulk};
 use crate::id::{BootId, WorkerId};
 use crate::resident::ValueId;
 use crate::wire::data::Holder;
@@ -71,7 +71,7 @@ pub enum ToReader {
     Value(Value),
 }
 
-impl Carries for Value {
+impl HasBulk for Value {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         visit(&mut self.bulk);
     }

@@ -24,7 +24,7 @@ pub struct Load {
 
 /// What the tasks of a function have used, as far as samples have seen them. The history stores it as it is encoded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct FunctionUsage {
     pub cpu_us: u64,
     /// The time for which executors ran them.
     pub run_us: u64,
@@ -32,7 +32,7 @@ pub struct Used {
     pub peak_bytes: u64,
 }
 
-impl Used {
+impl FunctionUsage {
     pub fn add(&mut self, more: Self) {
         self.cpu_us = self.cpu_us.saturating_add(more.cpu_us);
         self.run_us = self.run_us.saturating_add(more.run_us);
@@ -47,7 +47,7 @@ impl Used {
 
 /// A task that an executor runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
+pub struct TaskSample {
     pub task: TaskId,
     pub attempt: AttemptId,
     /// Function and arguments, or only the function if the arguments were not recorded.
@@ -62,7 +62,7 @@ pub struct Running {
 /// A running task as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningView {
-    pub running: Running,
+    pub running: TaskSample,
     pub worker: String,
     /// The run time of its peers in microseconds, if it takes far longer than they did.
     pub peers_us: Option<u64>,
@@ -74,12 +74,12 @@ pub struct RunningTasks {
     /// The oldest first; at most [`TASKS_SHOWN_MAX`].
     pub tasks: Vec<RunningView>,
     /// Whether there may be more.
-    pub is_cut: bool,
+    pub is_truncated: bool,
 }
 
 impl RunningTasks {
     /// Drops the stacks that are older than `age_ms`.
-    pub fn keep_stacks_of_last(&mut self, age_ms: u64) {
+    pub fn drop_stacks_older_than(&mut self, age_ms: u64) {
         for task in &mut self.tasks {
             task.running.stack.take_if(|(age, _)| *age > age_ms);
         }
@@ -92,5 +92,5 @@ pub struct Usage {
     /// The workers that run tasks, with their names.
     pub workers: Vec<(WorkerId, String, Load)>,
     /// The functions of unfinished jobs.
-    pub functions: Vec<(JobId, String, Used)>,
+    pub functions: Vec<(JobId, String, FunctionUsage)>,
 }

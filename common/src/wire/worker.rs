@@ -13,8 +13,8 @@ use core::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::blob::BlobRef;
-use crate::bulk::{Bulk, Carries};
-use crate::execution::{Awaited, Dependency, Earlier, Given};
+use crate::bulk::{Bulk, HasBulk};
+use crate::execution::{Awaited, Dependency, EarlierTries, OutcomeReply};
 use crate::failure::Cause;
 use crate::id::{AttemptId, BatchId, BlobId, BootId, CoordinatorId, JobId, TaskId, Term, WorkerId};
 use crate::policy::BatchSpec;
@@ -23,7 +23,7 @@ use crate::range::TaskRange;
 use crate::resident::ValueId;
 use crate::resources::Resources;
 use crate::role::Role;
-use crate::trust::Revoked;
+use crate::trust::RevokedName;
 use crate::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::history::Observation;
@@ -40,7 +40,7 @@ pub enum FromWorker {
     Register(Registration),
     /// Part of an inventory that is too long for one message. The next [`FromWorker::Register`] or
     /// [`FromWorker::Heartbeat`] carries the last part.
-    Held(Vec<Held>),
+    InventoryPart(Vec<InventoryEntry>),
     /// Sent every [`crate::limit::HEARTBEAT_MS`].
     Heartbeat {
         /// Increases within a registration. A heartbeat that arrives out of order is dropped.
@@ -48,13 +48,13 @@ pub enum FromWorker {
         /// The number of the last `Orders` processed.
         processed: u64,
         /// The inventory.
-        held: Vec<Held>,
+        inventory: Vec<InventoryEntry>,
     },
     /// Reports tasks that have ended, blocked or resumed.
     Report {
         /// The number of the last `Orders` processed.
         processed: u64,
-        ended: Vec<Ended>,
+        ended: Vec<RangeReport>,
     },
     /// Asks for a [`ToWorker::ProgramPiece`].
     WantProgram { program: ProgramId, piece: Piece },
@@ -65,16 +65,16 @@ pub enum FromWorker {
     WantBlob {
         blob: BlobRef,
         /// Set if the named holders are unreachable. A coordinator then relays the chunks.
-        pass_on: bool,
+        use_relay: bool,
     },
-    /// Changes in the worker's store. At most [`crate::limit::BLOB_NEWS_MAX`] blobs in both lists together.
+    /// Changes in the worker's store. At most [`crate::limit::BLOB_UPDATES_MAX`] blobs in both lists together.
     HaveBlobs {
         /// Blobs that are new or have become complete, and whether each is complete.
-        come: Vec<(BlobRef, bool)>,
+        added: Vec<(BlobRef, bool)>,
         /// Blobs that it no longer has, or no longer wants.
-        gone: Vec<BlobId>,
+        removed: Vec<BlobId>,
     },
-    /// Batches submitted by tasks on this worker. Each is answered by [`Order::Opened`], and resent until then, also to
+    /// Batches submitted by tasks on this worker. Each is answered by [`Order::SubmitAcknowledged`], and resent until then, also to
     /// a new leader. A task's outcome is not reported before all its submissions are answered.
     Submit(Vec<ChildCall>),
     /// A task cancels tasks that it has called or has handles on.
@@ -97,24 +97,24 @@ pub enum FromWorker {
     CannotKeep {
         blob: BlobId,
         /// Shown to users; at most [`crate::limit::REFUSAL_BYTES_MAX`] long.
-        why: String,
+        reason: String,
     },
     /// A node has sent wrong bytes for this blob. Reported once by each fetch that notices.
-    SentWrong { node: Node, blob: BlobId },
+    CorruptData { node: Node, blob: BlobId },
     /// Log lines and progress of tasks; at most [`crate::wire::note::NOTES_MAX`]. Never resent.
     Notes(Vec<Note>),
-    /// Subscribes tasks to outcomes without blocking them. Each comes in an [`Order::Give`] once it exists. Resent
+    /// Subscribes tasks to outcomes without blocking them. Each comes in an [`Order::AwaitedOutcome`] once it exists. Resent
     /// until answered. At most [`crate::limit::WATCHED_MAX`].
     Watch {
         /// The owner of the tasks' executor.
         owner: String,
-        of: Vec<Awaited>,
+        awaited: Vec<Awaited>,
     },
-    /// A task polls for an outcome without blocking. Answered by [`Order::Give`] or [`Order::NotYet`]. Never resent.
+    /// A task polls for an outcome without blocking. Answered by [`Order::AwaitedOutcome`] or [`Order::NotReady`]. Never resent.
     Poll {
         /// The owner of the task's executor.
         owner: String,
-        of: Awaited,
+        awaited: Awaited,
     },
     /// An observation for the history. Never resent.
     Observed(AttemptId, Observation),
@@ -135,9 +135,9 @@ pub enum FromWorker {
     /// The response to [`ToWorker::WantValues`].
     Value(Value),
     /// Adds to [`StoreInfo::results`], within the same limit.
-    Holds(Vec<BatchId>),
+    HoldsResults(Vec<BatchId>),
     /// A [`Self::Heartbeat`] of a worker with many blocked tasks that has missed no order. It names only the attempts that run.
-    Pulse { number: u64, processed: u64, running: Vec<AttemptId> },
+    ShortHeartbeat { number: u64, processed: u64, running: Vec<AttemptId> },
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -165,12 +165,12 @@ pub struct ChildCall {
 
 impl ChildCall {
     /// The bytes that its dependencies and arrays add to a message's head.
-    pub const fn named_bytes(&self) -> usize {
+    pub const fn reference_bytes(&self) -> usize {
         Dependency::BYTES * self.dependencies.len() + (BlobRef::LEN + 2) * self.arrays.len()
     }
 }
 
-impl Carries for ChildCall {
+impl HasBulk for ChildCall {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         visit(&mut self.context);
         visit(&mut self.segment);
@@ -189,7 +189,7 @@ pub struct Registration {
     pub platform: Platform,
     pub draining: bool,
     /// The inventory.
-    pub held: Vec<Held>,
+    pub inventory: Vec<InventoryEntry>,
     pub store_info: Box<StoreInfo>,
 }
 
@@ -218,7 +218,7 @@ impl StoreInfo {
 
 /// An inventory entry: the tasks of one attempt that the worker still holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct InventoryEntry {
     pub attempt: AttemptId,
     pub batch: BatchId,
     /// Tasks that are waiting or running.
@@ -230,7 +230,7 @@ pub struct Held {
     /// The open tasks that wait for other tasks' outcomes.
     pub blocked: Vec<Blocked>,
     /// How long the worker has held the attempt; 0 if only `unacknowledged` tasks are left.
-    pub since_us: u64,
+    pub age_us: u64,
 }
 
 /// A started task that waits for other tasks' outcomes. It occupies no slot.
@@ -238,16 +238,16 @@ pub struct Held {
 pub struct Blocked {
     /// Its index in the batch.
     pub index: u32,
-    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Each is answered by an [`Order::Give`], even if
+    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Each is answered by an [`Order::AwaitedOutcome`], even if
     /// the task needs only one of them.
-    pub on: Vec<Awaited>,
+    pub awaited: Vec<Awaited>,
     /// How long it has waited.
-    pub since_us: u64,
+    pub waited_us: u64,
 }
 
 /// An entry of a report: what happened to a range of an attempt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct RangeReport {
     pub attempt: AttemptId,
     pub batch: BatchId,
     pub range: TaskRange,
@@ -296,16 +296,16 @@ pub enum RangeEnd {
 
 impl FromWorker {
     /// Reassembles a split inventory. `parts` holds the entries received so far. Returns `None` for a
-    /// [`FromWorker::Held`], and any other message with its inventory complete.
-    pub fn joined(mut self, parts: &mut Vec<Held>) -> Option<Self> {
+    /// [`FromWorker::InventoryPart`], and any other message with its inventory complete.
+    pub fn reassemble_inventory(mut self, parts: &mut Vec<InventoryEntry>) -> Option<Self> {
         match &mut self {
-            Self::Held(part) => {
+            Self::InventoryPart(part) => {
                 parts.append(part);
                 return None;
             }
-            Self::Register(Registration { held, .. }) | Self::Heartbeat { held, .. } => {
-                parts.append(held);
-                *held = core::mem::take(parts);
+            Self::Register(Registration { inventory, .. }) | Self::Heartbeat { inventory, .. } => {
+                parts.append(inventory);
+                *inventory = core::mem::take(parts);
             }
             _ => {}
         }
@@ -313,16 +313,16 @@ impl FromWorker {
     }
 }
 
-impl Held {
+impl InventoryEntry {
     /// An upper bound of its encoded size.
     pub fn bytes(&self) -> usize {
-        let on: usize = self.blocked.iter().map(|blocked| blocked.on.len()).sum();
+        let on: usize = self.blocked.iter().map(|blocked| blocked.awaited.len()).sum();
         let ranges = self.open.len() + self.unacknowledged.len() + 2 * self.blocked.len();
         64 + 10 * ranges + Awaited::BYTES * on
     }
 }
 
-impl Carries for FromWorker {
+impl HasBulk for FromWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Report { ended, .. } => ended.iter_mut().for_each(|ended| ended.each_bulk(visit)),
@@ -330,17 +330,17 @@ impl Carries for FromWorker {
             Self::Register(_)
             | Self::Reader(_)
             | Self::WantPartner(_)
-            | Self::Holds(_)
-            | Self::Pulse { .. }
+            | Self::HoldsResults(_)
+            | Self::ShortHeartbeat { .. }
             | Self::Heartbeat { .. }
-            | Self::Held(_)
+            | Self::InventoryPart(_)
             | Self::WantProgram { .. }
             | Self::Draining
             | Self::WantBlob { .. }
             | Self::Cancel { .. }
             | Self::CancelJob { .. }
             | Self::CannotKeep { .. }
-            | Self::SentWrong { .. }
+            | Self::CorruptData { .. }
             | Self::Notes(_)
             | Self::Observed(..)
             | Self::WantLink { .. }
@@ -357,7 +357,7 @@ impl Carries for FromWorker {
     }
 }
 
-impl Ended {
+impl RangeReport {
     /// Its weight in a bundle: the bytes of its outcomes, plus four times the bytes of its task references. The factor
     /// keeps a bundle's head within a quarter of the bulk limit.
     pub fn bytes(&self) -> usize {
@@ -378,7 +378,7 @@ impl Ended {
     }
 }
 
-impl Carries for Ended {
+impl HasBulk for RangeReport {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match &mut self.how {
             RangeEnd::Ran { segment, .. } => visit(segment),
@@ -430,7 +430,7 @@ pub enum ToWorker {
     },
     /// A node that may be unable to dial this worker wants its chunks. The worker dials the node, which then requests
     /// chunks over that connection.
-    Wanted {
+    BlobWanted {
         /// The node and its addresses.
         by: Holder,
     },
@@ -438,7 +438,7 @@ pub enum ToWorker {
     Holders {
         blob: BlobId,
         /// Nodes that have chunks of the blob or soon will, and whether each is known to have all of it. Empty if
-        /// nobody has it. At most [`crate::limit::HOLDERS_NAMED_MAX`].
+        /// nobody has it. At most [`crate::limit::HOLDERS_LISTED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
     /// The blob was a file used in place, the file has changed, and no complete copy exists. Missing chunks will never
@@ -449,7 +449,7 @@ pub enum ToWorker {
         path: String,
     },
     /// Revoked identities: all of them after registration, then each new one.
-    Revoked(Vec<Revoked>),
+    Revoked(Vec<RevokedName>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
     /// The jobs that exist: after registration, and whenever one ends.
@@ -474,7 +474,7 @@ pub enum ToWorker {
     /// The [`FromClient::Tree`](super::client::FromClient::Tree) of this job's program.
     Tree(JobId, FromProgram),
     /// Take the stacks of this job's running tasks. They come with the next measurements.
-    TakeStacks(JobId),
+    CaptureStacks(JobId),
     /// The cluster ends: a worker with an idle timeout leaves at once.
     Dismiss,
     /// An operator takes the worker out: it drains, as after SIGTERM.
@@ -500,7 +500,7 @@ pub const ALL_TASKS: u32 = u32::MAX;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Order {
     /// The shared data of a batch. Precedes the batch's first range.
-    Batch(Box<Shared>),
+    Batch(Box<WorkerBatch>),
     /// Run these tasks.
     Run(Run),
     /// Give back unstarted tasks from the end of an attempt.
@@ -516,20 +516,20 @@ pub enum Order {
     /// No range of this batch will follow.
     Forget { batch: BatchId },
     /// An outcome that tasks on this worker have asked for.
-    Give {
+    AwaitedOutcome {
         /// The owner whose executors may receive it. `None` if the response is that the task is unknown.
         owner: Option<String>,
-        given: Given,
+        given: OutcomeReply,
     },
     /// The response to [`FromWorker::Submit`]: the batch is committed, or never can be.
-    Opened {
+    SubmitAcknowledged {
         batch: BatchId,
         /// The submitting attempt. Another attempt that submits the same batch gets its own response.
         attempt: AttemptId,
     },
     /// Keep complete copies of these blobs until [`Order::Release`], fetching them if necessary. Resent by each leader
-    /// and after each registration. A blob that is not confirmed within [`crate::limit::KEEP_GRACE_MS`] may be evicted.
-    /// At most [`crate::limit::BLOB_NEWS_MAX`] per order.
+    /// and after each registration. A blob that is not confirmed within [`crate::limit::PIN_GRACE_MS`] may be evicted.
+    /// At most [`crate::limit::BLOB_UPDATES_MAX`] per order.
     Keep {
         blobs: Vec<BlobRef>,
         /// Replaces the value of an earlier `Keep`.
@@ -540,7 +540,7 @@ pub enum Order {
     /// The stored results and resident values of these tasks are no longer needed.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
     /// The response to [`FromWorker::Poll`] if the outcome does not exist yet.
-    NotYet { of: Awaited },
+    NotReady { awaited: Awaited },
     /// Follows the `Run` of a range that is meant for so many slots. Without it, idle slots steal their shares.
     Spread { attempt: AttemptId, slots: u32 },
 }
@@ -559,7 +559,7 @@ pub enum NeededBy {
 
 /// The data shared by a batch's tasks, as a worker needs it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Shared {
+pub struct WorkerBatch {
     pub batch: BatchId,
     pub job: JobId,
     /// The job's owner. Executors are never shared between owners.
@@ -570,7 +570,7 @@ pub struct Shared {
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
     /// Whether other tasks may depend on these. If so, an outcome without a value includes the text of its call.
-    pub kept: bool,
+    pub keeps_outcomes: bool,
 }
 
 /// A range of tasks to run.
@@ -585,38 +585,38 @@ pub struct Run {
     pub threads: u16,
     /// Whether to run them one at a time in an executor of their own. Set if one of them is suspected of killing an
     /// executor that ran several tasks at once.
-    pub alone: bool,
+    pub is_isolated: bool,
     /// Whether each task after the first takes the previous task's value. They run in order in one executor, until one
     /// has no value.
     pub chained: bool,
     /// The expected run time of one task, if there is an estimate.
     pub task_ns: Option<u64>,
     /// The outcomes that the tasks take as arguments, and of the executions whose end they have waited for.
-    pub given: Vec<Given>,
+    pub input_outcomes: Vec<OutcomeReply>,
     /// What the tasks need to know of their earlier tries, sorted by task.
-    pub earlier: Vec<Earlier>,
+    pub previous_tries: Vec<EarlierTries>,
     /// Deadlines, sorted by task: the first task that each applies to, and the milliseconds left.
-    pub ends: Vec<(u32, u64)>,
+    pub deadlines: Vec<(u32, u64)>,
 }
 
-impl Carries for ToWorker {
+impl HasBulk for ToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Orders { orders, .. } => orders.iter_mut().for_each(|order| match order {
                 Order::Batch(shared) => visit(&mut shared.context),
                 Order::Run(run) => {
                     run.segments.iter_mut().for_each(&mut *visit);
-                    run.given.iter_mut().for_each(|given| visit(&mut given.outcome));
+                    run.input_outcomes.iter_mut().for_each(|given| visit(&mut given.outcome));
                 }
-                Order::Give { given, .. } => visit(&mut given.outcome),
+                Order::AwaitedOutcome { given, .. } => visit(&mut given.outcome),
                 Order::Retract { .. }
                 | Order::Cancel { .. }
                 | Order::Committed { .. }
                 | Order::Forget { .. }
-                | Order::Opened { .. }
+                | Order::SubmitAcknowledged { .. }
                 | Order::Keep { .. }
                 | Order::Release { .. }
-                | Order::NotYet { .. }
+                | Order::NotReady { .. }
                 | Order::Spread { .. }
                 | Order::Fetched { .. } => {}
             }),
@@ -629,7 +629,7 @@ impl Carries for ToWorker {
             | Self::WantValues(_)
             | Self::MayLeave
             | Self::WantInventory
-            | Self::Wanted { .. }
+            | Self::BlobWanted { .. }
             | Self::Leader { .. }
             | Self::ProgramUnknown { .. }
             | Self::ProgramHolders { .. }
@@ -637,7 +637,7 @@ impl Carries for ToWorker {
             | Self::Revoked(_)
             | Self::Members(_)
             | Self::Jobs(_)
-            | Self::TakeStacks(_)
+            | Self::CaptureStacks(_)
             | Self::Dismiss
             | Self::Drain { .. }
             | Self::AllowDirect

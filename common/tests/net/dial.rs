@@ -7,9 +7,9 @@ use std::time::Duration;
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::authority::Authority;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::dial::{self, Dialler, Down, Event};
-use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
-use allhands_common::net::host_port::Place;
+use allhands_common::net::dial::{self, Dialler, LinkDown, Event};
+use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
+use allhands_common::net::host_port::HostPort;
 
 use crate::support::{
     DEADLINE, Down as Back, Up, authority, both_ends, chain, identity, serve_echo, soon,
@@ -19,14 +19,14 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 /// How long one attempt takes at most.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
-const COORDINATOR: Expected<'_> = Expected { role: Role::Coordinator, name: None };
+const COORDINATOR: ExpectedPeer<'_> = ExpectedPeer { role: Role::Coordinator, name: None };
 
 fn dialler(authority: &Authority, address: SocketAddr) -> Dialler {
-    let place = Place::new(&address.to_string()).unwrap();
+    let place = HostPort::new(&address.to_string()).unwrap();
     let identity = identity(authority, Role::Client, "alice");
     let endpoint = Endpoint::bind_to_dial(identity, std::slice::from_ref(&place)).unwrap();
     let endpoint = endpoint.with_idle_timeout(DEADLINE).unwrap();
-    Dialler { endpoint, place, purpose: Purpose::Client, build: "test" }
+    Dialler { endpoint, address: place, purpose: Purpose::Client, build: "test" }
 }
 
 /// Dials until somebody is heard: a machine may stall for longer than one attempt takes.
@@ -54,7 +54,7 @@ async fn outgoing_link_exchanges_messages_until_its_event_handler_returns_false(
     let dialler = dialler(&authority, server.address);
     let (events, mut heard) = unbounded_channel();
     let out: Mutex<Option<UnboundedSender<Up>>> = Mutex::default();
-    let kept = dialler.keep(|event: Event<Up, Back>| {
+    let kept = dialler.maintain(|event: Event<Up, Back>| {
         let goes_on = match event {
             Event::Up { coordinator, out: new, .. } => {
                 new.send(Up("hello".into())).unwrap();
@@ -104,7 +104,7 @@ async fn connection_error_reports_a_refusal_rather_than_the_timeout_of_another_a
     assert!(!error.retry_can_help() && chain(&error).contains("another cluster"), "{error:?}");
 
     let down = soon(dialler.dial::<Up, Back>()).await.unwrap_err();
-    assert!(down.retry_can_help() && matches!(down, Down::Connect(_)), "{down:?}");
+    assert!(down.retry_can_help() && matches!(down, LinkDown::Connect(_)), "{down:?}");
 }
 
 #[tokio::test]
@@ -122,10 +122,10 @@ async fn queued_messages_are_still_sent_after_the_link_handler_stops() {
         std::future::ready(out.is_some())
     });
     let far = async {
-        sender.say(Back("unheard".into())).await.unwrap();
+        sender.feed_message(Back("unheard".into())).await.unwrap();
         sender.flush().await.unwrap();
-        assert_eq!(receiver.hear().await.unwrap(), Some(Up("last words".into())));
-        receiver.hear().await.unwrap()
+        assert_eq!(receiver.recv_message().await.unwrap(), Some(Up("last words".into())));
+        receiver.recv_message().await.unwrap()
     };
     let (ended, rest) = soon(Box::pin(async { tokio::join!(served, far) })).await;
     assert!(ended.is_none() && rest.is_none());

@@ -77,7 +77,7 @@ fn frame_of_an_unexpected_kind_is_refused() {
     let header = Header::new(Kind::WorkerToCoordinator, 0, 0).unwrap();
     assert_eq!(
         header.expect(Kind::ClientToCoordinator),
-        Err(FrameError::OtherKind {
+        Err(FrameError::UnexpectedKind {
             expected: Kind::ClientToCoordinator,
             got: Kind::WorkerToCoordinator
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use allhands_common::frame::{Header, Kind};
 use allhands_common::net::access::Role;
 use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
-use allhands_common::net::endpoint::{Endpoint, Expected};
+use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::link::LinkError;
 
 use crate::support::raw::RawClient;
@@ -69,7 +69,7 @@ async fn oversized_frame_is_refused_as_soon_as_its_header_arrives() {
         told.ends_with("head of a Hello frame is 4294967295 bytes long, the limit is 16384"),
         "{told}"
     );
-    let cause = Cause::of(&soon(connection.closed()).await);
+    let cause = Cause::from_error(&soon(connection.closed()).await);
     assert_eq!(
         cause.to_string(),
         "the peer closed the connection (protocol violation): the head of a Hello frame is 4294967295 \
@@ -99,7 +99,7 @@ async fn link_is_closed_on_malformed_input() {
         ),
         "{told}"
     );
-    let cause = Cause::of(&soon(connection.closed()).await);
+    let cause = Cause::from_error(&soon(connection.closed()).await);
     assert!(matches!(
         cause,
         Cause::ClosedByPeer { code: PeerCode::Known(CloseCode::Protocol), .. }
@@ -144,8 +144,8 @@ async fn peer_learns_why_its_connection_was_closed() {
         }
     );
     assert_eq!(cause.to_string(), "the peer closed the connection (refused): certificate revoked");
-    assert!(!cause.in_order() && !cause.retry_can_help());
-    assert_eq!(soon(far.closed()).await, Cause::ClosedHere);
+    assert!(!cause.is_graceful() && !cause.retry_can_help());
+    assert_eq!(soon(far.closed()).await, Cause::ClosedLocally);
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn peer_sees_an_endpoint_shutdown_as_a_graceful_close() {
     });
     soon(server.close("update")).await;
     let cause = soon(near.unwrap().closed()).await;
-    assert!(cause.in_order() && cause.retry_can_help(), "{cause:?}");
+    assert!(cause.is_graceful() && cause.retry_can_help(), "{cause:?}");
     assert_eq!(
         cause.to_string(),
         "the peer closed the connection (the peer is shutting down): update"
@@ -219,7 +219,7 @@ async fn half_open_handshakes_do_not_block_new_peers() {
         for _ in 0..AT_ONCE {
             let crowd = crowd.clone();
             knocking.spawn(async move {
-                let expected = Expected { role: Role::Coordinator, name: None };
+                let expected = ExpectedPeer { role: Role::Coordinator, name: None };
                 crowd.connect(deaf, expected, Duration::from_millis(100)).await.unwrap_err()
             });
         }
@@ -278,7 +278,7 @@ async fn connection_to_a_killed_peer_times_out() {
     let connection = soon(dial(&endpoint, server.address)).await.unwrap();
     server.kill().await;
     let cause = soon(connection.closed()).await;
-    assert_eq!(cause, Cause::Silent);
+    assert_eq!(cause, Cause::Unresponsive);
     let error = LinkError::Lost { peer: connection.label().clone(), source: cause };
     assert!(error.retry_can_help());
 }
@@ -294,7 +294,7 @@ async fn a_restarted_peer_is_noticed_at_once() {
     let mut server = Mortal::start(coordinator.clone(), LOOPBACK).unwrap();
     for _ in 0..20 {
         let address = server.address;
-        let expected = Expected { role: Role::Coordinator, name: Some("c1") };
+        let expected = ExpectedPeer { role: Role::Coordinator, name: Some("c1") };
         let connection = soon(endpoint.connect(address, expected, DEADLINE)).await.unwrap();
         server.kill().await;
         server = soon(async {

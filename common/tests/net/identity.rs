@@ -139,10 +139,10 @@ fn identity_with_the_key_or_ca_of_another_cluster_is_rejected() {
     let now = SystemTime::now();
     let mixed = IdentityFiles { ca_pem: theirs.ca_pem.clone(), ..ours.clone() };
     let error = Identity::verify(&mixed, now).unwrap_err();
-    assert!(matches!(error, IdentityError::OtherAuthority { .. }), "{error:?}");
+    assert!(matches!(error, IdentityError::AuthorityMismatch { .. }), "{error:?}");
     let mixed = IdentityFiles { key_pem: theirs.key_pem, ..ours };
     let error = Identity::verify(&mixed, now).unwrap_err();
-    assert!(matches!(error, IdentityError::OtherKey { .. }), "{error:?}");
+    assert!(matches!(error, IdentityError::KeyMismatch { .. }), "{error:?}");
     assert_eq!(
         error.to_string(),
         "w/key.pem is not the key of w/cert.pem; copy the identity's folder again"

@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime};
 use allhands_common::net::access::Role;
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::cause::Cause;
-use allhands_common::net::endpoint::{AcceptError, Arrived, Endpoint};
+use allhands_common::net::endpoint::{AcceptError, AcceptedConnection, Endpoint};
 use allhands_common::net::identity::{Identity, IdentityFiles};
-use allhands_common::net::issuing::Issuing;
-use allhands_common::net::join::{JoinError, JoinReply, JoinToken, Newcomer};
-use allhands_common::net::host_port::Place;
+use allhands_common::net::issuing::IntermediateAuthority;
+use allhands_common::net::join::{JoinError, JoinReply, JoinToken, JoinClient};
+use allhands_common::net::host_port::HostPort;
 
 use crate::support::raw::RawClient;
 use crate::support::*;
@@ -19,34 +19,34 @@ use tokio::sync::mpsc;
 /// A coordinator that lets everybody join who asks, as whatever he wants to be.
 struct Door {
     token: JoinToken,
-    places: Vec<Place>,
+    places: Vec<HostPort>,
     /// Who has come in, and who was refused.
     came: mpsc::UnboundedReceiver<Result<String, AcceptError>>,
     identity: Identity,
 }
 
 /// The issuer of a cluster, as a coordinator has it.
-fn issuing(ca: &Authority, identity: &Identity) -> Issuing {
+fn issuing(ca: &Authority, identity: &Identity) -> IntermediateAuthority {
     let directory = tempfile::tempdir().unwrap();
-    ca.delegate().unwrap().save(directory.path()).unwrap();
-    Issuing::load(directory.path(), identity).unwrap().unwrap()
+    ca.create_intermediate().unwrap().save(directory.path()).unwrap();
+    IntermediateAuthority::load(directory.path(), identity).unwrap().unwrap()
 }
 
 fn open_door(ca: &Authority) -> Door {
     let identity = identity(ca, Role::Coordinator, "coordinator-1");
     let issuing = issuing(ca, &identity);
     let endpoint = bind(identity.clone()).open_to_joiners().unwrap();
-    let places = vec![Place::new(&endpoint.local_address().unwrap().to_string()).unwrap()];
+    let places = vec![HostPort::new(&endpoint.local_address().unwrap().to_string()).unwrap()];
     let (tell, came) = mpsc::unbounded_channel();
     let authority_pem = identity.authority_pem().to_vec();
     tokio::spawn(async move {
         while let Some(arriving) = endpoint.accept().await {
-            match arriving.greet().await {
-                Ok(Arrived::Peer(connection)) => {
+            match arriving.handshake().await {
+                Ok(AcceptedConnection::Peer(connection)) => {
                     _ = tell.send(Ok(connection.peer().to_string()));
                     tokio::spawn(async move { connection.closed().await });
                 }
-                Ok(Arrived::Joiner(joiner)) => {
+                Ok(AcceptedConnection::Joiner(joiner)) => {
                     let response = async |request: allhands_common::net::join::JoinRequest| {
                         let validity = Validity::days(SystemTime::now(), 1);
                         let (role, name) = (request.role, &request.name);
@@ -62,11 +62,11 @@ fn open_door(ca: &Authority) -> Door {
             }
         }
     });
-    Door { token: JoinToken::draw(&identity).unwrap(), places, came, identity }
+    Door { token: JoinToken::generate(&identity).unwrap(), places, came, identity }
 }
 
 async fn join(door: &Door, role: Role, token: JoinToken) -> Result<IdentityFiles, JoinError> {
-    let newcomer = Newcomer { token, role, name: "rack-7".into() };
+    let newcomer = JoinClient { token, role, name: "rack-7".into() };
     soon(newcomer.join(&door.places, PathBuf::from("new"), Duration::from_secs(30))).await
 }
 
@@ -87,7 +87,7 @@ async fn joining_machine_gets_a_trusted_identity() {
     let at = worker.local_address().unwrap();
     tokio::spawn(async move { worker.accept().await.unwrap().establish().await.unwrap() });
     let client = bind(identity(&ca, Role::Client, "alice"));
-    let expected = allhands_common::net::endpoint::Expected { role: Role::Worker, name: None };
+    let expected = allhands_common::net::endpoint::ExpectedPeer { role: Role::Worker, name: None };
     soon(client.connect(at, expected, DEADLINE)).await.unwrap();
 }
 
@@ -122,10 +122,10 @@ async fn connection_without_a_certificate_can_only_ask_to_join() {
     let address = door.places[0].addresses().await.unwrap()[0];
     let mut nobody = RawClient::without_certificate(&files(&ca, Role::Client, "alice"));
     let connection = soon(nobody.connect(address, &ca)).await.unwrap();
-    let cause = Cause::of(&soon(connection.closed()).await);
+    let cause = Cause::from_error(&soon(connection.closed()).await);
     assert!(cause.to_string().contains("showed no certificate"), "{cause}");
     let error = soon(door.came.recv()).await.unwrap().unwrap_err();
-    assert!(matches!(error, AcceptError::Stranger { .. }), "{error:?}");
+    assert!(matches!(error, AcceptError::Unauthenticated { .. }), "{error:?}");
 
     // In the other protocol he can ask for one, and not open a link.
     nobody.alpn = b"allhands-join/1".to_vec();
@@ -145,9 +145,9 @@ async fn join_request_sent_to_a_worker_instead_of_a_coordinator_is_rejected() {
     let ca = authority(1);
     let endpoint = bind(identity(&ca, Role::Worker, "w1"));
     let at = endpoint.local_address().unwrap().to_string();
-    let accepting = tokio::spawn(async move { endpoint.accept().await.unwrap().greet().await });
+    let accepting = tokio::spawn(async move { endpoint.accept().await.unwrap().handshake().await });
     let mut door = open_door(&ca);
-    door.places = vec![Place::new(&at).unwrap()];
+    door.places = vec![HostPort::new(&at).unwrap()];
     let error = join(&door, Role::Worker, door.token).await.unwrap_err();
     assert!(chain(&error).contains("no application protocol"), "{}", chain(&error));
     assert!(soon(accepting).await.unwrap().is_err());
@@ -165,7 +165,7 @@ async fn revoked_peer_is_disconnected_until_it_has_a_new_certificate() {
     for _ in 0..2 {
         soon(door.came.recv()).await.unwrap().unwrap();
     }
-    door.identity.distrust([("alice".to_owned(), None)]);
+    door.identity.add_revocations([("alice".to_owned(), None)]);
     let cause = soon(mallory.closed()).await;
     assert!(cause.to_string().contains("was revoked; ask for a new identity"), "{cause}");
     assert!(!cause.retry_can_help());
@@ -174,7 +174,7 @@ async fn revoked_peer_is_disconnected_until_it_has_a_new_certificate() {
     assert!(soon(door.came.recv()).await.unwrap().is_err());
 
     let new = identity(&ca, Role::Client, "alice");
-    door.identity.distrust([("alice".to_owned(), Some(new.own().serial.clone()))]);
+    door.identity.add_revocations([("alice".to_owned(), Some(new.own().serial.clone()))]);
     let new = dialled(&bind(new)).await;
     assert_eq!(soon(door.came.recv()).await.unwrap().unwrap(), "client alice");
     assert_eq!((new.close_cause(), friend.close_cause()), (None, None));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use allhands_common::frame::{FrameError, Kind};
 use allhands_common::net::access::Role;
-use allhands_common::net::dial::Down as Failed;
+use allhands_common::net::dial::LinkDown as Failed;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::link::{Link, LinkError};
 

@@ -8,7 +8,7 @@ use allhands_common::frame::{
 };
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::cause::Cause;
-use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
+use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::{OpenError, Refusal, open_link};
 use allhands_common::net::link::LinkError;
 
@@ -73,7 +73,7 @@ async fn server_with_the_wrong_name_is_rejected() {
     let ca = authority(1);
     let server = serve_echo(identity(&ca, Role::Coordinator, "c2"));
     let endpoint = bind(identity(&ca, Role::Client, "alice"));
-    let expected = Expected { role: Role::Coordinator, name: Some("c1") };
+    let expected = ExpectedPeer { role: Role::Coordinator, name: Some("c1") };
     let error = soon(endpoint.connect(server.address, expected, DEADLINE)).await.unwrap_err();
     let address = server.address;
     assert_eq!(
@@ -106,7 +106,7 @@ async fn client_without_a_certificate_is_rejected() {
     let client = RawClient::without_certificate(&files(&ca, Role::Client, "alice"));
     let connection = soon(client.connect(server.address, &ca)).await.unwrap();
     let error = soon(connection.closed()).await;
-    assert_eq!(Cause::of(&error), Cause::WeShowedNone);
+    assert_eq!(Cause::from_error(&error), Cause::OwnCertificateMissing);
     assert!(soon(server.refusals.recv()).await.unwrap().contains("the handshake with 127.0.0.1:"));
 }
 
@@ -119,7 +119,7 @@ async fn client_of_another_cluster_is_rejected_even_if_it_trusts_ours() {
     let client = RawClient::with_certificate(&mixed);
     let connection = soon(client.connect(server.address, &ours)).await.unwrap();
     let error = soon(connection.closed()).await;
-    assert_eq!(Cause::of(&error), Cause::WeAreOfOtherCluster);
+    assert_eq!(Cause::from_error(&error), Cause::OwnCertificateUntrusted);
     let told = soon(server.refusals.recv()).await.unwrap();
     assert!(told.contains("the peer's certificate was issued by another authority"), "{told}");
 }
@@ -131,8 +131,8 @@ async fn unknown_application_protocol_is_rejected() {
     let mut client = RawClient::with_certificate(&files(&ca, Role::Client, "alice"));
     client.alpn = b"h3".to_vec();
     let error = soon(client.connect(server.address, &ca)).await.unwrap_err();
-    assert_eq!(Cause::of(&error), Cause::OtherProtocol);
-    assert!(Cause::of(&error).to_string().contains("this one speaks allhands/1"));
+    assert_eq!(Cause::from_error(&error), Cause::OtherProtocol);
+    assert!(Cause::from_error(&error).to_string().contains("this one speaks allhands/1"));
 }
 
 #[tokio::test]
@@ -185,7 +185,7 @@ async fn wrong_message_types_for_a_link_are_reported_as_a_bug() {
     let connection = soon(dial(&endpoint, server.address)).await.unwrap();
     let error =
         soon(open_link::<Down, Up>(&connection, Purpose::Client, "test")).await.unwrap_err();
-    assert!(matches!(error, OpenError::Kinds { .. }));
+    assert!(matches!(error, OpenError::WrongKinds { .. }));
 }
 
 /// One that this build does not speak any more.

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use allhands_common::bulk::{Bulk, Carries};
+use allhands_common::bulk::{Bulk, HasBulk};
 pub(crate) use allhands_common::chain::chain;
 use allhands_common::frame::{Kind, Message};
 use allhands_common::id::ClusterId;
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
+use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::{OpenError, accept_link, open_link};
 use allhands_common::net::identity::{Identity, IdentityFiles};
 use allhands_common::net::link::Link;
@@ -41,11 +41,11 @@ impl Message for Down {
     const KIND: Kind = Kind::CoordinatorToClient;
 }
 
-impl Carries for Up {
+impl HasBulk for Up {
     fn each_bulk(&mut self, _: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-impl Carries for Down {
+impl HasBulk for Down {
     fn each_bulk(&mut self, _: &mut dyn FnMut(&mut Bulk)) {}
 }
 
@@ -138,7 +138,7 @@ pub(crate) async fn dial(
     endpoint: &Endpoint,
     address: SocketAddr,
 ) -> Result<Connection, ConnectError> {
-    let expected = Expected { role: Role::Coordinator, name: None };
+    let expected = ExpectedPeer { role: Role::Coordinator, name: None };
     endpoint.connect(address, expected, DEADLINE).await
 }
 

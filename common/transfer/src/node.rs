@@ -32,7 +32,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{BULK_SOCKETS_MAX, ConnectError, Endpoint};
-use allhands_common::net::handshake::Applicant;
+use allhands_common::net::handshake::IncomingLink;
 use allhands_common::wire::data::{Holder, Node};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot};
@@ -289,7 +289,7 @@ impl Transfer {
     }
 
     /// Receives the direct links that clients open on this node's connections. Until this is called, they are refused.
-    pub async fn direct_links(&self) -> mpsc::Receiver<Applicant> {
+    pub async fn direct_links(&self) -> mpsc::Receiver<IncomingLink> {
         let (applicants, receiver) = mpsc::channel(APPLICANTS_MAX);
         // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::AcceptDirect(applicants)).await;

@@ -48,7 +48,7 @@ async fn other_pages(site: &Site) -> Vec<String> {
         let asked = observer.ask_at(one.coordinator, "", AdminRequest::Dashboard { login: false });
         let AdminResponse::Dashboard { link, .. } = asked.await? else { return None };
         // The loopback of another machine is of no use.
-        link.filter(|link| link.starts_with("https") || one.place.starts_with("127."))
+        link.filter(|link| link.starts_with("https") || one.address.starts_with("127."))
     });
     join_all(links).await.into_iter().flatten().collect()
 }

@@ -2,7 +2,7 @@
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
-use allhands_common::wire::history::{Live, Summary};
+use allhands_common::wire::history::{LiveJob, Summary};
 use allhands_history::concurrent_job::{Neighbour, overlap};
 use allhands_history::{Run, Stored};
 
@@ -21,12 +21,12 @@ const BYTES_MAX: u64 = 8 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Neighbours(Vec<(Summary, Option<Attempts>)>);
 
-type Attempts = (Stored, Option<Live>);
+type Attempts = (Stored, Option<LiveJob>);
 
 impl Neighbours {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
         let history = site.history();
-        let mut all = match site.ask(viewer, AdminRequest::Running).await {
+        let mut all = match site.ask(viewer, AdminRequest::RunningJobs).await {
             Ok(AdminResponse::Summaries(running)) => running.jobs,
             _ => Vec::new(),
         };
@@ -39,7 +39,7 @@ impl Neighbours {
         let mut lives = Vec::new();
         for other in all.iter().take(RUNNING_MAX) {
             lives.push(
-                site.ask(viewer, AdminRequest::Live(other.job)).await.ok().and_then(AdminResponse::into_live),
+                site.ask(viewer, AdminRequest::LiveJob(other.job)).await.ok().and_then(AdminResponse::into_live),
             );
         }
         if !lives.is_empty() {

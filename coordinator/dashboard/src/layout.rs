@@ -189,7 +189,7 @@ pub(crate) fn progress(counts: &Counts, total: Option<u64>) -> Markup {
 /// A job's duration. For a running job with a total, also the remaining time.
 pub(crate) fn took(job: &Summary) -> Markup {
     html! {
-        (duration(job.took_ms(now_ms()) * 1000))
+        (duration(job.duration_ms(now_ms()) * 1000))
         @if let Some(us) = left_us(job, now_ms()) { span.quiet { ", about " (duration(us)) " left" } }
     }
 }

@@ -120,7 +120,7 @@ impl Site {
     pub(crate) async fn catch_up(&self) {
         match &self.source {
             Source::Cluster(observer, _) => _ = timeout(CATCH_UP, observer.catch_up()).await,
-            Source::Programs(programs, _) => _ = programs.ask(AdminRequest::Over).await,
+            Source::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
         }
     }
 
@@ -132,7 +132,7 @@ impl Site {
         make: impl FnOnce(&Run, &Viewer) -> T + Send + 'static,
     ) -> Result<T, Problem> {
         let permit = Arc::clone(&self.readers).acquire_owned().await;
-        let response = self.ask(&viewer, AdminRequest::Live(job)).await;
+        let response = self.ask(&viewer, AdminRequest::LiveJob(job)).await;
         let missing = response.as_ref().err().cloned().unwrap_or_else(|| {
             Problem::not_found(format!(
                 "There is no job {job}, or it is too old to be in the job history."

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use allhands_common::id::WorkerId;
-use allhands_common::wire::history::{Event, QueuedFor};
-use allhands_common::wire::record::End;
+use allhands_common::wire::history::{Event, QueueReason};
+use allhands_common::wire::record::EndReason;
 
 use crate::concurrent_job::Neighbour;
 use crate::phase::{Bar, Phase};
@@ -109,7 +109,7 @@ fn is_queued(now: &BTreeMap<Cause, i64>) -> bool {
 
 /// The mean run time of the attempts that have run to their end.
 fn mean_attempt_us(run: &Run) -> Option<u64> {
-    let ran = run.spans.iter().filter(|span| span.stretch.end == Some(End::Ran));
+    let ran = run.spans.iter().filter(|span| span.stretch.end == Some(EndReason::Ran));
     let (us, attempts) = ran.fold((0, 0), |(us, all), span| (us + span.stretch.run_us, all + 1));
     u64::checked_div(us, attempts)
 }
@@ -170,7 +170,7 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
         );
     }
     all.extend(starts(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)));
-    let unread = run.events.iter().filter(|(_, event)| *event == Event::Unread);
+    let unread = run.events.iter().filter(|(_, event)| *event == Event::ResultsUnread);
     all.extend(unread.map(|(at, _)| (Cause::Unread, at.0..next_start(None, at.0))));
     all
 }
@@ -183,10 +183,10 @@ impl Cause {
             (Phase::Killed, _) => Self::Deaths,
             (Phase::GivenUp, _) => Self::Cancelled,
             (Phase::Fetches, _) => Self::Data,
-            (Phase::Queued(_) | Phase::Assigned, QueuedFor::Memory) => Self::Memory,
-            (Phase::Queued(_) | Phase::Assigned, QueuedFor::Resource) => Self::Resource,
-            (Phase::Queued(_), QueuedFor::Cap) => Self::Cap,
-            (Phase::Queued(_), QueuedFor::Slot | QueuedFor::Cache) => Self::Queue,
+            (Phase::Queued(_) | Phase::Assigned, QueueReason::Memory) => Self::Memory,
+            (Phase::Queued(_) | Phase::Assigned, QueueReason::Resource) => Self::Resource,
+            (Phase::Queued(_), QueueReason::ConcurrencyLimit) => Self::Cap,
+            (Phase::Queued(_), QueueReason::Slot | QueueReason::Cache) => Self::Queue,
             (Phase::Assigned, _) => Self::Handover,
             (Phase::Waits | Phase::Blocked, _) => Self::Dependencies,
             (Phase::Delayed, _) => Self::Delay,
@@ -324,7 +324,7 @@ impl Cause {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::execution::{Dependency, Need};
+    use allhands_common::execution::{Dependency, DependencyKind};
     use allhands_common::wire::history::{Details, Observation, Span};
     use allhands_common::wire::record::Moment;
 
@@ -391,7 +391,7 @@ mod tests {
         next.stretch.edges.push(Dependency {
             index: 1,
             on: first.stretch.first(),
-            need: Need::Value,
+            need: DependencyKind::Value,
         });
         next.stretch.ready = Some(at(9));
         assert_eq!(percent(vec![first, next], vec![])[1], (Cause::Dependencies, 45));
@@ -399,14 +399,14 @@ mod tests {
 
     #[test]
     fn time_breakdown_identifies_a_memory_shortage() {
-        let queued = Span { queued_for: QueuedFor::Memory, ..ran(1, 1, 8..10) };
+        let queued = Span { queued_for: QueueReason::Memory, ..ran(1, 1, 8..10) };
         assert_eq!(percent(vec![ran(0, 1, 0..8), queued], vec![])[1], (Cause::Memory, 40));
     }
 
     #[test]
     fn time_breakdown_identifies_a_lost_worker() {
         let mut lost = ran(1, 2, 0..3);
-        lost.stretch.end = Some(End::GivenUp);
+        lost.stretch.end = Some(EndReason::GivenUp);
         let loss = (at(3), Event::WorkerLost { worker: WorkerId(2) });
         let found = percent(vec![ran(0, 1, 0..10), lost], vec![loss]);
         assert_eq!(found, [(Cause::Work, 50), (Cause::LostWorker, 50)]);

@@ -34,7 +34,7 @@ impl Neighbour {
 
     /// Estimates the usage of a job whose record is too large to read. Such a job is assumed to use every slot.
     pub fn unread(other: &Summary, run: &Run) -> Self {
-        let end = other.ended_ms.map_or(run.end, |_| shifted(other.took_ms(0) * 1000, other, run));
+        let end = other.ended_ms.map_or(run.end, |_| shifted(other.duration_ms(0) * 1000, other, run));
         Self { name: Some(name(other)), busy: vec![(shifted(0, other, run)..end, run.slots)] }
     }
 

@@ -1,6 +1,6 @@
 //! Which tasks of a run call, feed and return which.
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::TaskId;
 use allhands_common::wire::history::{Event, Span};
 
@@ -37,7 +37,7 @@ pub fn edges(run: &Run) -> Vec<Edge> {
         let parent = parent.filter(|_| tasks > 0);
         edges.extend(parent.map(|parent| Edge { tasks, ..edge(parent, first, Relation::Child) }));
         edges.extend(stretch.edges.iter().filter(|one| one.index >= first.index).map(|one| Edge {
-            is_handle: one.need == Need::Handle,
+            is_handle: one.need == DependencyKind::Handle,
             ..edge(one.on, task(one.index), Relation::Argument)
         }));
     }
@@ -62,7 +62,7 @@ mod tests {
         range.stretch.range.end = 8;
         for span in [&mut range, &mut retry] {
             span.parent = Some(on);
-            span.stretch.edges.push(Dependency { index: 5, on, need: Need::Handle });
+            span.stretch.edges.push(Dependency { index: 5, on, need: DependencyKind::Handle });
         }
         let edges = edges(&run(details(vec![retry, caller, range])));
         let edges = edges.iter().map(|one| (one.relation, one.to.index, one.tasks, one.is_handle));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use allhands_common::codec;
 use allhands_common::id::{BatchId, CoordinatorId, JobId};
-use allhands_common::wire::history::{Details, Excerpt, Live, Summaries, Summary};
+use allhands_common::wire::history::{Details, Excerpt, LiveJob, Summaries, Summary};
 use allhands_common::wire::report::Report;
 use allhands_store::frames::{DETAILS, Frame, SUMMARY};
 use serde::de::DeserializeOwned;
@@ -97,7 +97,7 @@ impl History {
             let mut all = journal.over().filter(|summary| wanted(summary));
             Summaries {
                 jobs: all.by_ref().take(count).cloned().collect(),
-                more: all.count() as u64,
+                omitted: all.count() as u64,
             }
         })
         .await
@@ -190,7 +190,7 @@ pub struct Stored {
 
 impl Stored {
     /// Builds the run. Returns `None` unless the job has a stored summary or is `live`.
-    pub fn run(&self, live: Option<Live>) -> Option<Run> {
+    pub fn run(&self, live: Option<LiveJob>) -> Option<Run> {
         let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;
         Some(Run::new(summary, self.details.iter().filter_map(decode).collect(), live))
     }

@@ -229,14 +229,14 @@ impl Journal {
         if taken(self) >= room / 2 {
             let lines =
                 details.events.extract_if(.., |(_, one)| matches!(one, Event::Logged { .. }));
-            details.is_cut |= lines.count() > 0;
+            details.is_truncated |= lines.count() > 0;
         }
         self.add(DETAILS, job, &details)?;
         if taken(self) >= room {
             self.add(
                 DETAILS,
                 job,
-                &Details { job, term: details.term, is_cut: true, ..Details::default() },
+                &Details { job, term: details.term, is_truncated: true, ..Details::default() },
             )?;
         }
         Ok(())

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use allhands_common::wire::history::{QueuedFor, Span};
-use allhands_common::wire::record::{End, Moment};
+use allhands_common::wire::history::{QueueReason, Span};
+use allhands_common::wire::record::{EndReason, Moment};
 
 use crate::run::Run;
 
@@ -19,7 +19,7 @@ pub enum Phase {
     GivenUp,
     /// Their worker fetches data that they need.
     Fetches,
-    Queued(QueuedFor),
+    Queued(QueueReason),
     /// They are assigned to a worker, and wait there for a slot or for the program.
     Assigned,
     /// They have not begun, and wait for other tasks.
@@ -42,11 +42,11 @@ impl Phase {
             Self::Killed => "killed",
             Self::GivenUp => "lost or cancelled",
             Self::Fetches => "waits for data",
-            Self::Queued(QueuedFor::Slot) => "queued for a slot",
-            Self::Queued(QueuedFor::Memory) => "queued for memory",
-            Self::Queued(QueuedFor::Resource) => "queued for a resource",
-            Self::Queued(QueuedFor::Cap) => "held back by n_jobs",
-            Self::Queued(QueuedFor::Cache) => "cache lookup",
+            Self::Queued(QueueReason::Slot) => "queued for a slot",
+            Self::Queued(QueueReason::Memory) => "queued for memory",
+            Self::Queued(QueueReason::Resource) => "queued for a resource",
+            Self::Queued(QueueReason::ConcurrencyLimit) => "held back by n_jobs",
+            Self::Queued(QueueReason::Cache) => "cache lookup",
             Self::Assigned => "queued on a worker",
             Self::Waits => "waits for other tasks",
             Self::Blocked => "blocked on other tasks",
@@ -69,10 +69,10 @@ impl Bar<'_> {
         let stretch = &self.span.stretch;
         let pause = stretch.pauses.iter().rfind(|pause| pause.since.0 <= self.during.start);
         let (verb, on, more) = match (self.phase, pause) {
-            (Phase::Blocked, Some(pause)) => ("blocked on", pause.on.clone(), pause.more),
+            (Phase::Blocked, Some(pause)) => ("blocked on", pause.awaited.clone(), pause.omitted),
             (Phase::Waits, _) => {
                 let edges = stretch.edges.iter().filter(|edge| edge.need.waits());
-                ("waits for", edges.map(|edge| edge.on).collect(), stretch.more_edges)
+                ("waits for", edges.map(|edge| edge.on).collect(), stretch.omitted_edges)
             }
             _ => return self.phase.text().into(),
         };
@@ -103,12 +103,12 @@ pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     }
     until(Phase::Queued(span.queued_for), stretch.assigned);
     let runs = match stretch.end {
-        Some(End::Killed | End::Bystander) => Phase::Killed,
-        Some(End::GivenUp | End::Cancelled) => Phase::GivenUp,
+        Some(EndReason::Killed | EndReason::Bystander) => Phase::Killed,
+        Some(EndReason::GivenUp | EndReason::Cancelled) => Phase::GivenUp,
         _ if stretch.failed > stretch.range.len() / 2 => Phase::Fails,
         _ => Phase::Runs,
     };
-    let has_begun = stretch.end == Some(End::Killed) || !stretch.pauses.is_empty();
+    let has_begun = stretch.end == Some(EndReason::Killed) || !stretch.pauses.is_empty();
     let started = stretch.started.or_else(|| stretch.assigned.filter(|_| has_begun));
     // The tasks of a chain are assigned together, and wait for each other on their worker.
     let is_link =

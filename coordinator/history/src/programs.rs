@@ -57,22 +57,22 @@ impl Programs {
                     AdminResponse::Jobs(all) => all.jobs,
                     _ => Vec::new(),
                 });
-                AdminResponse::Jobs(Jobs { jobs: jobs.collect(), more: 0 })
+                AdminResponse::Jobs(Jobs { jobs: jobs.collect(), omitted: 0 })
             }
-            AdminRequest::Running => {
+            AdminRequest::RunningJobs => {
                 let jobs = of_all(request).await.rev().flat_map(|response| match response {
                     AdminResponse::Summaries(all) => all.jobs,
                     _ => Vec::new(),
                 });
-                AdminResponse::Summaries(Summaries { jobs: jobs.collect(), more: 0 })
+                AdminResponse::Summaries(Summaries { jobs: jobs.collect(), omitted: 0 })
             }
-            AdminRequest::Over => AdminResponse::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
+            AdminRequest::FinishedJobs => AdminResponse::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
             AdminRequest::History { job, from } => {
                 AdminResponse::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
             }
             AdminRequest::Job(job)
             | AdminRequest::Notes(job)
-            | AdminRequest::Live(job)
+            | AdminRequest::LiveJob(job)
             | AdminRequest::Record { job, .. }
             | AdminRequest::Tasks { job, .. }
             | AdminRequest::CancelJob(job) => {
@@ -117,7 +117,7 @@ impl Programs {
     async fn explain(&self, task: TaskId, running: &[(JobId, PathBuf)]) -> Option<Vec<String>> {
         let (job, _) = self.0.find(task.batch.0).await?;
         let live = match running.iter().find(|(number, _)| *number == job) {
-            Some((_, socket)) => ask(job, socket, &AdminRequest::Live(OWN_JOB)).await?.into_live(),
+            Some((_, socket)) => ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live(),
             None => None,
         };
         self.0.stored(job).await.run(live)?.explain(task)
@@ -136,12 +136,12 @@ async fn ask(job: JobId, socket: &Path, request: &AdminRequest) -> Option<AdminR
         stream.read_to_end(&mut bytes).await
     };
     timeout(RESPONSE_TIMEOUT, exchange).await.ok()?.ok()?;
-    let mut response = codec::decode::<AdminResponse>(&bytes).ok()?.received();
+    let mut response = codec::decode::<AdminResponse>(&bytes).ok()?.merge_reports();
     match &mut response {
         AdminResponse::Jobs(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
         AdminResponse::Summaries(all) => all.jobs.iter_mut().for_each(|one| one.job = job),
         AdminResponse::Job(view) => view.summary.job = job,
-        AdminResponse::Live(live) => (live.summary.job, live.details.job) = (job, job),
+        AdminResponse::LiveJob(live) => (live.summary.job, live.details.job) = (job, job),
         AdminResponse::Record(page) => page.job = job,
         AdminResponse::Done(text) | AdminResponse::Unknown(text) => {
             *text = text.replace(&format!("job {OWN_JOB} "), &format!("job {job} "));

@@ -7,7 +7,7 @@ use allhands_common::wire::report::Exit;
 pub fn left_us(job: &Summary, now_ms: u64) -> Option<u64> {
     let ended = job.counts.ended();
     let left = job.total()?.saturating_sub(ended);
-    let us = (job.took_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
+    let us = (job.duration_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
     let is_belied = us < job.report.straggler_ms as f64 * 1000.0;
     (job.state() == "running" && ended > 0 && left > 0 && !is_belied).then_some(us as u64)
 }

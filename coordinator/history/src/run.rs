@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::wire::history::{
-    Counts, Details, Error, Event, Live, Observation, QueuedFor, Span, Summary,
+    Counts, Details, Error, Event, LiveJob, Observation, QueueReason, Span, Summary,
 };
 use allhands_common::wire::note::Line;
-use allhands_common::wire::record::{End, Moment, Stretch};
+use allhands_common::wire::record::{EndReason, Moment, Stretch};
 
 use crate::formatting::{count, duration, short};
 
@@ -58,10 +58,10 @@ pub struct ErrorGroup<'a> {
 
 impl Run {
     /// Assembles a run from the stored history and the leader's `live` data.
-    pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<Live>) -> Self {
-        let now_ms = live.as_ref().map_or(0, |live| live.details.clock_ms + live.now.0 / 1000);
-        let mut run = Self { end: summary.took_ms(now_ms) * 1000, summary, ..Self::default() };
-        if let Some(Live { details: mut open, .. }) = live {
+    pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<LiveJob>) -> Self {
+        let now_ms = live.as_ref().map_or(0, |live| live.details.clock_offset_ms + live.now.0 / 1000);
+        let mut run = Self { end: summary.duration_ms(now_ms) * 1000, summary, ..Self::default() };
+        if let Some(LiveJob { details: mut open, .. }) = live {
             // Attempts may have ended since the leader answered.
             let spans = details.iter().flat_map(|details| &details.spans);
             let over: BTreeSet<_> = spans.filter_map(|span| span.stretch.attempt).collect();
@@ -101,7 +101,7 @@ impl Run {
 
     /// A run without a summary, whose moments stay as the leaders gave them.
     pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
-        details.iter_mut().for_each(|details| details.clock_ms = 0);
+        details.iter_mut().for_each(|details| details.clock_offset_ms = 0);
         Self::new(Summary { job, ..Summary::default() }, details, None)
     }
 
@@ -218,26 +218,26 @@ impl Run {
         });
         let how = match (end, error) {
             (None, _) => "the task has not ended".into(),
-            (Some(End::Ran), _) if failed == 0 => "the task has ended and returned a value".into(),
+            (Some(EndReason::Ran), _) if failed == 0 => "the task has ended and returned a value".into(),
             (_, Some(error)) => format!("the task has ended without a value: {}", error.cause),
-            (Some(End::Ran), None) => {
+            (Some(EndReason::Ran), None) => {
                 format!(
                     "the task has ended; it is one of {} tasks that ran together, of which \
                      {failed} failed, and the job history does not say whether this one did",
                     range.len()
                 )
             }
-            _ if last.queued_for == QueuedFor::Cache => {
+            _ if last.queued_for == QueueReason::Cache => {
                 "the task has ended, reusing the result of an identical call".into()
             }
-            (Some(End::Hopeless), None) => {
+            (Some(EndReason::DependencyFailed), None) => {
                 "the task did not run: a task that it needs failed".into()
             }
             (Some(_), None) => "the task was stopped before it returned a value".into(),
         };
         let Summary { job, name, .. } = &self.summary;
         let mut lines = vec![how];
-        if self.is_cut && (failed > 0 || end != Some(End::Ran)) {
+        if self.is_cut && (failed > 0 || end != Some(EndReason::Ran)) {
             lines.push(
                 "a later attempt of the task may be missing: the job is only partly recorded"
                     .into(),
@@ -273,11 +273,11 @@ impl Run {
     }
 
     fn add(&mut self, details: Details) {
-        let [clock, start] = [details.clock_ms, self.summary.started_ms].map(|ms| ms * 1000);
+        let [clock, start] = [details.clock_offset_ms, self.summary.started_ms].map(|ms| ms * 1000);
         let shift =
             |moment: &mut Moment| moment.0 = moment.0.saturating_add(clock).saturating_sub(start);
         self.slots = self.slots.max(details.slots);
-        self.is_cut |= details.is_cut;
+        self.is_cut |= details.is_truncated;
         let workers = details.workers.into_iter();
         self.workers.extend(workers.map(|(id, name, slots)| (id, Worker { name, slots })));
         let place = |name: String| {
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn timeline_aligns_the_clocks_of_successive_leaders() {
-        let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
+        let next = Details { term: Term(2), clock_offset_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(
             (run.spans[0].stretch.started, run.leader_changes),

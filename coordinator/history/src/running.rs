@@ -27,13 +27,13 @@ pub async fn with_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
     ask: impl Fn(AdminRequest) -> F,
 ) -> Result<RunningTasks, E> {
     let began = Instant::now();
-    let mut request = AdminRequest::Tasks { job, take_stacks: true };
+    let mut request = AdminRequest::Tasks { job, capture_stacks: true };
     loop {
         let AdminResponse::Tasks(mut running) = ask(request).await? else {
             return Ok(RunningTasks::default());
         };
         let waited = began.elapsed();
-        running.keep_stacks_of_last(waited.as_millis() as u64);
+        running.drop_stacks_older_than(waited.as_millis() as u64);
         // A task that has begun since was not asked.
         let is_awaited = |task: &RunningView| {
             task.running.stack.is_none() && u128::from(task.running.age_ms) > waited.as_millis()
@@ -42,7 +42,7 @@ pub async fn with_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
             return Ok(running);
         }
         sleep(ASK_EVERY).await;
-        request = AdminRequest::Tasks { job, take_stacks: false };
+        request = AdminRequest::Tasks { job, capture_stacks: false };
     }
 }
 

@@ -1,6 +1,6 @@
 //! What has become of the tasks of a span.
 
-use allhands_common::wire::record::{End, Stretch};
+use allhands_common::wire::record::{EndReason, Stretch};
 use serde::Serialize;
 
 /// The state of a span's tasks. Its names are part of the JSON of `allhands job`.
@@ -55,17 +55,17 @@ impl State {
 
     pub fn of(stretch: &Stretch) -> Self {
         match stretch.end {
-            Some(End::Ran) if stretch.failed > 0 => Self::Failed,
-            Some(End::Ran) if stretch.rounds > 0 => Self::Round,
-            Some(End::Ran) => Self::Done,
-            Some(End::Returned) => Self::Returned,
-            Some(End::Cancelled) => Self::Cancelled,
-            Some(End::Killed) => Self::Killed,
-            Some(End::Bystander) => Self::Bystander,
-            Some(End::Refused) => Self::Refused,
-            Some(End::GivenUp) => Self::GivenUp,
-            Some(End::Hopeless) => Self::DependencyFailed,
-            Some(End::NotRun) => Self::NotRun,
+            Some(EndReason::Ran) if stretch.failed > 0 => Self::Failed,
+            Some(EndReason::Ran) if stretch.rounds > 0 => Self::Round,
+            Some(EndReason::Ran) => Self::Done,
+            Some(EndReason::Returned) => Self::Returned,
+            Some(EndReason::Cancelled) => Self::Cancelled,
+            Some(EndReason::Killed) => Self::Killed,
+            Some(EndReason::Bystander) => Self::Bystander,
+            Some(EndReason::Refused) => Self::Refused,
+            Some(EndReason::GivenUp) => Self::GivenUp,
+            Some(EndReason::DependencyFailed) => Self::DependencyFailed,
+            Some(EndReason::NotRun) => Self::NotRun,
             None if stretch.pauses.last().is_some_and(|last| last.until.is_none()) => Self::Blocked,
             None if stretch.started.is_some() || !stretch.pauses.is_empty() => Self::Running,
             None if stretch.assigned.is_some() => Self::Assigned,

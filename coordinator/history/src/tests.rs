@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use allhands_common::id::{AttemptId, BatchId, Term, WorkerId};
 use allhands_common::range::TaskRange;
-use allhands_common::wire::history::{Details, QueuedFor, Span, Summary};
-use allhands_common::wire::record::{End, Moment, Stretch};
+use allhands_common::wire::history::{Details, QueueReason, Span, Summary};
+use allhands_common::wire::record::{EndReason, Moment, Stretch};
 
 use crate::Run;
 
@@ -20,11 +20,11 @@ pub(crate) fn ran(index: u32, worker: u64, during: Range<u64>) -> Span {
         assigned: Some(at(during.start)),
         started: Some(at(during.start)),
         finished: Some(at(during.end)),
-        end: Some(End::Ran),
+        end: Some(EndReason::Ran),
         run_us: at(during.end - during.start).0,
         ..Stretch::new(BatchId([1; 16]), TaskRange::new(index, index + 1), at(0))
     };
-    Span { stretch, function: 0, parent: None, queued_for: QueuedFor::Slot, slots: 1 }
+    Span { stretch, function: 0, parent: None, queued_for: QueueReason::Slot, slots: 1 }
 }
 
 pub(crate) fn details(spans: Vec<Span>) -> Details {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use allhands_common::id::WorkerId;
 use allhands_common::limit::{HEARTBEAT_MS, RANGE_MS};
-use allhands_common::wire::record::End;
+use allhands_common::wire::record::EndReason;
 
 use crate::phase::{Bar, Phase, bars};
 use crate::run::Run;
@@ -72,7 +72,7 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
             });
             let Some((free, _, place)) = choices.min() else { break };
             // The start is exact only for tasks that ran to their end.
-            if free - start > LATE_US && stretch.end == Some(End::Ran) && tracks.len() < TRACKS_MAX
+            if free - start > LATE_US && stretch.end == Some(EndReason::Ran) && tracks.len() < TRACKS_MAX
             {
                 tracks.push(vec![bar.clone()]);
             } else {

@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::bulk::{Bulk, Carries};
+use allhands_common::bulk::{Bulk, HasBulk};
 use allhands_common::caching::{CacheLimits, CacheSelection};
 use allhands_common::execution::Dependency;
 use allhands_common::failure::Failed;
@@ -16,7 +16,7 @@ use allhands_common::program::Program;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::ClusterTime;
-use allhands_common::trust::Change;
+use allhands_common::trust::TrustChange;
 use allhands_common::wire::client::PersistRequest;
 use allhands_common::wire::resident::Value;
 use allhands_common::wire::worker::ChildCall;
@@ -207,7 +207,7 @@ pub enum Command {
         ms: u32,
     },
     /// Changes who may join the cluster.
-    Trust(Change),
+    Trust(TrustChange),
     /// All coordinators now speak this protocol version.
     Raise { protocol: u16 },
     /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970. For display only.
@@ -235,13 +235,13 @@ pub enum Charge {
     Round,
 }
 
-impl Carries for Entry {
+impl HasBulk for Entry {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         self.commands.iter_mut().for_each(|command| command.each_bulk(visit));
     }
 }
 
-impl Carries for Command {
+impl HasBulk for Command {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::OpenBatch { context, segment, .. } => {

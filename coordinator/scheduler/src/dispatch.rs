@@ -326,8 +326,8 @@ fn operator(state: &State, name: &str, request: &AdminRequest, out: &mut Vec<Act
         | AdminRequest::Batches(_)
         | AdminRequest::Usage
         | AdminRequest::Demand(_)
-        | AdminRequest::DemandOn { .. }
-        | AdminRequest::Dismiss
+        | AdminRequest::DemandForArch { .. }
+        | AdminRequest::DismissWorkers
         | AdminRequest::Drain { .. }
         | AdminRequest::Paths
         | AdminRequest::Inspect(_)
@@ -340,14 +340,14 @@ fn operator(state: &State, name: &str, request: &AdminRequest, out: &mut Vec<Act
         | AdminRequest::Notes(_)
         | AdminRequest::Cache(_)
         | AdminRequest::Blobs
-        | AdminRequest::Own
+        | AdminRequest::NodeStatus
         | AdminRequest::Trust(_)
         | AdminRequest::Tokens
         | AdminRequest::Identities
         | AdminRequest::Members
-        | AdminRequest::Running
-        | AdminRequest::Live(_)
-        | AdminRequest::Over
+        | AdminRequest::RunningJobs
+        | AdminRequest::LiveJob(_)
+        | AdminRequest::FinishedJobs
         | AdminRequest::History { .. }
         | AdminRequest::Dashboard { .. }
         | AdminRequest::ChangeMembers(_) => {}

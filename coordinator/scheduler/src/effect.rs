@@ -14,7 +14,7 @@ use allhands_common::id::{
 };
 use allhands_common::range::TaskRange;
 use allhands_common::resident::Resident;
-use allhands_common::trust::{Change, TrustError};
+use allhands_common::trust::{TrustChange, TrustError};
 use allhands_common::wire::history::Summary;
 use bytes::Bytes;
 
@@ -155,7 +155,7 @@ pub enum Effect {
     /// A change of who may join was applied or refused.
     Trust {
         /// The requested change.
-        change: Change,
+        change: TrustChange,
         /// The reason, if it was refused.
         refused: Option<TrustError>,
     },

@@ -354,7 +354,7 @@ impl Cache {
     pub(crate) fn hold(&self, outcomes: &Rows) -> Vec<Blob> {
         let Some(local_store) = &self.config.local_store else { return Vec::new() };
         let Rows { segment, rows, .. } = outcomes;
-        let naming = segment.naming().flat_map(|some| {
+        let naming = segment.ranges_with_names().flat_map(|some| {
             let some = some.intersection(*rows);
             some.start..some.end
         });
@@ -510,9 +510,9 @@ pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheRes
     let now_ms = machine_ms();
     match request {
         CacheRequest::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),
-        CacheRequest::Reduce { which, room } => {
+        CacheRequest::Reduce { selection, limits } => {
             let (since, responder) = (SegmentId(0), Some(responder));
-            cache.ask(Request::Reduce { owner: None, which, room, now_ms, since, responder });
+            cache.ask(Request::Reduce { owner: None, which: selection, room: limits, now_ms, since, responder });
         }
         // Keys need an owner.
         CacheRequest::Find(_) => {}

@@ -4,14 +4,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use allhands_common::bulk::Carries;
+use allhands_common::bulk::HasBulk;
 use allhands_common::caching::CacheKey;
 use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::frame::Message;
 use allhands_common::id::LogIndex;
 use allhands_common::net::channel::Channel;
-use allhands_common::net::dial::{self, Down, Event};
+use allhands_common::net::dial::{self, LinkDown, Event};
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::net::link::{Link, LinkError};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
@@ -81,7 +81,7 @@ impl ServerHandle {
         self.serve_link(link, convert).await;
     }
 
-    async fn serve_link<Out: Message + Carries, In: Message + Carries>(
+    async fn serve_link<Out: Message + HasBulk, In: Message + HasBulk>(
         &self,
         link: Transport<Out, In>,
         convert: impl Fn(LinkId, Event<Out, In>) -> LinkEvent,
@@ -96,10 +96,10 @@ impl ServerHandle {
             Transport::Channel(channel) => channel.serve(tell).await,
         };
         // `None` means that the loop has dropped the link.
-        let down = down.unwrap_or(Down::Ended);
+        let down = down.unwrap_or(LinkDown::Ended);
         match &down {
             // A `Lost` link that cannot be retried was closed on this side. Its messages were readable.
-            Down::Lost(error)
+            LinkDown::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
                 tracing::warn!(target: LOG_TARGET, 

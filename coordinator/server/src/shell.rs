@@ -29,7 +29,7 @@ use allhands_common::id::{CoordinatorId, LogIndex, SegmentId, Term, WorkerId};
 use allhands_common::limit::ENTRIES_IN_FLIGHT_MAX;
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::time::Instant;
-use allhands_common::trust::Change;
+use allhands_common::trust::TrustChange;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::members::Members;
@@ -118,7 +118,7 @@ pub(crate) struct Shell {
     /// `None` in an embedded cluster.
     pub(crate) credentials: Option<Credentials>,
     /// Proposed changes of trust, each with the requester that waits for it.
-    pub(crate) trust_waiters: Vec<(Change, TrustWaiter)>,
+    pub(crate) trust_waiters: Vec<(TrustChange, TrustWaiter)>,
     pub(crate) links: LinkTable,
     pub(crate) proposals: Proposals,
     pub(crate) log: Log,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::issuing::Issuing;
+use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::wire::members::Members;
 use allhands_store::scratch::reserved_bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -79,7 +79,7 @@ pub struct ClusteredConfig {
     /// The identity of all its endpoints.
     pub identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
-    pub issuing: Option<Arc<Issuing>>,
+    pub issuing: Option<Arc<IntermediateAuthority>>,
     /// The address of the relay; port 0 is any.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.

@@ -31,9 +31,9 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
         tokio::spawn(async move {
             let link = applicant.welcome::<PeerFrameBack, PeerFrame>(BUILD).await.unwrap();
             let (mut sender, mut receiver) = link.split();
-            while let Ok(Some(_)) = receiver.hear().await {
+            while let Ok(Some(_)) = receiver.recv_message().await {
                 permits.acquire().await.unwrap().forget();
-                sender.say(PeerFrameBack::Program(None)).await.unwrap();
+                sender.feed_message(PeerFrameBack::Program(None)).await.unwrap();
                 sender.flush().await.unwrap();
             }
         });
@@ -45,7 +45,7 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
 async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_out() {
     let authority = Authority::create(ClusterId([1; 16])).unwrap();
     let (one, two) = (bind(&authority, 1), bind(&authority, 2));
-    let place = Place::new(&two.local_address().unwrap().to_string()).unwrap();
+    let place = HostPort::new(&two.local_address().unwrap().to_string()).unwrap();
     let (permits, links) = (Arc::new(Semaphore::new(1)), Arc::<AtomicUsize>::default());
     tokio::spawn(respond(two, Arc::clone(&permits), Arc::clone(&links)));
     let peers = QuicPeers::new(one, Ipv4Addr::LOCALHOST.into(), BTreeMap::from([(2, place)]));
@@ -75,7 +75,7 @@ async fn link_to_another_coordinator_is_reused_even_after_a_request_on_it_timed_
 #[tokio::test]
 async fn only_coordinators_bypass_the_connection_admission_queue() {
     let endpoint = bind(&Authority::create(ClusterId([1; 16])).unwrap(), 1);
-    let given = BTreeMap::from([(2, Place::new("c2:7110").unwrap())]);
+    let given = BTreeMap::from([(2, HostPort::new("c2:7110").unwrap())]);
     let peers = QuicPeers::new(endpoint, Ipv4Addr::LOCALHOST.into(), given);
     peers.learn_place(3, "[::1]:7120");
     assert_eq!([7110, 7120, 40_000].map(|port| peers.may_dial_from(port)), [true, true, false]);

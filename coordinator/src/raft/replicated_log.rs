@@ -40,8 +40,8 @@ impl ReplicatedLog for Node {
             CoordinatorView {
                 coordinator: CoordinatorId(*id),
                 address: addresses.join(", "),
-                heard_ms: heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX)),
-                behind: follower.and_then(|one| one.last_index).map(lacks),
+                since_contact_ms: heard.map(|heard| u64::try_from(heard.as_millis()).unwrap_or(u64::MAX)),
+                entries_behind: follower.and_then(|one| one.last_index).map(lacks),
             }
         };
         progress.membership.nodes().map(view).collect()

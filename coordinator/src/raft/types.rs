@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use allhands_common::id::{CoordinatorId, LogIndex, Term};
-use allhands_common::net::host_port::{self, Place};
+use allhands_common::net::host_port::{self, HostPort};
 use allhands_common::wire::members::{self, Members};
 use allhands_server::log::Leader;
 use bytes::Bytes;
@@ -86,7 +86,7 @@ pub struct Member {
 
 impl Member {
     /// The coordinator at `place`.
-    pub(crate) async fn at(place: &Place) -> Self {
+    pub(crate) async fn at(place: &HostPort) -> Self {
         let addresses = place.addresses().await.unwrap_or_default();
         Self { name: place.name().to_owned(), addresses }
     }
@@ -94,7 +94,7 @@ impl Member {
     /// The address to dial: `name`, or the first address if `name` is not `HOST:PORT`.
     pub(crate) fn place(&self) -> String {
         match self.addresses.first() {
-            Some(address) if host_port::check(&self.name).is_err() => address.to_string(),
+            Some(address) if host_port::split_host_port(&self.name).is_err() => address.to_string(),
             _ => self.name.clone(),
         }
     }
@@ -105,8 +105,8 @@ pub(crate) fn members_of(stored: &StoredMembership) -> Members {
     let voters: BTreeSet<NodeId> = stored.membership().voter_ids().collect();
     let member = |(id, member): (&NodeId, &Member)| members::Member {
         coordinator: CoordinatorId(*id),
-        place: member.place(),
-        votes: voters.contains(id),
+        address: member.place(),
+        is_voter: voters.contains(id),
     };
     let since = stored.log_id().as_ref().map_or((0, 0), |id| (id.leader_id.term, id.index));
     Members {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{AttemptId, BatchId, BlobId, TaskId};
-use allhands_common::limit::KEEP_GRACE_MS;
+use allhands_common::limit::PIN_GRACE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::role::Role;
 use allhands_common::wire::data::{Holder, Node};
@@ -114,9 +114,9 @@ impl World {
         links.map(|links| links.arrays.to_vec()).unwrap_or_default()
     }
 
-    fn tell_of_arrays(&mut self, number: usize, come: Vec<(BlobRef, bool)>, gone: Vec<BlobId>) {
-        if !come.is_empty() || !gone.is_empty() {
-            self.say_to_leader(number, FromWorker::HaveBlobs { come, gone });
+    fn tell_of_arrays(&mut self, number: usize, added: Vec<(BlobRef, bool)>, removed: Vec<BlobId>) {
+        if !added.is_empty() || !removed.is_empty() {
+            self.say_to_leader(number, FromWorker::HaveBlobs { added, removed });
         }
     }
 
@@ -144,7 +144,7 @@ impl World {
         match message {
             ToWorker::Registered { .. } => {
                 let arrays = &mut self.workers[number].arrays;
-                (arrays.round, arrays.grace) = (arrays.round + 1, now + KEEP_GRACE_MS * MS);
+                (arrays.round, arrays.grace) = (arrays.round + 1, now + PIN_GRACE_MS * MS);
             }
             ToWorker::Orders { orders, .. } => {
                 for order in orders {
@@ -182,8 +182,8 @@ impl World {
             _ => Default::default(),
         };
         for BlobRef { id: blob, .. } in lost {
-            let why = "nobody has it".into();
-            self.say_to_leader(number, FromWorker::CannotKeep { blob, why });
+            let reason = "nobody has it".into();
+            self.say_to_leader(number, FromWorker::CannotKeep { blob, reason });
         }
         let arrays = &mut self.workers[number].arrays;
         for blob in kept {

@@ -512,8 +512,8 @@ impl World {
                     false => Ok(()),
                 }
             }
-            ToClient::Ended { batch, segments, rest } if !attaches => {
-                self.batch_ended(number, *batch, *segments, rest.as_ref())
+            ToClient::Ended { batch, segments, remaining_failure } if !attaches => {
+                self.batch_ended(number, *batch, *segments, remaining_failure.as_ref())
             }
             ToClient::JobAttached { job, batches, .. } => {
                 self.check_attachment(number, *job, batches)
@@ -636,7 +636,7 @@ impl World {
             return Err(broken("a caller gets the outcomes that were committed", what));
         }
         self.stats.add("tasks delivered", range.len().into());
-        for value in Resident::all(&bytes) {
+        for value in Resident::all_in(&bytes) {
             batch.residents.push(value.id);
             if self.rng.chance(600) {
                 client.fetching.insert(value.id);
@@ -654,11 +654,11 @@ impl World {
     }
 
     /// Tells a caller that its batch has ended.
-    fn call_ends(&mut self, number: usize, id: BatchId, end: batch_end::End) -> Result<(), Violation> {
+    fn call_ends(&mut self, number: usize, id: BatchId, end: batch_end::BatchEnd) -> Result<(), Violation> {
         let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
         let rest = match end {
-            batch_end::End::Complete { rest } => rest,
-            batch_end::End::Expired => return Ok(()),
+            batch_end::BatchEnd::Complete { rest } => rest,
+            batch_end::BatchEnd::Expired => return Ok(()),
             _ => return Err(broken("nothing proper is refused", format!("batch {id}: {end:?}"))),
         };
         let is_late = matches!(rest, Some(Failed { cause: Cause::DeadlinePassed { .. }, .. }));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given, Need, SEGMENT_IDS_START, TASK_ID_BYTES};
+use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind, SEGMENT_IDS_START, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::TaskRange;
@@ -215,23 +215,23 @@ impl Oracle {
     }
 
     /// Checks a segment of a child batch's outcomes against the committed ones.
-    pub(crate) fn check_outcome_segment(&self, given: &Given, by: &str) -> Result<Seen, Violation> {
-        let Given { of, first, outcome } = given;
+    pub(crate) fn check_outcome_segment(&self, given: &OutcomeReply, by: &str) -> Result<Seen, Violation> {
+        let OutcomeReply { awaited, first, outcome } = given;
         let wrong = |what: String| broken("a segment matches the committed outcomes", what);
         let Ok(rows) = Segment::parse(outcome.bytes.clone()) else {
-            return Err(wrong(format!("{of:?} to {by}: no outcomes")));
+            return Err(wrong(format!("{awaited:?} to {by}: no outcomes")));
         };
         if *first >= SEGMENT_IDS_START {
             // No outcomes will come: the batch was stopped, is forgotten, or waits for the asking task.
             let given = self::outcome(&outcome.bytes).and_then(|given| given.cause);
             let is_circle = self.truths.wild && matches!(given, Some(Cause::Cycle { .. }));
-            return match is_circle || self.is_cut(of.task.batch) {
+            return match is_circle || self.is_cut(awaited.task.batch) {
                 true => Ok(Seen::Failed),
-                false => Err(wrong(format!("{of:?} to {by}: {rows:?}"))),
+                false => Err(wrong(format!("{awaited:?} to {by}: {rows:?}"))),
             };
         }
         for row in 0..rows.tasks() {
-            let task = TaskId { batch: of.task.batch, index: first + row };
+            let task = TaskId { batch: awaited.task.batch, index: first + row };
             let decoded = rows.value(row).and_then(|(tag, bytes)| read(tag, bytes));
             if decoded.as_ref() != self.truth(task) {
                 return Err(wrong(format!(
@@ -249,26 +249,26 @@ impl Oracle {
         &mut self,
         task: TaskId,
         execution: ExecutionId,
-        handed: Option<&Given>,
+        handed: Option<&OutcomeReply>,
     ) -> Result<(), Violation> {
         let Some(node) = self.node(task) else { return Ok(()) };
         if let Some(handed) = handed {
             let made_of = outcome(&handed.outcome.bytes).and_then(|truth| truth.execution);
             self.truths.handed.insert(task);
-            self.truths.made_of.extend(made_of.map(|before| (execution, (handed.of.task, before))));
+            self.truths.made_of.extend(made_of.map(|before| (execution, (handed.awaited.task, before))));
         }
         if self.is_moot(task) {
             return Ok(());
         }
-        let before = handed.map(|handed| handed.of.task);
+        let before = handed.map(|handed| handed.awaited.task);
         let waits = |named: &&Named| named.need.waits() && Some(named.on) != before;
         for named in node.names.iter().filter(waits) {
             let seen = self.resolve(Awaited { task: named.on, follow: true });
             let ready = matches!(
                 (named.need, seen),
                 (_, Some(Seen::Value(_)))
-                    | (Need::Returned, Some(Seen::Err(_)))
-                    | (Need::End, Some(_))
+                    | (DependencyKind::Returned, Some(Seen::Err(_)))
+                    | (DependencyKind::End, Some(_))
             );
             if !ready {
                 let what = format!("{task} with {named:?}: {seen:?}");
@@ -280,11 +280,11 @@ impl Oracle {
 
     /// Whether a task may fail with `DependencyFailed` and this `root`.
     pub(crate) fn depends_on_failed(&self, node: &Node, root: TaskId) -> bool {
-        node.names.iter().filter(|named| named.need.takes()).any(|named| {
+        node.names.iter().filter(|named| named.need.takes_value()).any(|named| {
             let end = self.end_of(named.on);
             let failed = match self.resolve(Awaited { task: named.on, follow: true }) {
                 Some(Seen::Failed) => true,
-                Some(Seen::Err(_)) => named.need == Need::Value,
+                Some(Seen::Err(_)) => named.need == DependencyKind::Value,
                 _ => false,
             };
             let cause = end.and_then(|end| self.truths.of.get(&end)?.cause.as_ref());

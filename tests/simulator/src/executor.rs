@@ -9,13 +9,13 @@ mod outcome;
 use std::collections::{BTreeMap, VecDeque};
 
 use allhands_agent::{AgentEvent, ExecutorEvent, Load, Share, Spawn};
-use allhands_common::execution::Given;
+use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::PIECES_MAX;
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
-use allhands_common::segment::stub::DROPPED;
+use allhands_common::segment::stub::DROPPED_CODEC;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentBuilder};
 
 use super::Violation;
@@ -100,7 +100,7 @@ struct Loaded {
     /// Ended and not flushed.
     ended: Vec<Running>,
     /// In a chain: the outcome that the last task hands to the next.
-    last: Option<Given>,
+    last: Option<OutcomeReply>,
     /// In a chain: the tasks that were not started because there was no such outcome.
     closed: TaskRange,
 }
@@ -156,7 +156,7 @@ impl Loaded {
     }
 
     /// Hands an outcome to the next task of a chain. `None` cuts the chain.
-    fn hand_on(&mut self, last: Option<Given>) {
+    fn hand_on(&mut self, last: Option<OutcomeReply>) {
         if last.is_none() {
             self.closed = TaskRange::new(self.next, self.limit);
             self.limit = self.next;
@@ -282,7 +282,7 @@ impl World {
         for bytes in &load.segments {
             let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
             let tasks = segment.tasks();
-            let is_dropped = segment.codec() == DROPPED;
+            let is_dropped = segment.codec() == DROPPED_CODEC;
             if is_dropped {
                 self.stats.count("tasks whose arguments the client has dropped");
                 self.check_unneeded(load.shared.batch, TaskRange::new(first, first + tasks))?;

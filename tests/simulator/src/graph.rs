@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use allhands_common::execution::{Awaited, Dependency, Need};
+use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
@@ -21,7 +21,7 @@ const CHAIN_MAX: u32 = 24;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Named {
     pub(crate) on: TaskId,
-    pub(crate) need: Need,
+    pub(crate) need: DependencyKind,
     /// Whether the task is sure to exist for as long as it is named.
     pub(crate) sure: bool,
 }
@@ -108,7 +108,7 @@ impl Node {
     /// A task that takes the value of the one before it in its batch, and does nothing else.
     fn link(&self, batch: BatchId, index: u32) -> Rc<Self> {
         let before = index.checked_sub(1).map(|index| TaskId { batch, index });
-        let names = before.map(|on| Named { on, need: Need::Value, sure: true });
+        let names = before.map(|on| Named { on, need: DependencyKind::Value, sure: true });
         let (steps, forward) = (Vec::new(), None);
         Rc::new(Self { names: names.into_iter().collect(), steps, forward, chain: 0, ..*self })
     }
@@ -146,7 +146,7 @@ impl Node {
         for other in 0..number {
             if self.steps.contains(&Step::Call(other)) && rng.chance(400) {
                 let on = child_of(task, other);
-                names.push(Named { on, need: Need::Value, sure: true });
+                names.push(Named { on, need: DependencyKind::Value, sure: true });
             }
         }
         for named in &mut names {
@@ -193,7 +193,7 @@ impl Node {
             };
             Some(())
         };
-        for named in self.names.iter().filter(|named| named.need.takes()) {
+        for named in self.names.iter().filter(|named| named.need.takes_value()) {
             take(Awaited { task: named.on, follow: true })?;
         }
         for step in &self.steps {
@@ -220,8 +220,8 @@ pub(crate) fn child_of(task: TaskId, number: u32) -> TaskId {
     TaskId { batch: BatchId::of_task(task, &[0; 32], number), index: 0 }
 }
 
-fn need(rng: &mut Rng) -> Need {
-    rng.pick(&[Need::Value, Need::Value, Need::Value, Need::Returned, Need::End, Need::Handle])
+fn need(rng: &mut Rng) -> DependencyKind {
+    rng.pick(&[DependencyKind::Value, DependencyKind::Value, DependencyKind::Value, DependencyKind::Returned, DependencyKind::End, DependencyKind::Handle])
 }
 
 /// Tasks that those of a batch may name.

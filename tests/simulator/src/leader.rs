@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{SegmentId, SessionId, Term, WorkerId};
 use allhands_common::range::TaskRange;
@@ -138,7 +138,7 @@ impl World {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
                 let given = of.into_iter().map(|of| respond(replica, of));
                 let given = given.collect::<Result<_, Violation>>()?;
-                self.send_client(term, session, ToClient::Given(given));
+                self.send_client(term, session, ToClient::AwaitedOutcomes(given));
             }
             Action::Tell { session, message } => self.send_client(term, session, message),
             Action::WantValues { worker, ids } => {
@@ -261,7 +261,7 @@ impl World {
             FromWorker::Reader(FromReader::WantAddress(of)) => {
                 self.tell_address(term, Requester::Worker(worker), of)
             }
-            FromWorker::Pulse { .. } => self.stats.count("heartbeats without an inventory"),
+            FromWorker::ShortHeartbeat { .. } => self.stats.count("heartbeats without an inventory"),
             FromWorker::WantLink { job } => self.want_link(term, number, job),
             FromWorker::WantArguments(wanted) => self.want_arguments(term, worker, wanted),
             _ => {}
@@ -359,18 +359,18 @@ impl World {
 }
 
 /// Reads the awaited outcomes from a replica, or encodes why there are none.
-fn respond(replica: &Replica, of: Awaited) -> Result<Given, Violation> {
-    let given = |first: u32, outcome: Bytes| Given { of, first, outcome: outcome.into() };
+fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violation> {
+    let given = |first: u32, outcome: Bytes| OutcomeReply { awaited, first, outcome: outcome.into() };
     let read = |segment: SegmentId, rows: TaskRange| {
         let lost = |what: String| Violation { rule: "bytes are there while named", what };
         let bytes = replica.segments.get(&segment).cloned();
-        let bytes = bytes.ok_or_else(|| lost(format!("the outcome of {}", of.task)))?;
+        let bytes = bytes.ok_or_else(|| lost(format!("the outcome of {}", awaited.task)))?;
         let slice = Segment::parse(bytes).and_then(|all| all.slice(rows));
         slice.map_err(|error| lost(error.to_string()))
     };
-    match replica.state.locate(of, None) {
+    match replica.state.locate(awaited, None) {
         Located::Row { segment, row } => {
-            Ok(given(of.task.index, read(segment, TaskRange::new(row, row + 1))?))
+            Ok(given(awaited.task.index, read(segment, TaskRange::new(row, row + 1))?))
         }
         Located::Rows { segment, rows, first } => Ok(given(first, read(segment, rows)?)),
         Located::Failed(failed) => {
@@ -380,7 +380,7 @@ fn respond(replica: &Replica, of: Awaited) -> Result<Given, Violation> {
                 rule: "a failure encodes",
                 what: error.to_string(),
             })?;
-            Ok(given(of.task.index, SegmentBuilder::repeated(0, ERROR, &[&text], 1)))
+            Ok(given(awaited.task.index, SegmentBuilder::repeated(0, ERROR, &[&text], 1)))
         }
     }
 }
@@ -415,19 +415,19 @@ fn fill(replica: &Replica, order: &mut Order) -> Result<(), Violation> {
                 let slice = Segment::parse(bytes).and_then(|all| all.slice(rows));
                 run.segments.push(slice.map_err(|error| lost(error.to_string()))?.into());
             }
-            for given in &mut run.given {
-                *given = respond(replica, given.of)?;
+            for given in &mut run.input_outcomes {
+                *given = respond(replica, given.awaited)?;
             }
         }
-        Order::Give { given, .. } => *given = respond(replica, given.of)?,
+        Order::AwaitedOutcome { given, .. } => *given = respond(replica, given.awaited)?,
         Order::Retract { .. }
         | Order::Cancel { .. }
-        | Order::Opened { .. }
+        | Order::SubmitAcknowledged { .. }
         | Order::Committed { .. }
         | Order::Forget { .. }
         | Order::Keep { .. }
         | Order::Release { .. }
-        | Order::NotYet { .. }
+        | Order::NotReady { .. }
         | Order::Spread { .. }
         | Order::Fetched { .. } => {}
     }

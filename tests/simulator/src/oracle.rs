@@ -20,7 +20,7 @@ use allhands_common::policy::Prefer;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::segment::{DONE, ERROR, FAILED, FORWARDED, Segment};
-use allhands_common::wire::worker::{Run, Shared};
+use allhands_common::wire::worker::{Run, WorkerBatch};
 use allhands_scheduler::{Effect, State};
 
 use super::Violation;
@@ -321,7 +321,7 @@ impl Oracle {
     pub(crate) fn start(
         &mut self,
         now: u64,
-        shared: &Shared,
+        shared: &WorkerBatch,
         index: u32,
         attempt: AttemptId,
         climate: &Climate,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use allhands_agent::{AgentEvent, ReplicaEvent, PeerLink};
 use allhands_common::id::{BatchId, BootId, JobId, TaskId, Term, WorkerId};
-use allhands_common::resident::{Replica, Resident, ValueId, complete};
+use allhands_common::resident::{Replica, Resident, ValueId, inline_values};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::resident::{FromReplica, ToReplica, ToReader};
 use allhands_common::wire::worker::ToWorker;
@@ -38,9 +38,9 @@ pub(crate) struct Copied(BTreeMap<ValueId, (Bytes, [Replica; 2])>);
 impl Copied {
     /// The outcomes that every reader must see in place of these.
     pub(crate) fn complete(&self, outcomes: &Bytes) -> Bytes {
-        match Resident::all(outcomes).is_empty() {
+        match Resident::all_in(outcomes).is_empty() {
             true => outcomes.clone(),
-            false => complete(outcomes, |id| self.get(id).cloned()),
+            false => inline_values(outcomes, |id| self.get(id).cloned()),
         }
     }
 

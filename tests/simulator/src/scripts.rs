@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use allhands_agent::ExecutorEvent;
 use allhands_common::bulk::Bulk;
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{ExecutorId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::worker::ChildCall;
@@ -43,17 +43,17 @@ impl World {
         id: ExecutorId,
         running: Running,
         node: Rc<Node>,
-        (given, handed): (&[Given], Option<Given>),
+        (given, handed): (&[OutcomeReply], Option<OutcomeReply>),
     ) -> Result<(), Violation> {
         let task = TaskId { batch: running.batch, index: running.index };
         let mut seen = BTreeMap::new();
-        for named in node.names.iter().filter(|named| named.need.takes()) {
+        for named in node.names.iter().filter(|named| named.need.takes_value()) {
             let of = Awaited { task: named.on, follow: true };
-            if let Some(handed) = handed.as_ref().filter(|handed| handed.of == of) {
+            if let Some(handed) = handed.as_ref().filter(|handed| handed.awaited == of) {
                 seen.extend(committed_outcomes::outcome(&handed.outcome.bytes).map(|truth| (of, truth.seen)));
                 continue;
             }
-            let Some(given) = given.iter().find(|given| given.of == of) else {
+            let Some(given) = given.iter().find(|given| given.awaited == of) else {
                 let what = format!("{task} has nothing of {}", named.on);
                 return Err(Violation { rule: "a task gets what its arguments are made of", what });
             };
@@ -70,14 +70,14 @@ impl World {
     }
 
     /// Checks an outcome that a task is given against the committed one, unless the task no longer matters.
-    fn see(&self, task: TaskId, node: &Node, given: &Given) -> Result<Seen, Violation> {
+    fn see(&self, task: TaskId, node: &Node, given: &OutcomeReply) -> Result<Seen, Violation> {
         let by = format!("task {task}");
-        if given.of.task.segment_number().is_some() {
+        if given.awaited.task.segment_number().is_some() {
             let seen = self.oracle.check_outcome_segment(given, &by);
             return if self.oracle.is_moot(task) { Ok(Seen::Failed) } else { seen };
         }
-        let sure = node.is_sure(given.of.task);
-        let seen = self.oracle.check_given(given.of, &given.outcome.bytes, sure, &by);
+        let sure = node.is_sure(given.awaited.task);
+        let seen = self.oracle.check_given(given.awaited, &given.outcome.bytes, sure, &by);
         match seen {
             Err(_) if self.oracle.is_moot(task) => Ok(Seen::Failed),
             seen => seen,
@@ -202,11 +202,11 @@ impl World {
         &mut self,
         number: usize,
         id: ExecutorId,
-        given: &Given,
+        given: &OutcomeReply,
     ) -> Result<(), Violation> {
         let Some(executor) = self.workers[number].executors.get(&id) else { return Ok(()) };
         let waits = |one: &&Running| {
-            executor.acts.get(&one.execution).is_some_and(|act| act.waiting.contains(&given.of))
+            executor.acts.get(&one.execution).is_some_and(|act| act.waiting.contains(&given.awaited))
         };
         let theirs: Vec<Running> = executor.suspended.iter().filter(waits).copied().collect();
         for one in theirs {
@@ -216,8 +216,8 @@ impl World {
             let seen = self.see(task, &node, given)?;
             let Some(executor) = self.workers[number].executors.get_mut(&id) else { continue };
             let Some(act) = executor.acts.get_mut(&one.execution) else { continue };
-            act.seen.insert(given.of, seen);
-            act.waiting.retain(|of| *of != given.of);
+            act.seen.insert(given.awaited, seen);
+            act.waiting.retain(|of| *of != given.awaited);
             let all = matches!(node.steps.get(act.step), Some(Step::Wait { all: true, .. }));
             if !all || act.waiting.is_empty() {
                 act.waiting.clear();

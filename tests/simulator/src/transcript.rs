@@ -1,7 +1,7 @@
 //! The messages of a client and a worker to a leader, as bytes for fuzzing. Each has a byte for the sender, the length of its
 //! head (`u16`, little-endian), the head, and the bulk bytes.
 
-use allhands_common::bulk::{self, Carries};
+use allhands_common::bulk::{self, HasBulk};
 use allhands_common::codec;
 use allhands_common::frame::Message;
 use allhands_common::wire::client::FromClient;
@@ -28,7 +28,7 @@ impl Talk {
         self.say(1, message.clone());
     }
 
-    fn say<T: Message + Carries>(&mut self, who: u8, mut message: T) {
+    fn say<T: Message + HasBulk>(&mut self, who: u8, mut message: T) {
         let bulk = bulk::gather(&mut message);
         let mut head = Vec::new();
         let length =
@@ -62,7 +62,7 @@ impl Talk {
     }
 }
 
-fn take<T: Message + Carries>(head: &[u8], rest: &mut &[u8]) -> Option<(Box<T>, Bytes)> {
+fn take<T: Message + HasBulk>(head: &[u8], rest: &mut &[u8]) -> Option<(Box<T>, Bytes)> {
     let mut message: T = codec::decode(head).ok()?;
     let mut announced = 0usize;
     message.each_bulk(&mut |bulk| announced = announced.saturating_add(bulk.announced()));

@@ -12,7 +12,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, Needs, RUNS_MAX, Run};
+use allhands_common::wire::needs::{BlobPart, SegmentNeeds, RUNS_MAX, Run};
 use bytes::Bytes;
 
 use super::cache;
@@ -325,7 +325,7 @@ pub(crate) fn argument(batch: BatchId, index: u32) -> u64 {
 }
 
 /// The blobs that tasks `first..first + tasks` map, for half of the batches. No blob is transferred, but they affect placement.
-pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<Needs> {
+pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<SegmentNeeds> {
     let mut rng = Rng::new(argument(batch, u32::MAX));
     if tasks == 0 || rng.chance(500) {
         return None;
@@ -346,7 +346,7 @@ pub(crate) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<Needs> {
         runs.push(Run { tasks: some, parts: parts.collect() });
     }
     let blobs = (0..blobs).map(|blob| BlobId([blob as u8; 32])).collect();
-    Some(Needs { blobs, runs })
+    Some(SegmentNeeds { blobs, runs })
 }
 
 /// The argument segment of tasks `first..first + tasks`, with the keys of their results if these are cached.

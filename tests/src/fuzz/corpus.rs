@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::blob::Manifest;
-use allhands_common::bulk::Carries;
+use allhands_common::bulk::HasBulk;
 use allhands_common::frame::{Header, Kind};
 use allhands_simulator::transcript::{Sent, Talk};
 
@@ -69,7 +69,7 @@ fn blank_messages(kind: u8) -> Vec<Vec<u8>> {
 }
 
 /// What travels behind a message.
-fn cut<T: Carries>(mut message: T, mut bulk: &[u8]) -> Vec<Vec<u8>> {
+fn cut<T: HasBulk>(mut message: T, mut bulk: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     message.each_bulk(&mut |one| {
         if let Some((theirs, rest)) = bulk.split_at_checked(one.announced()) {

@@ -6,18 +6,18 @@ use std::time::{Duration, UNIX_EPOCH};
 use allhands_common::codec;
 use allhands_common::id::{ClusterId, TokenSecret};
 use allhands_common::net::authority::{Authority, Validity};
-use allhands_common::net::issuing::Issuing;
+use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::join::JoinRequest;
-use allhands_common::trust::{JOINING, UnixSeconds};
+use allhands_common::trust::{JOINABLE_ROLES, UnixSeconds};
 use rcgen::{CertificateParams, KeyPair};
 
 use super::write;
 
 const NOW: u64 = 1_800_000_000;
 
-static ISSUING: LazyLock<Issuing> = LazyLock::new(|| {
+static ISSUING: LazyLock<IntermediateAuthority> = LazyLock::new(|| {
     let authority = Authority::create(ClusterId([1; 16]));
-    authority.and_then(|authority| authority.delegate()).expect("keys can be made")
+    authority.and_then(|authority| authority.create_intermediate()).expect("keys can be made")
 });
 
 /// A request is certified or refused, whatever its name and its request for a certificate are.
@@ -35,7 +35,7 @@ pub(super) fn corpus() -> Vec<Vec<u8>> {
         let hosts: Vec<_> = (0..number).map(|host| format!("host-{host}")).collect();
         let request = CertificateParams::new(hosts).and_then(|own| own.serialize_request(&key));
         let request = request.expect("it can be signed").der().to_vec();
-        let role = JOINING[usize::from(number % 2)];
+        let role = JOINABLE_ROLES[usize::from(number % 2)];
         let fields = (TokenSecret([number; _]), role, "node", request, UnixSeconds(NOW));
         let bytes = write(&fields);
         let JoinRequest { request, .. } = codec::decode(&bytes).expect("these are its fields");

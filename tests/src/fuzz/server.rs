@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use allhands_common::bulk::{self, Carries};
+use allhands_common::bulk::{self, HasBulk};
 use allhands_common::net::channel::Channel;
 use allhands_server::cache;
 use allhands_simulator::transcript::{Sent, Talk};
@@ -43,7 +43,7 @@ pub fn server(bytes: &[u8]) {
     });
 }
 
-fn say<Out: Carries, In>(channel: &Channel<Out, In>, mut message: Out, bulk: Bytes) {
+fn say<Out: HasBulk, In>(channel: &Channel<Out, In>, mut message: Out, bulk: Bytes) {
     bulk::attach(&mut message, bulk).expect("`Talk` takes as much as is announced");
     // A channel that the server has ended takes nothing.
     _ = channel.out.send(message);

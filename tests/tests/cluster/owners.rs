@@ -11,7 +11,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::{local, host_port};
-use allhands_common::trust::Change;
+use allhands_common::trust::TrustChange;
 use allhands_common::wire::admin::{AdminResponse, InspectRequest, MemberChange, AdminRequest};
 use serde_json::Value;
 
@@ -53,12 +53,12 @@ fn ask_directly(user: &Path, request: AdminRequest) -> AdminResponse {
     local::run(async move {
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
         let dialler =
-            Dialler { endpoint, place: places[0].clone(), purpose: Purpose::Admin, build: "test" };
+            Dialler { endpoint, address: places[0].clone(), purpose: Purpose::Admin, build: "test" };
         let (link, _connection): (Link<AdminRequest, AdminResponse>, _) = dialler.dial().await.unwrap();
         let (mut sender, mut receiver) = link.split();
-        sender.say(request).await.unwrap();
+        sender.feed_message(request).await.unwrap();
         sender.flush().await.unwrap();
-        AdminResponse::received(receiver.hear().await.unwrap().unwrap())
+        AdminResponse::merge_reports(receiver.recv_message().await.unwrap().unwrap())
     })
     .unwrap()
 }
@@ -101,7 +101,7 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
             other => panic!("{other:?}"),
         };
         assert!(!history(&ann).is_empty() && history(&bob).is_empty());
-        let running = ask_directly(&bob, AdminRequest::Running);
+        let running = ask_directly(&bob, AdminRequest::RunningJobs);
         assert!(matches!(&running, AdminResponse::Summaries(all) if all.jobs.is_empty()), "{running:?}");
     };
 
@@ -129,7 +129,7 @@ pub(crate) fn user_may_not_query_cluster_state() {
         AdminRequest::Tokens,
         AdminRequest::Identities,
         AdminRequest::Cache(CacheRequest::Functions),
-        AdminRequest::Trust(Change::Revoke { name: "admin".into() }),
+        AdminRequest::Trust(TrustChange::Revoke { name: "admin".into() }),
         AdminRequest::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
     ] {
         let response = ask_directly(&ann, request.clone());

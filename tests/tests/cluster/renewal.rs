@@ -29,7 +29,7 @@ pub(crate) fn certificates_are_renewed_while_a_cluster_works() {
     let issue = |directory: &str, life| {
         let directory = dir.join(directory);
         let own = Identity::load(&directory).unwrap().own().clone();
-        let validity = Validity::lasting(SystemTime::now(), life);
+        let validity = Validity::for_duration(SystemTime::now(), life);
         let files = authority.issue(own.role, &own.name, validity, directory.clone()).unwrap();
         fs::write(directory.join("cert.pem"), files.cert_pem).unwrap();
         fs::write(directory.join("key.pem"), files.key_pem).unwrap();

@@ -8,7 +8,7 @@ use allhands_common::id::{BootId, CoordinatorId, Term, WorkerId};
 use allhands_common::net::channel::Channel;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{Ended, FromWorker, Order, RangeEnd, Run, ToWorker};
+use allhands_common::wire::worker::{RangeReport, FromWorker, Order, RangeEnd, Run, ToWorker};
 use allhands_store::scratch::Directory;
 use allhands_worker::pool::{ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
@@ -81,12 +81,12 @@ async fn hear(link: &mut Leader) -> Option<FromWorker> {
 }
 
 /// The worker's registration with the leader of `term`.
-async fn register(link: &mut Leader, term: u64) -> Vec<allhands_common::wire::worker::Held> {
+async fn register(link: &mut Leader, term: u64) -> Vec<allhands_common::wire::worker::InventoryEntry> {
     say(link, ToWorker::Leader { term: Term(term), leader: CoordinatorId(1) });
     let Some(FromWorker::Register(registration)) = hear(link).await else { panic!() };
     assert_eq!(registration.worker, WorkerId(7));
     say(link, ToWorker::Registered { term: Term(term) });
-    registration.held
+    registration.inventory
 }
 
 fn run(number: u32, calls: &Calls) -> Vec<Order> {
@@ -96,12 +96,12 @@ fn run(number: u32, calls: &Calls) -> Vec<Order> {
         range: TaskRange::new(0, calls.tasks),
         segments: vec![calls.segment.clone().into()],
         threads: 1,
-        alone: false,
+        is_isolated: false,
         chained: false,
         task_ns: None,
-        given: Vec::new(),
-        earlier: Vec::new(),
-        ends: Vec::new(),
+        input_outcomes: Vec::new(),
+        previous_tries: Vec::new(),
+        deadlines: Vec::new(),
     };
     vec![Order::Batch(Box::new((*calls.shared).clone())), Order::Run(run)]
 }
@@ -111,7 +111,7 @@ async fn outcomes(link: &mut Leader, tasks: u32) -> Outcomes {
     let mut outcomes = Outcomes::new();
     while outcomes.len() < tasks as usize {
         let Some(FromWorker::Report { ended, .. }) = hear(link).await else { panic!() };
-        for Ended { range, how, .. } in ended {
+        for RangeReport { range, how, .. } in ended {
             let RangeEnd::Ran { segment, .. } = how else { panic!("{how:?}") };
             note(&mut outcomes, range, segment.bytes);
         }

@@ -15,7 +15,7 @@ use allhands_common::policy::{BatchSpec, Function, Policy};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
-use allhands_common::wire::worker::Shared;
+use allhands_common::wire::worker::WorkerBatch;
 use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StorePlace};
 use allhands_worker::pool::output::Written;
@@ -36,7 +36,7 @@ pub(crate) struct Rig {
 /// A batch: what its tasks share, and one segment of their arguments.
 #[derive(Clone)]
 pub(crate) struct Calls {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<WorkerBatch>,
     pub(crate) segment: Bytes,
     pub(crate) tasks: u32,
 }
@@ -242,19 +242,19 @@ fn program() -> Program {
     Program { id: ProgramId([1; 32]), bytes: 1, platform, name: "test".into() }
 }
 
-fn shared(spec: BatchSpec) -> Shared {
+fn shared(spec: BatchSpec) -> WorkerBatch {
     let mut hasher = std::hash::DefaultHasher::new();
     std::hash::Hash::hash(&format!("{spec:?}"), &mut hasher);
     let mut batch = [0; 16];
     batch[..8].copy_from_slice(&std::hash::Hasher::finish(&hasher).to_le_bytes());
-    Shared {
+    WorkerBatch {
         batch: BatchId(batch),
         job: JobId(1),
         owner: String::new(),
         program: program(),
         spec: spec.into(),
         context: Bytes::new().into(),
-        kept: false,
+        keeps_outcomes: false,
     }
 }
 

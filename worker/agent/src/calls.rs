@@ -6,13 +6,13 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Dependency, Given};
+use allhands_common::execution::{Awaited, Dependency, OutcomeReply};
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{Blocked, ChildCall, Ended, FromWorker, RangeEnd};
+use allhands_common::wire::worker::{Blocked, ChildCall, RangeReport, FromWorker, RangeEnd};
 use bytes::Bytes;
 
 use super::executors::{Executor, TaskKey};
@@ -149,7 +149,7 @@ impl Agent {
             let call = self.calls.all.get_mut(&id).filter(|call| call.sent.is_none());
             let Some(call) = call else { continue };
             call.sent = Some(self.heartbeats.count());
-            let named = 4 * call.child.named_bytes();
+            let named = 4 * call.child.reference_bytes();
             let ChildCall { context, segment, .. } = &call.child;
             let more = context.bytes.len() + segment.bytes.len() + named + CALL_BYTES;
             if bytes + more > BUNDLE_BYTES_MAX && bytes > 0 || children.len() >= CALLS_MAX {
@@ -330,7 +330,7 @@ impl Agent {
         }
         self.release_if_idle(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
-        self.reports.push(Ended {
+        self.reports.push(RangeReport {
             attempt,
             batch,
             range: one,
@@ -362,31 +362,31 @@ impl Agent {
         executor_state.resumed.insert((attempt, index));
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         let range = TaskRange::new(index, index + 1);
-        self.reports.push(Ended { attempt, batch, range, how: RangeEnd::Resumed });
+        self.reports.push(RangeReport { attempt, batch, range, how: RangeEnd::Resumed });
     }
 
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
-    pub(crate) fn give(&mut self, owner: Option<&str>, given: &Given, out: &mut Vec<AgentAction>) {
-        if let Some(call) = self.calls.find(given.of.task.batch) {
+    pub(crate) fn give(&mut self, owner: Option<&str>, given: &OutcomeReply, out: &mut Vec<AgentAction>) {
+        if let Some(call) = self.calls.find(given.awaited.task.batch) {
             // This response says "unknown task", and is about an earlier try of the same call. The next inventory makes the leader respond again.
             call.has_dropped_response = true;
             return;
         }
-        let mut polls = self.polls.remove(&given.of).unwrap_or_default();
+        let mut polls = self.polls.remove(&given.awaited).unwrap_or_default();
         let may_have = |executor_state: &Executor| {
             owner.is_none_or(|owner| owner == executor_state.kind.owner)
         };
         for (executor, executor_state) in
             self.executors.iter_mut().filter(|(_, executor_state)| may_have(executor_state))
         {
-            let is_awaited = executor_state.suspended.give(given.of);
-            let is_watched = executor_state.watching.give(given.of);
+            let is_awaited = executor_state.suspended.give(given.awaited);
+            let is_watched = executor_state.watching.give(given.awaited);
             if polls.remove(executor).is_some() || is_awaited || is_watched {
                 out.push(AgentAction::Give { executor: *executor, given: given.clone() });
             }
         }
         if !polls.is_empty() {
-            self.polls.insert(given.of, polls);
+            self.polls.insert(given.awaited, polls);
         }
     }
 
@@ -395,8 +395,8 @@ impl Agent {
         let suspended = self.executors.values().flat_map(|executor| executor.suspended.of(id));
         let blocked = suspended.map(|(index, Wait { on, since })| Blocked {
             index,
-            on: on.iter().copied().collect(),
-            since_us: now.since(*since).as_micros() as u64,
+            awaited: on.iter().copied().collect(),
+            waited_us: now.since(*since).as_micros() as u64,
         });
         blocked.collect()
     }

@@ -17,7 +17,7 @@ use allhands_common::segment::{DONE, Segment};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
-use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
+use allhands_common::wire::worker::{RangeReport, FromWorker, RangeEnd};
 
 use super::holdings::{Attempt, UnacknowledgedOutcomes};
 use super::{Agent, AgentAction};
@@ -169,7 +169,7 @@ impl Agent {
             return;
         };
         let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
-        let Some((_, stub)) = at.filter(|(_, segment)| Stub::of(segment).is_some()) else { return };
+        let Some((_, stub)) = at.filter(|(_, segment)| Stub::from_segment(segment).is_some()) else { return };
         if let Ok(real) = Segment::parse(segment.bytes)
             && real.tasks() == stub.tasks()
         {
@@ -194,7 +194,7 @@ impl Agent {
     /// Queues each run of values of at least [`DIRECT_BYTES_MIN`] for delivery to the client. The rest is reported to the leader, which must read the errors.
     pub(crate) fn deliver_or_report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         // Others than the client may read the outcomes of a kept batch.
-        let is_for_client = || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.kept);
+        let is_for_client = || self.batches.get(&outcomes.batch).is_some_and(|it| !it.shared.keeps_outcomes);
         let is_large = outcomes.segment.len() >= DIRECT_BYTES_MIN && is_for_client();
         let Some(link) = is_large.then(|| self.link_of(outcomes.batch)).flatten() else {
             return self.report(id, outcomes);
@@ -238,8 +238,8 @@ impl Agent {
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
             // The shell reads these.
             ClientEvent::Received(
-                ClientToWorker::To { .. }
-                | ClientToWorker::From { .. }
+                ClientToWorker::RelayTo { .. }
+                | ClientToWorker::RelayedFrom { .. }
                 | ClientToWorker::Job(_)
                 | ClientToWorker::Printed { .. },
             ) => {}
@@ -345,7 +345,7 @@ impl Agent {
                 delivery.is_announced = true;
                 let (attempt, UnacknowledgedOutcomes { batch, range, .. }) = (*attempt, &delivery.outcomes);
                 let how = RangeEnd::Delivering;
-                self.reports.push(Ended { attempt, batch: *batch, range: *range, how });
+                self.reports.push(RangeReport { attempt, batch: *batch, range: *range, how });
             }
         }
     }

@@ -75,9 +75,9 @@ impl Agent {
             let loads = self.executors.values().filter_map(|executor| executor.loads().front());
             let running =
                 loads.map(|it| it.piece.attempt).filter(|id| self.attempts.contains_key(id));
-            FromWorker::Pulse { number, processed, running: running.collect() }
+            FromWorker::ShortHeartbeat { number, processed, running: running.collect() }
         } else {
-            FromWorker::Heartbeat { number, processed, held: self.send_inventory(now, out) }
+            FromWorker::Heartbeat { number, processed, inventory: self.send_inventory(now, out) }
         };
         out.push(AgentAction::Send(heartbeat));
     }

@@ -3,14 +3,14 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Dependency, Earlier, Given, Need};
+use allhands_common::execution::{Dependency, EarlierTries, OutcomeReply, DependencyKind};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{Ended, FromWorker, Held, RangeEnd, Shared};
+use allhands_common::wire::worker::{RangeReport, FromWorker, InventoryEntry, RangeEnd, WorkerBatch};
 use bytes::Bytes;
 
 use super::memory::Grants;
@@ -23,7 +23,7 @@ const HELD_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct Batch {
     /// The data common to all its tasks.
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<WorkerBatch>,
     /// How many attempts of it are here.
     pub(crate) attempts: usize,
     /// Whether no more ranges will come. The batch is then dropped with its last attempt.
@@ -67,9 +67,9 @@ pub(crate) struct Attempt {
     /// The leader's estimate of the time per task, in nanoseconds.
     pub(crate) task_ns: Option<u64>,
     /// Outcomes of other tasks that the arguments refer to.
-    pub(crate) given: Vec<Given>,
+    pub(crate) given: Vec<OutcomeReply>,
     /// What tasks must know of their earlier tries.
-    pub(crate) earlier: Vec<Earlier>,
+    pub(crate) earlier: Vec<EarlierTries>,
     /// Deadlines: the first task that each applies to, and the milliseconds after `since`.
     pub(crate) ends: Vec<(u32, u64)>,
     /// When the attempt arrived.
@@ -106,21 +106,21 @@ impl UnacknowledgedOutcomes {
         })
     }
 
-    pub(crate) fn report(&self, attempt: AttemptId) -> Ended {
+    pub(crate) fn report(&self, attempt: AttemptId) -> RangeReport {
         let (segment, dependencies) = (self.segment.clone().into(), self.dependencies.clone());
         let how = RangeEnd::Ran { segment, run_us: self.run_us, dependencies };
-        Ended { attempt, batch: self.batch, range: self.range, how }
+        RangeReport { attempt, batch: self.batch, range: self.range, how }
     }
 }
 
 impl Agent {
     /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
-    pub(crate) fn send_inventory(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<Held> {
+    pub(crate) fn send_inventory(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<InventoryEntry> {
         let (mut part, mut bytes) = (Vec::new(), 0);
         for held in self.inventory(now) {
             let more = held.bytes();
             if bytes + more > HELD_BYTES_MAX && !part.is_empty() {
-                out.push(AgentAction::Send(FromWorker::Held(core::mem::take(&mut part))));
+                out.push(AgentAction::Send(FromWorker::InventoryPart(core::mem::take(&mut part))));
                 bytes = 0;
             }
             bytes += more;
@@ -130,32 +130,32 @@ impl Agent {
     }
 
     /// All attempts and unacknowledged outcomes, in the form that the leader gets.
-    fn inventory(&self, now: Instant) -> Vec<Held> {
-        let mut held: Vec<Held> = Vec::new();
+    fn inventory(&self, now: Instant) -> Vec<InventoryEntry> {
+        let mut held: Vec<InventoryEntry> = Vec::new();
         for (id, attempt) in &self.attempts {
             let running = self.executors.values().any(|executor| executor.has_begun(*id));
-            held.push(Held {
+            held.push(InventoryEntry {
                 attempt: *id,
                 batch: attempt.batch,
                 open: attempt.open.iter().collect(),
                 running,
                 unacknowledged: Vec::new(),
                 blocked: self.blocked_of(now, *id),
-                since_us: now.since(attempt.since).as_micros() as u64,
+                age_us: now.since(attempt.since).as_micros() as u64,
             });
         }
         for (id, outcomes) in self.all_unacknowledged() {
             let at = match held.binary_search_by_key(&id, |held| held.attempt) {
                 Ok(at) => at,
                 Err(at) => {
-                    let entry = Held {
+                    let entry = InventoryEntry {
                         attempt: id,
                         batch: outcomes.batch,
                         open: Vec::new(),
                         running: false,
                         unacknowledged: Vec::new(),
                         blocked: Vec::new(),
-                        since_us: 0,
+                        age_us: 0,
                     };
                     held.insert(at, entry);
                     at
@@ -180,7 +180,7 @@ impl Agent {
         let batch = attempt.batch;
         attempt.open.remove(range);
         let may_have_left = !matches!(how, RangeEnd::Returned | RangeEnd::Refused { .. });
-        self.reports.push(Ended { attempt: id, batch, range, how });
+        self.reports.push(RangeReport { attempt: id, batch, range, how });
         if may_have_left && !self.calls.has_any_of(id, range) {
             self.abandoned.push((id, range));
         }
@@ -246,7 +246,7 @@ impl Agent {
 impl Attempt {
     /// The tasks of each argument segment that is a stub.
     pub(crate) fn stubs(&self) -> impl Iterator<Item = TaskRange> + '_ {
-        let stubs = self.arguments.iter().filter(|(_, segment)| Stub::of(segment).is_some());
+        let stubs = self.arguments.iter().filter(|(_, segment)| Stub::from_segment(segment).is_some());
         stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.tasks()))
     }
 
@@ -265,12 +265,12 @@ impl Attempt {
         let taken = (first..range.end).filter(|_| self.chained);
         taken.map(|index| {
             let on = TaskId { batch: self.batch, index: index - 1 };
-            Dependency { index, on, need: Need::Value }
+            Dependency { index, on, need: DependencyKind::Value }
         })
     }
 
     /// What the tasks in `range` must know of their earlier tries.
-    pub(crate) fn earlier_of(&self, range: TaskRange) -> Vec<Earlier> {
+    pub(crate) fn earlier_of(&self, range: TaskRange) -> Vec<EarlierTries> {
         self.earlier.iter().filter(|earlier| range.contains(earlier.index)).cloned().collect()
     }
 

@@ -39,7 +39,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Dependency, Earlier, Given};
+use allhands_common::execution::{Awaited, Dependency, EarlierTries, OutcomeReply};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::options::BatchOptions;
@@ -54,7 +54,7 @@ use allhands_common::wire::history::Observation;
 use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::note::Note;
 use allhands_common::wire::resident::{FromReplica, ToReplica};
-use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
+use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, WorkerBatch, ToWorker};
 use bytes::Bytes;
 
 use calls::{Calls, PendingCancel};
@@ -232,7 +232,7 @@ pub enum AgentAction {
     /// Ask an idle executor to exit.
     Stop { executor: ExecutorId },
     /// Give an executor an outcome that its tasks wait for.
-    Give { executor: ExecutorId, given: Given },
+    Give { executor: ExecutorId, given: OutcomeReply },
     /// Tell an executor that an outcome which its tasks polled for does not exist yet.
     NotYet { executor: ExecutorId, of: Awaited },
     /// Tell an executor that this many more of the batches called by its tasks are committed.
@@ -284,15 +284,15 @@ pub struct Load {
     pub attempt: AttemptId,
     pub range: TaskRange,
     /// The data common to all tasks of the batch.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<WorkerBatch>,
     /// Argument segments that together hold just these tasks, in order.
     pub segments: Vec<Bytes>,
     /// Whether each of its tasks but the first takes the value of the one before it.
     pub chained: bool,
     /// Outcomes of other tasks that the arguments refer to.
-    pub given: Vec<Given>,
+    pub given: Vec<OutcomeReply>,
     /// What tasks must know of their earlier tries, in task order.
-    pub earlier: Vec<Earlier>,
+    pub earlier: Vec<EarlierTries>,
     /// Deadlines, in task order: the first task that each applies to, and the milliseconds left.
     pub ends: Vec<(u32, u64)>,
 }
@@ -458,7 +458,7 @@ impl Agent {
             return;
         }
         self.residents.begin_registration();
-        let held = self.send_inventory(now, out);
+        let inventory = self.send_inventory(now, out);
         out.push(AgentAction::Send(FromWorker::Register(Registration {
             worker: self.config.worker,
             boot: self.config.boot,
@@ -466,7 +466,7 @@ impl Agent {
             resources: self.config.resources.clone(),
             platform: self.config.platform.clone(),
             draining: self.draining.is_active(),
-            held,
+            inventory,
             // The shell fills this in: it owns the store.
             store_info: Box::default(),
         })));

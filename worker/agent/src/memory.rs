@@ -10,7 +10,7 @@ use core::cmp::Reverse;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
-use allhands_common::resources::Size;
+use allhands_common::resources::MemorySize;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
@@ -175,8 +175,8 @@ impl Agent {
             out.push(AgentAction::Warn(format!(
                 "memory is short, so fewer tasks run at once: {} is available in total, and a \
                  task of {function} needs {} or more",
-                Size(room),
-                Size(need)
+                MemorySize(room),
+                MemorySize(need)
             )));
         }
         fits
@@ -282,7 +282,7 @@ impl Agent {
         if ended > 0 {
             let text = format!(
                 "memory is short: stopped {ended} idle executor processes to free {}",
-                Size(freed)
+                MemorySize(freed)
             );
             out.push(AgentAction::Warn(text));
         }
@@ -329,7 +329,7 @@ impl Agent {
         cause: &Cause,
         out: &mut Vec<AgentAction>,
     ) -> Option<Cause> {
-        let (took, total) = (Size(executor.footprint.peak_bytes), Size(self.memory.total_bytes));
+        let (took, total) = (MemorySize(executor.footprint.peak_bytes), MemorySize(self.memory.total_bytes));
         let grant = |&(id, index): &TaskKey| self.batch_of(id)?.grants.get(&index).copied();
         let granted = running.iter().filter_map(grant).max();
         // The task may fit in a new process, without what earlier tasks have leaked.
@@ -373,7 +373,7 @@ impl Agent {
 }
 
 /// The death of a task that other processes have left too little, or that must not run again.
-fn ran_out(cause: &Cause, took: Size, total: Size) -> Cause {
+fn ran_out(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
     let output = match cause {
         Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,
         _ => "",

@@ -10,7 +10,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{ALL_TASKS, Ended, Order, RangeEnd, Run, ToWorker};
+use allhands_common::wire::worker::{ALL_TASKS, RangeReport, Order, RangeEnd, Run, ToWorker};
 
 use super::calls::Calls;
 use super::executors::{Executor, Loaded};
@@ -69,7 +69,7 @@ impl Agent {
                 self.reports.keep_jobs(&jobs);
                 self.residents.copies.keep_jobs(&jobs);
             }
-            ToWorker::TakeStacks(job) => self.take_stacks(job, out),
+            ToWorker::CaptureStacks(job) => self.take_stacks(job, out),
             ToWorker::Arguments(arguments) => self.take_arguments(arguments),
             ToWorker::AllowDirect => self.direct.is_allowed = true,
             ToWorker::NoLink { job } => self.direct.refused(job),
@@ -81,7 +81,7 @@ impl Agent {
             ToWorker::Registered { .. }
             | ToWorker::Orders { .. }
             | ToWorker::Leader { .. }
-            | ToWorker::Wanted { .. }
+            | ToWorker::BlobWanted { .. }
             | ToWorker::ProgramPiece { .. }
             | ToWorker::ProgramUnknown { .. }
             | ToWorker::ProgramHolders { .. }
@@ -111,13 +111,13 @@ impl Agent {
             Order::Spread { attempt, slots } => self.spread(attempt, slots),
             Order::Cancel { attempt } => self.cancel(now, attempt, out),
             Order::Committed { attempt, range } => self.settle(attempt, range),
-            Order::Give { owner, given } => self.supply_requesters(owner, given, out),
-            Order::NotYet { of } => {
-                let polls = self.polls.remove(&of).unwrap_or_default();
+            Order::AwaitedOutcome { owner, given } => self.supply_requesters(owner, given, out),
+            Order::NotReady { awaited } => {
+                let polls = self.polls.remove(&awaited).unwrap_or_default();
 
-                out.extend(polls.keys().map(|&executor| AgentAction::NotYet { executor, of }));
+                out.extend(polls.keys().map(|&executor| AgentAction::NotYet { executor, of: awaited }));
             }
-            Order::Opened { batch, attempt } => self.opened((batch, attempt), out),
+            Order::SubmitAcknowledged { batch, attempt } => self.opened((batch, attempt), out),
             Order::Forget { batch } => {
                 self.residents.shelf.remove(batch, TaskRange::new(0, u32::MAX));
                 self.forget_batch(batch);
@@ -147,18 +147,18 @@ impl Agent {
             range,
             segments,
             threads,
-            alone,
+            is_isolated,
             chained,
             task_ns,
-            given,
-            earlier,
-            ends,
+            input_outcomes,
+            previous_tries,
+            deadlines,
         } = run;
         if self.attempts.contains_key(&id) {
             return;
         }
         let refuse = |agent: &mut Self, how| {
-            agent.reports.push(Ended { attempt: id, batch, range, how });
+            agent.reports.push(RangeReport { attempt: id, batch, range, how });
         };
         if self.draining.is_active() || !self.batches.contains_key(&batch) {
             // If the batch is unknown, its order was lost, and the leader will send it again.
@@ -196,7 +196,7 @@ impl Agent {
                 fetching: Vec::new(),
                 width: 1,
                 threads,
-                alone,
+                alone: is_isolated,
                 chained,
                 cancelled: false,
                 had_cancel_grace: false,
@@ -204,14 +204,14 @@ impl Agent {
                 wanted_back: 0,
                 task_ns,
                 given: Vec::new(),
-                earlier,
-                ends,
+                earlier: previous_tries,
+                ends: deadlines,
                 since: now,
             },
         );
         self.waiting.push_back(Piece { attempt: id, range });
         self.fetch_arguments(id);
-        self.supply_attempt(id, given, out);
+        self.supply_attempt(id, input_outcomes, out);
     }
 
     /// Cuts a new attempt into a piece for each of its slots.

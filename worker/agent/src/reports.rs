@@ -67,7 +67,7 @@ impl Agent {
         (run_ns > RANGE_MS * 1_000_000 || attempt.width > 1)
             && !attempt.open.is_empty()
             && attempt.ends.is_empty()
-            && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.kept)
+            && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.keeps_outcomes)
     }
 
     /// Sends the queued reports. Gathered outcomes go with another report of their attempt, at its end, or with `all`.

@@ -17,7 +17,7 @@ use alloc::vec::Vec;
 use allhands_common::id::WorkerId;
 use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::resident::ValueId;
-use allhands_common::resident::fetch::{Fetcher, Request};
+use allhands_common::resident::fetch::{Fetcher, FetchAction};
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::resident::{FromReplica, FromReader, ToReplica, ToReader, Value};
@@ -119,7 +119,7 @@ impl Agent {
                 copies.give_up_on(worker);
             }
             ReplicaEvent::Received(response) => {
-                fetcher.heard(now, worker);
+                fetcher.count_response(now, worker);
                 match response {
                     FromReplica::Value(value) => self.take_input(Some(worker), &value, out),
                     FromReplica::Kept { id, by } => copies.handle_response(now, worker, id, by),
@@ -186,9 +186,9 @@ impl Agent {
             self.may_ask_leader().then_some(AgentAction::Send(FromWorker::Reader(message)))
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
-            Request::Link(worker) => to_leader(FromReader::WantAddress(worker)),
-            Request::Leader(ids) => to_leader(FromReader::Want(ids)),
-            Request::Replica(worker, ids) => {
+            FetchAction::Link(worker) => to_leader(FromReader::WantAddress(worker)),
+            FetchAction::Leader(ids) => to_leader(FromReader::Want(ids)),
+            FetchAction::Replica(worker, ids) => {
                 Some(AgentAction::SendToReplica { worker, message: ToReplica::Want(ids) })
             }
         }));
@@ -199,7 +199,7 @@ impl Agent {
         if self.may_ask_leader() {
             let batches = self.residents.shelf.take_untold();
             let messages =
-                batches.chunks(WORKER_RESULTS_MAX).map(|some| FromWorker::Holds(some.to_vec()));
+                batches.chunks(WORKER_RESULTS_MAX).map(|some| FromWorker::HoldsResults(some.to_vec()));
             out.extend(messages.map(AgentAction::Send));
         }
     }

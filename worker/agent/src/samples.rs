@@ -13,7 +13,7 @@ use allhands_common::segment::{ERROR, SegmentBuilder};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::Measurement;
-use allhands_common::wire::usage::{Load, Running, TASKS_SHOWN_MAX, Used};
+use allhands_common::wire::usage::{Load, TaskSample, TASKS_SHOWN_MAX, FunctionUsage};
 use bytes::Bytes;
 
 use super::executors::{Executor, TaskKey};
@@ -58,7 +58,7 @@ pub struct ExecutorSample {
 /// What the leader has not been told yet.
 #[derive(Debug, Default)]
 pub(crate) struct Untold {
-    used: SortedMap<(JobId, String), Used>,
+    used: SortedMap<(JobId, String), FunctionUsage>,
     /// When the running tasks are listed next.
     next_list: Instant,
 }
@@ -95,11 +95,11 @@ impl Watched {
     }
 
     /// Returns what the executor has used since the last sample.
-    fn update(&mut self, now: Instant, sample: &ExecutorSample) -> Used {
+    fn update(&mut self, now: Instant, sample: &ExecutorSample) -> FunctionUsage {
         let since = |task: &TaskKey| (*task, self.tasks.get(task).copied().unwrap_or(now));
         self.tasks = sample.running.iter().map(since).collect();
         self.stacks.retain(|_, (at, _)| now < *at + STACK_KEPT);
-        let used_since = |(at, cpu_us): (Instant, u64)| Used {
+        let used_since = |(at, cpu_us): (Instant, u64)| FunctionUsage {
             cpu_us: sample.cpu_us.saturating_sub(cpu_us),
             run_us: now.since(at).as_micros() as u64,
             peak_bytes: sample.memory_bytes,
@@ -220,7 +220,7 @@ impl Agent {
         let need = |id: &AttemptId| Some((*id, self.memory.need_of(self.batch_of(*id)?)));
         let needs = batches.values().filter_map(need).filter(|(_, bytes)| *bytes > least);
         let needs: Vec<_> = needs.collect();
-        (!needs.is_empty()).then_some(Measurement::Needs(needs))
+        (!needs.is_empty()).then_some(Measurement::MemoryNeeds(needs))
     }
 
     /// The oldest running tasks, if any run.
@@ -233,7 +233,7 @@ impl Agent {
             load.memory_bytes += executor.load().memory_bytes;
             tasks.extend(watched.tasks.iter().filter_map(|(&(attempt, index), since)| {
                 let stack = watched.stacks.get(&(attempt, index));
-                Some(Running {
+                Some(TaskSample {
                     task: TaskId { batch: self.attempts.get(&attempt)?.batch, index },
                     attempt,
                     call: self.call_text(watched, (attempt, index))?.into(),

@@ -9,7 +9,7 @@ use allhands_common::id::{AttemptId, ExecutorId};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{RangeEnd, Shared};
+use allhands_common::wire::worker::{RangeEnd, WorkerBatch};
 
 use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
@@ -144,7 +144,7 @@ impl Agent {
     }
 
     /// The data common to all tasks of a piece's batch.
-    fn shared_by(&self, piece: Piece) -> Option<&Arc<Shared>> {
+    fn shared_by(&self, piece: Piece) -> Option<&Arc<WorkerBatch>> {
         let attempt = self.attempts.get(&piece.attempt)?;
         self.batches.get(&attempt.batch).map(|batch| &batch.shared)
     }
@@ -173,7 +173,7 @@ impl Agent {
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
-        let mut options = shared.spec.options.of_executors();
+        let mut options = shared.spec.options.for_executors();
         // The calls of a task name the same variables in another order.
         options.env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {

@@ -2,7 +2,7 @@
 
 use alloc::vec;
 
-use allhands_common::bulk::Carries as _;
+use allhands_common::bulk::HasBulk as _;
 use allhands_common::codec;
 use allhands_common::frame::{Header, Message as _};
 use allhands_common::id::JobId;
@@ -11,7 +11,7 @@ use allhands_common::limit::PIECES_MAX;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::{DONE, SegmentBuilder};
-use allhands_common::wire::worker::{Ended, Order, RangeEnd, Run};
+use allhands_common::wire::worker::{RangeReport, Order, RangeEnd, Run};
 use proptest::prelude::*;
 
 use super::*;
@@ -54,7 +54,7 @@ fn step(agent: &mut Agent, event: AgentEvent) -> Vec<AgentAction> {
 }
 
 /// The reports among `actions`. Each fits a frame; one that is made of several is not beyond a bundle.
-fn reports(actions: Vec<AgentAction>) -> Vec<Vec<Ended>> {
+fn reports(actions: Vec<AgentAction>) -> Vec<Vec<RangeReport>> {
     let sent = actions.into_iter().filter_map(|action| match action {
         AgentAction::Send(message @ FromWorker::Report { .. }) => Some(message),
         _ => None,
@@ -80,12 +80,12 @@ fn run(index: u32, segments: Vec<Bytes>) -> Order {
         range: TaskRange::new(index, index + 1),
         segments: segments.into_iter().map(Into::into).collect(),
         threads: 1,
-        alone: false,
+        is_isolated: false,
         chained: false,
         task_ns: Some(1),
-        given: Vec::new(),
-        earlier: Vec::new(),
-        ends: Vec::new(),
+        input_outcomes: Vec::new(),
+        previous_tries: Vec::new(),
+        deadlines: Vec::new(),
     })
 }
 
@@ -103,14 +103,14 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
         policy: Policy::default(),
         options: Default::default(),
     };
-    let shared = Shared {
+    let shared = WorkerBatch {
         batch: BATCH,
         job: JobId(0),
         owner: "me".into(),
         program: program.clone(),
         spec: spec.into(),
         context: Bytes::new().into(),
-        kept: false,
+        keeps_outcomes: false,
     };
     let mut orders = vec![Order::Batch(shared.into())];
     orders.extend((0..outcomes.len() as u32).map(|index| run(index, vec![one(1)])));
@@ -149,7 +149,7 @@ fn owing(outcomes: &[usize]) -> (Agent, Vec<AgentAction>) {
 }
 
 /// The attempts that `reports` end, in order.
-fn attempts(reports: &[Vec<Ended>]) -> Vec<u64> {
+fn attempts(reports: &[Vec<RangeReport>]) -> Vec<u64> {
     let mut all: Vec<u64> = reports.iter().flatten().map(|ended| ended.attempt.number).collect();
     all.sort_unstable();
     all
@@ -195,7 +195,7 @@ fn stderr_of_many_crashed_processes_is_reported_within_the_message_size_limit() 
     let stderr_tail = "w".repeat(STDERR_TAIL_BYTES_MAX);
     let cause = Cause::ExecutorDied { signal: Some(9), exit: None, stderr_tail, deaths: 1 };
     for index in 0..1000u32 {
-        agent.reports.push(Ended {
+        agent.reports.push(RangeReport {
             attempt: attempt(index.into()),
             batch: BATCH,
             range: TaskRange::new(index, index + 1),
@@ -218,13 +218,13 @@ proptest! {
         for (index, bytes) in (0u32..).zip(&lengths) {
             let how = RangeEnd::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, dependencies: Vec::new() };
             let range = TaskRange::new(index, index + 1);
-            agent.reports.push(Ended { attempt: attempt(index.into()), batch: BATCH, range, how });
+            agent.reports.push(RangeReport { attempt: attempt(index.into()), batch: BATCH, range, how });
         }
         let reported = reports(step(&mut agent, AgentEvent::Tick));
         let order: Vec<u64> = reported.iter().flatten().map(|ended| ended.attempt.number).collect();
         prop_assert_eq!(order, (0..lengths.len() as u64).collect::<Vec<_>>());
         // Two that follow one another would not have fitted together.
-        let bytes = |ended: &Vec<Ended>| ended.iter().map(Ended::bytes).sum::<usize>();
+        let bytes = |ended: &Vec<RangeReport>| ended.iter().map(RangeReport::bytes).sum::<usize>();
         for pair in reported.windows(2) {
             prop_assert!(bytes(&pair[0]) + pair[1][0].bytes() > BUNDLE_BYTES_MAX);
         }

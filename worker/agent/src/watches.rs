@@ -19,12 +19,12 @@ const RESEND_HEARTBEATS: u64 = 2;
 
 impl Agent {
     /// Forwards a task's poll for an outcome to the leader.
-    pub(crate) fn forward_poll(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
+    pub(crate) fn forward_poll(&mut self, id: ExecutorId, awaited: Awaited, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get(&id) else { return };
-        self.polls.entry(of).or_default().insert(id, self.heartbeats.count());
+        self.polls.entry(awaited).or_default().insert(id, self.heartbeats.count());
         if self.registration.is_accepted() {
             let owner = executor.kind.owner.clone();
-            out.push(AgentAction::Send(FromWorker::Poll { owner, of }));
+            out.push(AgentAction::Send(FromWorker::Poll { owner, awaited }));
         }
     }
 
@@ -38,8 +38,8 @@ impl Agent {
                 let is_late = is_new || *sent + RESEND_HEARTBEATS <= now;
                 if let Some(executor) = executors.get(id).filter(|_| is_late) {
                     *sent = now;
-                    let (owner, of) = (executor.kind.owner.clone(), *of);
-                    out.push(AgentAction::Send(FromWorker::Poll { owner, of }));
+                    let (owner, awaited) = (executor.kind.owner.clone(), *of);
+                    out.push(AgentAction::Send(FromWorker::Poll { owner, awaited }));
                 }
             }
         }
@@ -51,15 +51,15 @@ impl Agent {
         &mut self,
         executor: ExecutorId,
         task: TaskKey,
-        of: Vec<Awaited>,
+        awaited: Vec<Awaited>,
         now: Instant,
         out: &mut Vec<AgentAction>,
     ) {
         let Some(executor_state) = self.executors.get_mut(&executor) else { return };
-        executor_state.watching.add(task, &of, now);
+        executor_state.watching.add(task, &awaited, now);
         if self.registration.is_accepted() {
             let owner = executor_state.kind.owner.clone();
-            out.push(AgentAction::Send(FromWorker::Watch { owner, of }));
+            out.push(AgentAction::Send(FromWorker::Watch { owner, awaited }));
         }
     }
 
@@ -75,7 +75,7 @@ impl Agent {
             // After the last watch, start again from the first.
             executor.repeated = of.last().copied().filter(|_| !is_new);
             let owner = &executor.kind.owner;
-            let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), of: of.into() };
+            let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), awaited: of.into() };
             out.extend(of.chunks(WATCHED_MAX).map(watch).map(AgentAction::Send));
         }
     }

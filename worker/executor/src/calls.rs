@@ -16,7 +16,7 @@ use allhands_calls::inbox::Inbox;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Beginning, Function, Promise};
 use allhands_calls::submission::Submission;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, TaskId};
 use allhands_common::policy::BatchSpec;
@@ -49,7 +49,7 @@ impl Caller for Worker {
         self: Arc<Self>,
         call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
-    ) -> Result<Arc<Promise>, End> {
+    ) -> Result<Arc<Promise>, BatchEnd> {
         let called = Called {
             call: call.key.call().and_then(OnceLock::get).copied(),
             spec: spec(),
@@ -58,7 +58,7 @@ impl Caller for Worker {
             arrays: handles::arrays(call.arrays.iter().map(|named| &named.mapping)),
         };
         let submitted = wait_for_calls().and_then(|()| tasks::submit(called));
-        let (batch, number) = submitted.map_err(|why| End::InTask(why.to_string()))?;
+        let (batch, number) = submitted.map_err(|why| BatchEnd::InTask(why.to_string()))?;
         if let Some(shared) = call.key.call() {
             shared.get_or_init(|| number);
         }

@@ -10,12 +10,12 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use allhands_calls::lookups::Lookup;
-use allhands_common::execution::{Awaited, Dependency, Need};
+use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::TaskId;
 use allhands_common::limit::RANGE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentBuilder};
-use allhands_common::wire::executor::{Begun, FromExecutor, Outcomes, Part};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor, Outcomes, OutcomePart};
 use allhands_os::own_threads;
 
 use crate::link::Writer;
@@ -109,7 +109,7 @@ struct LoadOutcomes {
     open: TaskRange,
     /// The executions that the results in `builder` refer to.
     dependencies: Vec<Dependency>,
-    parts: Vec<Part>,
+    parts: Vec<OutcomePart>,
     bytes: usize,
     clock: Clock,
 }
@@ -213,7 +213,7 @@ impl Collector {
     }
 
     /// Adds what a task has looked for. Its outcome must follow.
-    pub(super) fn push_lookups(&self, task: Begun, lookups: &[Lookup]) {
+    pub(super) fn push_lookups(&self, task: StartedTaskRef, lookups: &[Lookup]) {
         self.shared.lock().lookups.add(task, lookups);
     }
 
@@ -223,7 +223,7 @@ impl Collector {
     }
 
     /// Reports that a task blocks for the first time, after the buffered outcomes of its load.
-    pub(super) fn say_blocked(&self, task: Begun, on: Vec<Awaited>) {
+    pub(super) fn say_blocked(&self, task: StartedTaskRef, on: Vec<Awaited>) {
         let mut state = self.shared.lock();
         let load = state.loads.iter_mut().find(|load| load.sequence == task.sequence);
         let mut run_us = None;
@@ -238,7 +238,7 @@ impl Collector {
     /// Sends the outcome of a task that had blocked. `index` is its index in the batch.
     pub(super) fn late(
         &self,
-        task: Begun,
+        task: StartedTaskRef,
         index: u32,
         codec: u8,
         outcome: Outcome<'_>,
@@ -249,8 +249,8 @@ impl Collector {
         let dependencies = dependencies(index, &named).collect();
         let range = TaskRange::new(index, index + 1);
         // The elapsed time includes the wait, so the run time is unknown.
-        let part = Part { range, segment: builder.finish().into(), run_us: 0, dependencies };
-        self.say(FromExecutor::Late { task, part });
+        let part = OutcomePart { range, segment: builder.finish().into(), run_us: 0, dependencies };
+        self.say(FromExecutor::LateOutcome { task, part });
     }
 
     /// Marks load `sequence` as finished, with its last outcomes. With `may_wait` they may be held for those of the next load;
@@ -397,7 +397,7 @@ impl LoadOutcomes {
         };
         let range = TaskRange::new(self.first + self.open.start, self.first + self.open.end);
         let dependencies = std::mem::take(&mut self.dependencies);
-        self.parts.push(Part { range, segment: segment.into(), run_us, dependencies });
+        self.parts.push(OutcomePart { range, segment: segment.into(), run_us, dependencies });
         self.open.start = self.open.end;
     }
 
@@ -412,11 +412,11 @@ impl LoadOutcomes {
 
 /// The dependencies on the executions that the result of task `index` of a batch refers to.
 fn dependencies(index: u32, named: &[TaskId]) -> impl Iterator<Item = Dependency> + '_ {
-    named.iter().map(move |on| Dependency { index, on: *on, need: Need::Handle })
+    named.iter().map(move |on| Dependency { index, on: *on, need: DependencyKind::Handle })
 }
 
 /// Sorts `parts` and merges adjacent ones.
-fn contiguous(mut parts: Vec<Part>) -> Vec<Part> {
+fn contiguous(mut parts: Vec<OutcomePart>) -> Vec<OutcomePart> {
     if parts.len() < 2 {
         return parts;
     }
@@ -424,7 +424,7 @@ fn contiguous(mut parts: Vec<Part>) -> Vec<Part> {
     parts.chunk_by(|a, b| a.range.end == b.range.start).flat_map(join).collect()
 }
 
-fn join(neighbours: &[Part]) -> Vec<Part> {
+fn join(neighbours: &[OutcomePart]) -> Vec<OutcomePart> {
     let [first, .., last] = neighbours else {
         return neighbours.to_vec();
     };
@@ -435,7 +435,7 @@ fn join(neighbours: &[Part]) -> Vec<Part> {
             let run_us = neighbours.iter().map(|part| part.run_us).sum();
             let dependencies =
                 neighbours.iter().flat_map(|part| &part.dependencies).copied().collect();
-            vec![Part { range, segment: segment.into(), run_us, dependencies }]
+            vec![OutcomePart { range, segment: segment.into(), run_us, dependencies }]
         },
     )
 }
@@ -479,11 +479,11 @@ mod tests {
             builder.push(0, strings.iter().copied());
             let range = TaskRange::new(start, start + 1);
             let dependencies = Vec::new();
-            Part { range, segment: builder.finish().into(), run_us: 1, dependencies }
+            OutcomePart { range, segment: builder.finish().into(), run_us: 1, dependencies }
         };
         let parts =
             contiguous(vec![part(4, &[b"d", b"names"]), part(2, &[b"b"]), part(3, &[b"c"])]);
-        let [Part { range, segment, run_us, .. }] = &parts[..] else { panic!("{parts:?}") };
+        let [OutcomePart { range, segment, run_us, .. }] = &parts[..] else { panic!("{parts:?}") };
         assert_eq!((*range, *run_us), (TaskRange::new(2, 5), 3));
         let segment = Segment::parse(segment.bytes.clone()).unwrap();
         let all: Vec<_> = (0..3).map(|row| (segment.value(row), segment.names(row))).collect();

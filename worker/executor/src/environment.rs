@@ -14,7 +14,7 @@ use allhands_common::options::environment::{
 use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, libraries_variable, root_variable,
 };
-use allhands_common::wire::note::{ECHO, Level, Line};
+use allhands_common::wire::note::{ECHO_VARIABLE, Level, Line};
 use allhands_os::env_snapshot::{self, Moment};
 use allhands_os::{command_line, hex, variables};
 use allhands_store::tree::stamp;
@@ -97,7 +97,7 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
             });
             all.push((DIRECTORY_STAMP, stamp::of_path(&path)));
         }
-        all.push((ECHO, std::env::var(ECHO).unwrap_or_else(|_| "1".into())));
+        all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
         all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
         all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
         if std::env::var_os("TZ").is_none() {

@@ -42,7 +42,7 @@ use std::os::fd::RawFd;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::wire::executor::{BROKEN, REFUSES, SOCKET_VARIABLE};
+use allhands_common::wire::executor::{EXIT_LINK_FAILED, EXIT_CANNOT_RUN, SOCKET_VARIABLE};
 use allhands_os::{command_line, open_files, stack};
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
@@ -80,11 +80,11 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
         return false;
     };
     if let Err(error) = command_line::adopt() {
-        exit_with(REFUSES, &format!("cannot start the program with its command line: {error}"));
+        exit_with(EXIT_CANNOT_RUN, &format!("cannot start the program with its command line: {error}"));
     }
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
-        exit_with(BROKEN, &format!("cannot tie this process's lifetime to the worker: {error}"));
+        exit_with(EXIT_LINK_FAILED, &format!("cannot tie this process's lifetime to the worker: {error}"));
     }
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
@@ -96,11 +96,11 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     program::set(program);
     stacks::serve_requests(&socket, Some(stacks::describe));
     if let Err(error) = workspace::open(program) {
-        exit_with(REFUSES, &error.to_string());
+        exit_with(EXIT_CANNOT_RUN, &error.to_string());
     }
     match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => true,
-        Err(error) => exit_with(BROKEN, &format!("cannot take tasks from the worker: {error}")),
+        Err(error) => exit_with(EXIT_LINK_FAILED, &format!("cannot take tasks from the worker: {error}")),
     }
 }
 

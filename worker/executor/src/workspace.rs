@@ -23,7 +23,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use allhands_calls::lookups::Lookup;
-use allhands_common::execution::Given;
+use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::environment::{
@@ -31,8 +31,8 @@ use allhands_common::options::environment::{
     WORKSPACE_ROOT,
 };
 use allhands_common::options::variables::{FILES_TREE, OUTPUTS, copy_variable};
-use allhands_common::wire::executor::Begun;
-use allhands_common::wire::note::{ABOUT, Level, Line};
+use allhands_common::wire::executor::StartedTaskRef;
+use allhands_common::wire::note::{WARNING_TOPIC_FIELD, Level, Line};
 use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::{hex, view};
 use allhands_store::tree::within;
@@ -231,7 +231,7 @@ impl Workspace {
     }
 
     /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the outcomes if that changes them.
-    pub(crate) fn receive(&self, given: &Given) -> Option<Given> {
+    pub(crate) fn receive(&self, given: &OutcomeReply) -> Option<OutcomeReply> {
         unobserved(|| lock(self.outputs.as_ref()?).receive(given))
     }
 
@@ -256,7 +256,7 @@ impl Workspace {
         observe::follow_loader();
         lines.extend(warnings.into_iter().map(|Warning { about, text }| {
             // The field comes last, and must not be cut off.
-            Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(ABOUT, &about)])
+            Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(WARNING_TOPIC_FIELD, &about)])
         }));
         collected.unwrap_or(Ok(None))
     }
@@ -265,7 +265,7 @@ impl Workspace {
 /// How a task has ended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TaskEnd<'a> {
-    pub(crate) task: Begun,
+    pub(crate) task: StartedTaskRef,
     /// Whether it has a value, so that its outputs count.
     pub(crate) has_value: bool,
     /// Whether it is to run another round.

@@ -6,7 +6,7 @@
 //!
 //! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs move. A leader sends the
 //! list to each worker that registers. The previous leader's list holds for
-//! [`KEEP_GRACE_MS`](allhands_common::limit::KEEP_GRACE_MS), so that sessions can reconnect and report their handles. A
+//! [`PIN_GRACE_MS`](allhands_common::limit::PIN_GRACE_MS), so that sessions can reconnect and report their handles. A
 //! detached job's blobs are synced to disk, and stay pinned across a restart until a leader has sent its list. After a restart,
 //! the other kept blobs are ordinary blobs of the store.
 
@@ -278,9 +278,9 @@ fn room_for_cached(store: &Store) -> u64 {
     usage.quota_bytes.saturating_sub(usage.pinned_bytes + usage.cached_bytes)
 }
 
-fn cannot_keep(blob: BlobId, mut why: String) -> FromWorker {
-    why.truncate(why.floor_char_boundary(REFUSAL_BYTES_MAX));
-    FromWorker::CannotKeep { blob, why }
+fn cannot_keep(blob: BlobId, mut reason: String) -> FromWorker {
+    reason.truncate(reason.floor_char_boundary(REFUSAL_BYTES_MAX));
+    FromWorker::CannotKeep { blob, reason }
 }
 
 #[cfg(test)]
@@ -379,7 +379,7 @@ mod tests {
         let file = Arc::new(FileInPlace::open(&path).unwrap());
         blobs.register(&file, None);
         let put = blobs.store().unwrap().put_bytes(b"abc").unwrap();
-        let both = [file.identity().name(), BlobRef { id: put.id(), bytes: 3 }];
+        let both = [file.identity().pseudo_blob(), BlobRef { id: put.id(), bytes: 3 }];
         let contents = [Content::File(file.identity()), both[1].content()];
         let is_lent = || contents.map(|content| blobs.lend(content, 0..3).is_ok());
         assert!(both.iter().all(|blob| blobs.has(&blob.id)));

@@ -159,7 +159,7 @@ impl Blobs {
     pub(crate) fn concluded(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
         let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
         self.results().by_task.range_mut(tasks).for_each(|(_, held)| held.ended = true);
-        for row in outcomes.naming().flat_map(|rows| rows.start..rows.end) {
+        for row in outcomes.ranges_with_names().flat_map(|rows| rows.start..rows.end) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
             let of = Producer { attempt, task: TaskId { index: first.index + row, ..first } };

@@ -92,7 +92,7 @@ impl Wants {
         let again = |(blob, open): (&BlobId, &OpenRequest)| {
             open.inquiry.asked_anew();
             let blob = BlobRef { id: *blob, bytes: open.bytes };
-            FromWorker::WantBlob { blob, pass_on: false }
+            FromWorker::WantBlob { blob, use_relay: false }
         };
         self.open().iter().map(again).collect()
     }
@@ -129,8 +129,8 @@ impl Want {
 impl Asks for Want {
     type Error = FetchError;
 
-    async fn ask(&mut self, pass_on: bool) -> Result<(), FetchError> {
-        let message = FromWorker::WantBlob { blob: self.blob, pass_on };
+    async fn ask(&mut self, use_relay: bool) -> Result<(), FetchError> {
+        let message = FromWorker::WantBlob { blob: self.blob, use_relay };
         let stopped = |_| FetchError::Stopped { blob: self.blob.id };
         self.wants.to_leader.send(message).await.map_err(stopped)
     }

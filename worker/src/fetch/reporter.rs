@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use allhands_common::blob::{BlobId, BlobRef, CHUNK_BYTES};
-use allhands_common::limit::{BLOB_NEWS_MAX, WORKER_BLOBS_MAX};
+use allhands_common::limit::{BLOB_UPDATES_MAX, WORKER_BLOBS_MAX};
 use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::{BlobInfo, Store};
 use tokio::sync::{Notify, mpsc};
@@ -109,9 +109,9 @@ fn changes(
     let gone = reported.keys().map(|blob| &blob.id).chain(asked);
     let gone: BTreeSet<BlobId> = gone.filter(|blob| !there.contains(blob)).copied().collect();
     let gone: Vec<BlobId> = gone.into_iter().collect();
-    let gone = gone.chunks(BLOB_NEWS_MAX).map(|some| (Vec::new(), some.to_vec()));
-    let come = come.chunks(BLOB_NEWS_MAX).map(|some| (some.to_vec(), Vec::new()));
-    gone.chain(come).map(|(come, gone)| FromWorker::HaveBlobs { come, gone }).collect()
+    let gone = gone.chunks(BLOB_UPDATES_MAX).map(|some| (Vec::new(), some.to_vec()));
+    let come = come.chunks(BLOB_UPDATES_MAX).map(|some| (some.to_vec(), Vec::new()));
+    gone.chain(come).map(|(added, removed)| FromWorker::HaveBlobs { added, removed }).collect()
 }
 
 const fn reference(blob: &BlobInfo) -> BlobRef {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     fn have(come: &[(BlobId, bool)], gone: &[BlobId]) -> FromWorker {
-        FromWorker::HaveBlobs { come: listed(come), gone: gone.into() }
+        FromWorker::HaveBlobs { added: listed(come), removed: gone.into() }
     }
 
     #[test]
@@ -208,11 +208,11 @@ mod tests {
             })
             .collect();
         let messages = reporter.compare(many);
-        assert_eq!(messages.len(), WORKER_BLOBS_MAX / BLOB_NEWS_MAX);
+        assert_eq!(messages.len(), WORKER_BLOBS_MAX / BLOB_UPDATES_MAX);
         let all = messages.iter().map(|message| match message {
-            FromWorker::HaveBlobs { come, gone } => {
-                assert!(come.len() + gone.len() <= BLOB_NEWS_MAX);
-                come.len()
+            FromWorker::HaveBlobs { added, removed } => {
+                assert!(added.len() + removed.len() <= BLOB_UPDATES_MAX);
+                added.len()
             }
             other => panic!("{other:?}"),
         });

@@ -20,7 +20,7 @@ use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, BlobRequest, CROWDED, Reply, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, BlobRequest, RELEASE_MAPPED_BLOBS, Reply, WRITERS_MAX,
 };
 use allhands_common::wire::history::Observation;
 use allhands_os::cell::LANES_MAX;
@@ -79,7 +79,7 @@ pub(super) async fn serve(
             received = receiving => received,
             Ok(()) = crowded.changed() => {
                 // If the send fails, the previous notice is still unread, which is enough.
-                _ = fd_passing::send_now(&blob_socket, CROWDED, &[]);
+                _ = fd_passing::send_now(&blob_socket, RELEASE_MAPPED_BLOBS, &[]);
                 continue;
             }
         };
@@ -221,7 +221,7 @@ async fn reply_when_stored<E: Display>(
         let message = "the worker was interrupted while storing it: see the worker's log";
         Err(Cause::BadResult { message: message.to_owned() })
     });
-    stored.map_or_else(Reply::Refused, Reply::Kept)
+    stored.map_or_else(Reply::Refused, Reply::Stored)
 }
 
 /// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's limited blocking pool.

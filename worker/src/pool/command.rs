@@ -12,7 +12,7 @@ use allhands_agent::Spawn;
 use allhands_common::options::environment::VIEW;
 use allhands_common::options::variables::Variables;
 use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::measurement::PathMode;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_os::{env_snapshot, open_files};
 use allhands_store::spool;
@@ -119,7 +119,7 @@ pub struct Stored {
     /// Whom to run as, where the worker is root.
     pub users: Users,
     /// Which paths the files of programs get. See [`Stored::probe`].
-    pub paths: Paths,
+    pub paths: PathMode,
     /// Variables for every executor.
     pub variables: Vec<(OsString, OsString)>,
 }
@@ -200,7 +200,7 @@ impl Stored {
     }
 
     /// Finds out whether executors can have a mount namespace, by starting a process that enters one. Blocks.
-    pub fn probe(&self) -> Paths {
+    pub fn probe(&self) -> PathMode {
         let directory = self.workspaces().join("probe");
         let probe = || {
             workspace::describe_plain_view(&directory)?;
@@ -214,12 +214,12 @@ impl Stored {
         let ended = probe();
         _ = std::fs::remove_dir_all(&directory);
         match ended {
-            Ok(ended) if ended.status.success() => Paths::Same,
+            Ok(ended) if ended.status.success() => PathMode::Same,
             Ok(ended) => {
                 let said = String::from_utf8_lossy(&ended.stderr);
-                Paths::Relocated(format!("it {}", said.trim().trim_start_matches("allhands: ")))
+                PathMode::Relocated(format!("it {}", said.trim().trim_start_matches("allhands: ")))
             }
-            Err(error) => Paths::Relocated(format!("it cannot try a mount namespace: {error}")),
+            Err(error) => PathMode::Relocated(format!("it cannot try a mount namespace: {error}")),
         }
     }
 

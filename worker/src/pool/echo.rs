@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use allhands_agent::{JobClient, Spawn};
 use allhands_common::net::random;
-use allhands_common::options::environment::{DETACHED, SESSION};
-use allhands_common::wire::direct::Printed;
+use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
+use allhands_common::wire::direct::PrintedOutput;
 use allhands_common::wire::note::{
-    COPY, ECHO, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED, TaskMessage,
+    HISTORY_COPY, ECHO_VARIABLE, LINE_BYTES_MAX, Level, Line, NOTES_MAX, Note, PRINTED_FIELD, TaskMessage,
 };
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
@@ -48,11 +48,11 @@ impl Route {
     pub(super) fn of(spawn: &Spawn, outlet: Option<&Rc<Outlet>>) -> Option<Self> {
         let is_own = outlet.is_some_and(|outlet| outlet.links().is_none());
         let session = spawn.options.variable(SESSION);
-        let is_wanted = spawn.options.variable(ECHO).is_some_and(|it| !matches!(it, "" | "0"));
+        let is_wanted = spawn.options.variable(ECHO_VARIABLE).is_some_and(|it| !matches!(it, "" | "0"));
         (is_own || is_wanted).then(|| Self {
             outlet: outlet.filter(|_| is_own || session.is_some()).cloned(),
             owner: spawn.owner.clone(),
-            is_detached: session.is_some_and(|session| session.ends_with(DETACHED)),
+            is_detached: session.is_some_and(|session| session.ends_with(DETACHED_SUFFIX)),
         })
     }
 }
@@ -72,7 +72,7 @@ pub(super) struct Listener {
     flushes: mpsc::Receiver<oneshot::Sender<()>>,
     tail: Option<Rc<RefCell<Tail>>>,
     /// The last piece, without its bytes.
-    piece: Printed,
+    piece: PrintedOutput,
     lines: Lines,
 }
 
@@ -98,10 +98,10 @@ impl Echo {
         rustix::io::ioctl_fionbio(&pipe, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let pipe = AsyncFd::with_interest(pipe, Interest::READABLE)?;
-        let piece = Printed {
+        let piece = PrintedOutput {
             stream: u64::from_le_bytes(random::bytes()?),
             number: 0,
-            is_error: stream == Stream::Err,
+            is_stderr: stream == Stream::Err,
             is_last: false,
             bytes: Bytes::new().into(),
         };
@@ -179,7 +179,7 @@ impl Echo {
         let has_arrived = match outlet {
             Some(outlet) if is_news => {
                 (piece.number, piece.is_last) = (piece.number + 1, is_last);
-                let piece = Printed { bytes: bytes.clone().into(), ..piece.clone() };
+                let piece = PrintedOutput { bytes: bytes.clone().into(), ..piece.clone() };
                 let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };
                 outlet.print(&client, *is_detached, &piece).await
             }
@@ -242,7 +242,7 @@ impl Lines {
         };
         let note = |text: &str, stream: Stream, is_copy: bool| {
             let fields: [(_, &dyn std::fmt::Display); 2] =
-                [(PRINTED, &stream.name()), (PRINTED, &COPY)];
+                [(PRINTED_FIELD, &stream.name()), (PRINTED_FIELD, &HISTORY_COPY)];
             // The fields must not be cut off.
             let text = &text[..text.floor_char_boundary(LINE_BYTES_MAX - 32)];
             let line = Line::new(Level::Info, text, &fields[..=usize::from(is_copy)]);

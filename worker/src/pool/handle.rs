@@ -11,7 +11,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, TaskId};
 use allhands_common::limit::PIECES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::wire::executor::{self, Begun, ToExecutor};
+use allhands_common::wire::executor::{self, StartedTaskRef, ToExecutor};
 use allhands_os::cell::CellError;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::{Mutex, Notify};
@@ -38,7 +38,7 @@ pub(super) struct ExecutorHandle {
     pub(super) kill_reason: RefCell<Option<KillReason>>,
     pub(super) loads: RefCell<Vec<Outstanding>>,
     /// Unfinished tasks that have blocked at least once. They are in no load.
-    pub(super) begun: RefCell<BTreeMap<Begun, StartedTask>>,
+    pub(super) begun: RefCell<BTreeMap<StartedTaskRef, StartedTask>>,
     pub(super) lent: LentFiles,
     /// Where it writes stacks, one at a time.
     pub(super) stack_file: Mutex<Option<File>>,
@@ -123,9 +123,9 @@ impl ExecutorHandle {
         let Load { attempt, range, shared, segments, chained, given, earlier, ends } = load;
         let (batch, timeout_ms) = (shared.batch, shared.spec.policy.timeout_ms);
         self.job.set(shared.job);
-        let is_only_for_program = !shared.kept && shared.spec.policy.caching.is_none();
+        let is_only_for_program = !shared.keeps_outcomes && shared.spec.policy.caching.is_none();
         if self.batches.borrow_mut().insert(batch, is_only_for_program).is_none() {
-            self.send(&mut ToExecutor::Batch(executor::Common {
+            self.send(&mut ToExecutor::Batch(executor::BatchData {
                 batch,
                 job: shared.job,
                 timeout_ms,
@@ -134,8 +134,8 @@ impl ExecutorHandle {
                 recurs: shared.spec.policy.recurs,
                 idempotent: shared.spec.policy.idempotent,
                 context: shared.context.clone(),
-                kept: shared.kept,
-                env: shared.spec.options.of_executors().into(),
+                keeps_outcomes: shared.keeps_outcomes,
+                env: shared.spec.options.for_executors().into(),
                 recorded: self.has_history && shared.spec.policy.record,
             }));
         }
@@ -157,9 +157,9 @@ impl ExecutorHandle {
             segments,
             timed,
             chained,
-            given,
-            earlier,
-            ends,
+            input_outcomes: given,
+            previous_tries: earlier,
+            deadlines: ends,
         }));
         if timed {
             self.changed.notify_one();
@@ -173,7 +173,7 @@ impl ExecutorHandle {
         let slot = |sequence: u32| sequence as usize % self.cell.slots();
         let begun = self.begun.borrow();
         let taken = |sequence: u32| {
-            let tasks = Begun { sequence, place: 0 }..=Begun { sequence, place: u32::MAX };
+            let tasks = StartedTaskRef { sequence, position: 0 }..=StartedTaskRef { sequence, position: u32::MAX };
             begun.range(tasks).next().is_some()
         };
         let busy = |sequence: u32| {
@@ -259,13 +259,13 @@ impl ExecutorHandle {
     }
 
     /// Looks up a started task that has not ended.
-    pub(super) fn find(&self, task: Begun) -> Option<StartedTask> {
+    pub(super) fn find(&self, task: StartedTaskRef) -> Option<StartedTask> {
         if let Some(running) = self.begun.borrow().get(&task) {
             return Some(*running);
         }
         let loads = self.loads.borrow();
         let load = loads.iter().find(|load| load.sequence == task.sequence)?;
-        let index = load.range.start.checked_add(task.place)?;
+        let index = load.range.start.checked_add(task.position)?;
         let there = load.range.contains(index) && !load.ended.contains(index);
         there.then_some(StartedTask {
             attempt: load.attempt,
@@ -275,29 +275,29 @@ impl ExecutorHandle {
     }
 
     /// Whether neither another task nor the cache will get the result of `task`.
-    pub(super) fn is_only_for_program(&self, task: Begun) -> bool {
+    pub(super) fn is_only_for_program(&self, task: StartedTaskRef) -> bool {
         self.find(task).is_some_and(|it| self.batches.borrow().get(&it.task.batch) == Some(&true))
     }
 
     /// The task that output is attributed to: a running one, or else the last one started.
     pub(super) fn current_task(&self) -> Option<StartedTask> {
         let running = self.cell.running(self.lanes);
-        let running = running.map(|task| Begun { sequence: task.sequence, place: task.index });
+        let running = running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index });
         let loads = self.loads.borrow();
         let last = loads.iter().filter_map(|load| {
             let (taken, _) = self.cell.taken(load.sequence);
-            Some(Begun { sequence: load.sequence, place: taken.checked_sub(1)? })
+            Some(StartedTaskRef { sequence: load.sequence, position: taken.checked_sub(1)? })
         });
         running.chain(last).find_map(|task| self.find(task))
     }
 
     /// The started, unfinished tasks of an attempt.
-    pub(super) fn begun_of(&self, attempt: AttemptId) -> Vec<Begun> {
+    pub(super) fn begun_of(&self, attempt: AttemptId) -> Vec<StartedTaskRef> {
         let running = self
             .cell
             .running(self.lanes)
-            .map(|running| Begun { sequence: running.sequence, place: running.index });
-        let mut all: Vec<Begun> = self.begun.borrow().keys().copied().collect();
+            .map(|running| StartedTaskRef { sequence: running.sequence, position: running.index });
+        let mut all: Vec<StartedTaskRef> = self.begun.borrow().keys().copied().collect();
         all.extend(running);
         all.retain(|task| self.find(*task).is_some_and(|entry| entry.attempt == attempt));
         all.sort_unstable();

@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId};
-use allhands_common::wire::executor::{BROKEN, Begun, REFUSES};
+use allhands_common::wire::executor::{EXIT_LINK_FAILED, StartedTaskRef, EXIT_CANNOT_RUN};
 use allhands_os::machine;
 use rustix::process::Signal;
 
@@ -23,7 +23,7 @@ pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
     let mut running = Vec::new();
     let mut culprit = None;
     for task in handle.cell.running(handle.lanes) {
-        let begun = Begun { sequence: task.sequence, place: task.index };
+        let begun = StartedTaskRef { sequence: task.sequence, position: task.index };
         let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) = handle.find(begun)
         else {
             continue;
@@ -70,13 +70,13 @@ pub(super) fn cause(
             machine::memory_bytes() as f64 / f64::from(1 << 30)
         ),
         None if was_ready || is_out_of_memory => String::new(),
-        None if status.and_then(|status| status.code()) == Some(REFUSES) => {
+        None if status.and_then(|status| status.code()) == Some(EXIT_CANNOT_RUN) => {
             return Cause::Program { message: stderr_tail.trim().to_owned() };
         }
         None if signal.is_some() => {
             "this happened while the program was starting, before it ran any task".to_owned()
         }
-        None if matches!(status.and_then(|status| status.code()), Some(BROKEN | FAILED)) => {
+        None if matches!(status.and_then(|status| status.code()), Some(EXIT_LINK_FAILED | FAILED)) => {
             "the worker could not start the program".to_owned()
         }
         None => "the program did not reach allhands::init(): in Rust, call that first in main, \

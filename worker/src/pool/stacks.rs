@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use allhands_agent::ExecutorEvent;
-use allhands_common::wire::executor::Begun;
+use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::usage::STACK_BYTES_MAX;
 use allhands_os::stack::{self, BEGUN, ENDED, FINAL_DUMP_SIGNAL, DUMP_SIGNAL};
 use tokio::time::{Instant, sleep};
@@ -38,20 +38,20 @@ pub(super) fn create(socket: &Path) -> io::Result<File> {
 }
 
 /// The tasks that run now.
-pub(super) fn running(handle: &ExecutorHandle) -> Vec<Begun> {
+pub(super) fn running(handle: &ExecutorHandle) -> Vec<StartedTaskRef> {
     let running = handle.cell.running(handle.lanes).take(THREADS_MAX);
-    running.map(|task| Begun { sequence: task.sequence, place: task.index }).collect()
+    running.map(|task| StartedTaskRef { sequence: task.sequence, position: task.index }).collect()
 }
 
 /// The stack of a running task, as an event. After the `last` one its thread stands still.
 pub(super) async fn take(
     handle: &ExecutorHandle,
-    task: Begun,
+    task: StartedTaskRef,
     last: bool,
 ) -> Option<ExecutorEvent> {
     let file = handle.stack_file.lock().await;
     let (file, running) = (file.as_ref()?, handle.find(task)?);
-    let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.place);
+    let thread = || handle.cell.thread_of(handle.lanes, task.sequence, task.position);
     for _ in 0..if last { 1 } else { TRIES } {
         file.set_len(0).ok()?;
         // A timeout waits for this file.

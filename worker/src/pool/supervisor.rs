@@ -16,7 +16,7 @@ use std::time::Duration;
 use allhands_agent::{ExecutorEvent, Spawn};
 use allhands_common::chain::chain;
 use allhands_common::id::ExecutorId;
-use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor, VERSION, write_frame};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor, ToExecutor, VERSION, write_frame};
 use allhands_common::wire::note::Note;
 use allhands_os::cell::monotonic_us;
 use allhands_os::{machine, open_files, fd_passing, stack};
@@ -493,8 +493,8 @@ impl Supervisor {
         };
         self.handle.condemn(kill_reason);
         let stack = match culprit {
-            Some((sequence, place)) => {
-                stacks::take(&self.handle, Begun { sequence, place }, true).await
+            Some((sequence, position)) => {
+                stacks::take(&self.handle, StartedTaskRef { sequence, position }, true).await
             }
             None => None,
         };

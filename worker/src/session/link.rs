@@ -4,7 +4,7 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{Dialler, Event};
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc;
 
@@ -16,15 +16,15 @@ pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 /// An event and the link that it happened on.
 pub(crate) type LinkEvent = (Peer, Event<FromWorker, ToWorker>);
 
-/// Keeps a link to the coordinator at `place`.
+/// Keeps a link to the coordinator at `address`.
 pub(super) async fn keep(
     peer: Peer,
     endpoint: Endpoint,
-    place: Place,
+    address: HostPort,
     events: mpsc::Sender<LinkEvent>,
 ) {
-    let dialler = Dialler { endpoint, place, purpose: Purpose::Worker, build: BUILD };
-    dialler.keep(|event| tell(&events, peer, event)).await;
+    let dialler = Dialler { endpoint, address, purpose: Purpose::Worker, build: BUILD };
+    dialler.maintain(|event| tell(&events, peer, event)).await;
 }
 
 /// Serves the embedded cluster's channel until it ends. It never reconnects.

@@ -58,7 +58,7 @@ impl<W: World> Leader<W> {
 
     pub(super) fn open_batch(&mut self, tasks: u32, batch_size: Option<u32>) {
         let (session, batch) = (SESSION, BATCH);
-        self.step(say(FromClient::Attach { session, low: RequestId(0), batches: Vec::new() }));
+        self.step(say(FromClient::Attach { session, low_water_mark: RequestId(0), batches: Vec::new() }));
         self.commit();
         let program = Program {
             id: ProgramId([3; 32]),
@@ -70,7 +70,7 @@ impl<W: World> Leader<W> {
             request: RequestId(0),
             program,
             name: "bench".into(),
-            detached: None,
+            detached_retention_ms: None,
         }));
         self.commit();
         let functions = vec![Function {
@@ -93,7 +93,7 @@ impl<W: World> Leader<W> {
             tasks: 0,
             segment: Bytes::new().into(),
             sealed: false,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         };
         self.step(say(open));

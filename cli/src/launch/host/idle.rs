@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use allhands_common::id::JobId;
-use allhands_common::net::host_port::ADMIN;
+use allhands_common::net::host_port::ADMIN_IDENTITY;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use tokio::time::{Instant, sleep};
 
@@ -32,7 +32,7 @@ pub(super) enum StopReason {
 pub(super) async fn wait(dir: &Path, plan: &Plan) -> anyhow::Result<StopReason> {
     let coordinates = plan.daemons.iter().any(|(role, _)| *role == Role::Coordinator);
     let (name, timeout) = match coordinates {
-        true => (ADMIN, plan.idle_timeout),
+        true => (ADMIN_IDENTITY, plan.idle_timeout),
         false => (Role::Worker.subcommand(), plan.idle_timeout.clamp(UNREACHABLE_TIMEOUT_BOUNDS.0, UNREACHABLE_TIMEOUT_BOUNDS.1)),
     };
     let operator = operator(dir, plan, name)?;
@@ -70,7 +70,7 @@ async fn has_jobs(operator: &Operator, last_job: &mut Option<JobId>) -> Option<b
     if !jobs.jobs.is_empty() {
         return Some(true);
     }
-    let Ok(AdminResponse::Summaries(over)) = operator.request(&AdminRequest::Over).await else { return None };
+    let Ok(AdminResponse::Summaries(over)) = operator.request(&AdminRequest::FinishedJobs).await else { return None };
     let latest = over.jobs.iter().map(|job| job.job).max();
     Some(std::mem::replace(last_job, latest) != latest)
 }

@@ -52,10 +52,10 @@ impl Census {
             largest: own().map(|one| (one.resources.cpus, one.resources.memory_bytes)).max(),
             ..Self::default()
         };
-        for (id, Token { name, until, uses, .. }) in tokens {
+        for (id, Token { name, expires_at, uses, .. }) in tokens {
             match name.filter(|name| is_own(name)) {
                 Some(name) if own().any(|one| one.name == name) => census.joined.push((id, name)),
-                Some(name) if until < now => census.expired.push((id, name, uses == 0)),
+                Some(name) if expires_at < now => census.expired.push((id, name, uses == 0)),
                 Some(_) => census.starting += 1,
                 None => {}
             }
@@ -77,7 +77,7 @@ impl Census {
 mod tests {
     use allhands_common::id::{CoordinatorId, Term, WorkerId};
     use allhands_common::resources::Resources;
-    use allhands_common::wire::admin::Loss;
+    use allhands_common::wire::admin::WorkerLoss;
 
     use super::*;
 
@@ -90,8 +90,8 @@ mod tests {
             draining: false,
             resources: Resources::cpus(2),
             tasks: 0,
-            refuses: None,
-            lost: lost.map(|seconds| Loss { ago_ms: 1000 * seconds, silent: true }),
+            refusal_reason: None,
+            lost: lost.map(|seconds| WorkerLoss { ago_ms: 1000 * seconds, silent: true }),
         });
         let status = Status {
             term: Term(1),

@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN, CLIENT, CLUSTER_VARIABLE};
+use allhands_common::net::host_port::{ADDRESSES_FILE, ADMIN_IDENTITY, CLIENT_IDENTITY, CLUSTER_VARIABLE};
 use allhands_common::net::tunnel::GATEWAYS_FILE;
 use allhands_common::net::{issuing, random};
 use anyhow::{Context, ensure};
@@ -131,7 +131,7 @@ impl ClusterDir {
 
     /// Removes the authority, the identities and the addresses.
     pub(super) fn forget_cluster(&self) -> anyhow::Result<()> {
-        let own = ["ca.pem", "ca.key", "cluster-id", ADDRESSES_FILE, GATEWAYS_FILE, CLIENT, ADMIN];
+        let own = ["ca.pem", "ca.key", "cluster-id", ADDRESSES_FILE, GATEWAYS_FILE, CLIENT_IDENTITY, ADMIN_IDENTITY];
         let own = own.into_iter().chain(issuing::FILES).map(str::to_owned);
         let numbered = (1..=self.saved.numbers).flat_map(|n| [worker_name(n), coordinator_name(n)]);
         own.chain(numbered).try_for_each(|name| self.remove_entry(&name))

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use allhands_common::net::access::Role as Certified;
 use allhands_common::net::authority::IDENTITY_DAYS;
-use allhands_common::net::host_port::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use anyhow::Context;
 
 use super::cluster_dir::{ClusterDir, Host};
@@ -58,7 +58,7 @@ impl ClusterDir {
         };
         let on = |address: &str, port| SocketAddr::new(listen_ip(address), port).to_string();
         if let Some((id, at)) = self.coordinator_on(host) {
-            let (address, port) = host_port::check(at)?;
+            let (address, port) = host_port::split_host_port(at)?;
             let members = (1..).zip(self.addresses()).map(|(id, at)| format!("{id}={at}"));
             let flags = vec![
                 ("id", id.to_string()),
@@ -69,7 +69,7 @@ impl ClusterDir {
             ];
             add(Role::Coordinator, flags, &[]);
             self.read_identity(&coordinator_name(id), Role::Coordinator.subcommand(), &mut files)?;
-            self.read_identity(ADMIN, ADMIN, &mut files)?;
+            self.read_identity(ADMIN_IDENTITY, ADMIN_IDENTITY, &mut files)?;
         }
         let mut flags = vec![
             ("coordinators", self.addresses().join(",")),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use allhands_common::net::identity::Identity;
-use allhands_common::net::host_port::{self, ADMIN};
+use allhands_common::net::host_port::{self, ADMIN_IDENTITY};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest, Status};
 use anyhow::{anyhow, bail};
 use tokio::runtime::Builder;
@@ -30,7 +30,7 @@ pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut ConnectedHost
     // The connections need a thread while this one asks hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
-        let identity = Identity::load(&cluster_dir.dir.join(ADMIN))?;
+        let identity = Identity::load(&cluster_dir.dir.join(ADMIN_IDENTITY))?;
         let places = host_port::parse(&cluster_dir.addresses().join(","))?;
         let operator = Operator::new(identity, places, REQUEST_TIMEOUT)?;
         let (start, mut joined) = (Instant::now(), 0);
@@ -80,7 +80,7 @@ fn describe_daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> O
         let mut heard = status
             .coordinators
             .iter()
-            .filter(|one| one.heard_ms.is_some_and(|ms| ms < HEARTBEAT_AGE_MS_MAX));
+            .filter(|one| one.since_contact_ms.is_some_and(|ms| ms < HEARTBEAT_AGE_MS_MAX));
         status.leader.0 == u64::from(id) || heard.any(|one| one.coordinator.0 == u64::from(id))
     };
     let mut all = Vec::new();

@@ -5,7 +5,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use allhands_common::blob::{BlobId, BlobRef};
-use allhands_common::limit::READING_MAX;
+use allhands_common::limit::READ_BATCHES_MAX;
 use allhands_common::wire::client::{JobBatch, PersistRequest, Placement};
 
 use super::*;
@@ -31,17 +31,17 @@ fn detached(batches: u8) -> Bench {
     let named = |number| JobBatch {
         batch: id(number),
         name: "f".into(),
-        returns: "u64".into(),
-        shape: 0,
+        return_type: "u64".into(),
+        shape_hash: 0,
         tasks: 2,
     };
     let (first, rest) = (vec![named(0)], (1..batches).map(named).collect::<Vec<_>>());
-    let attached = |batches, more| ToClient::JobAttached {
+    let attached = |batches, has_more| ToClient::JobAttached {
         request,
         job: JOB,
         name: "nightly".into(),
         batches,
-        more,
+        has_more,
     };
     assert_eq!(bench.hear(attached(first, true)), [], "others follow");
     let actions = bench.hear(attached(rest, false));
@@ -66,7 +66,7 @@ fn last(batch: BatchId, sequence: u32) -> ToClient {
 
 #[test]
 fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
-    let most = u8::try_from(READING_MAX).unwrap();
+    let most = u8::try_from(READ_BATCHES_MAX).unwrap();
     let mut bench = detached(most + 2);
     let all = (0..most + 2).map(id).collect();
     let first = reads(&bench.step(Event::Read { batches: all }));
@@ -74,7 +74,7 @@ fn client_reads_the_results_of_a_detached_job_a_few_batches_at_a_time() {
     let early = bench.hear(last(id(3), 1));
     assert_eq!(early, [], "the first segment comes later");
     let came = bench.hear(outcomes(id(3), 0, TaskRange::new(0, 1)));
-    let ended = Action::End { batch: id(3), end: End::Complete { rest: None } };
+    let ended = Action::End { batch: id(3), end: BatchEnd::Complete { rest: None } };
     assert!(matches!(came[..], [Action::Deliver { .. }, Action::Deliver { .. }, ..]));
     assert!(came.contains(&ended) && reads(&came).is_empty(), "nobody has taken them");
     let taken = bench.step(Event::Consumed { batch: id(3), segments: 2 });
@@ -103,8 +103,8 @@ fn client_resumes_reading_a_detached_job_after_a_reconnect_or_session_expiry() {
         sent_messages(&attach).contains(&&FromClient::AttachJob { request, job: JOB }),
         "{attach:?}"
     );
-    let (name, batches, more) = ("nightly".into(), Vec::new(), false);
-    let attached = bench.hear(ToClient::JobAttached { request, job: JOB, name, batches, more });
+    let (name, batches, has_more) = ("nightly".into(), Vec::new(), false);
+    let attached = bench.hear(ToClient::JobAttached { request, job: JOB, name, batches, has_more });
     assert_eq!(reads(&attached), on);
     assert!(!attached.iter().any(|action| matches!(action, Action::JobOpen(_))), "it was told");
 }
@@ -119,7 +119,7 @@ fn refusal_to_attach_to_a_detached_job_is_reported_once() {
     assert_eq!(bench.hear(refused()), [Action::JobRefused(reason())]);
     assert_eq!(bench.hear(refused()), []);
     let read = bench.step(Event::Read { batches: vec![id(0)] });
-    assert_eq!(read, [Action::End { batch: id(0), end: End::Refused(reason()) }]);
+    assert_eq!(read, [Action::End { batch: id(0), end: BatchEnd::Refused(reason()) }]);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn reading_a_detached_job_times_out_without_a_leader() {
     let given_up = bench.pass(config().leader_timeout);
     let ends = [0, 1].map(|number| Action::End {
         batch: id(number),
-        end: End::Leaderless { waited: config().leader_timeout, reached: false, fatal_error: None },
+        end: BatchEnd::Leaderless { waited: config().leader_timeout, reached: false, fatal_error: None },
     });
     assert_eq!(given_up, ends);
 }
@@ -141,7 +141,7 @@ fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() 
     let mut bench = bench(JobKind::Detached { retention_ms: 5 });
     let asked = bench.attach();
     let opens =
-        |message: &&&FromClient| matches!(message, FromClient::OpenJob { detached: Some(5), .. });
+        |message: &&&FromClient| matches!(message, FromClient::OpenJob { detached_retention_ms: Some(5), .. });
     assert_eq!(sent_messages(&asked).iter().filter(opens).count(), 1);
     let opened = bench.hear(ToClient::JobOpened { request: RequestId(0), job: JOB });
     assert!(matches!(&opened[..], [Action::JobOpen(AttachedJob { job: JOB, .. })]));
@@ -153,7 +153,7 @@ fn detached_job_accepts_no_more_calls_once_the_session_that_opened_it_expires() 
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     assert_eq!(sent_messages(&attach).iter().filter(opens).count(), 0, "no second one");
     let (batch, actions) = bench.open();
-    let refused = |action: &Action| matches!(action, Action::End { batch: id, end: End::Refused(_) } if *id == batch);
+    let refused = |action: &Action| matches!(action, Action::End { batch: id, end: BatchEnd::Refused(_) } if *id == batch);
     assert!(actions.iter().any(refused), "{actions:?}");
 }
 

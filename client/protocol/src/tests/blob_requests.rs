@@ -11,7 +11,7 @@ fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     let mut bench = Bench::new();
     let blob = |number| BlobId([number; 32]);
     let large = |number| BlobRef { id: blob(number), bytes: 9 };
-    let want = |number| FromClient::WantBlob { blob: large(number), pass_on: false };
+    let want = |number| FromClient::WantBlob { blob: large(number), use_relay: false };
     let wants = |number, via_relay| Event::WantBlob { blob: large(number), via_relay };
     assert_eq!(bench.step(wants(1, false)), []);
     bench.step(Event::LinkUp { peer: LEADER, coordinator: Some(CoordinatorId(1)) });
@@ -20,7 +20,7 @@ fn client_asks_each_new_leader_for_the_sources_of_blobs_that_it_still_needs() {
     assert!(actions.contains(&Action::BlobRequestsResent));
     assert_eq!(sent_messages(&actions), [&want(1)]);
     assert_eq!(sent_messages(&bench.step(wants(2, false))), [&want(2)]);
-    let unreached = FromClient::WantBlob { blob: large(2), pass_on: true };
+    let unreached = FromClient::WantBlob { blob: large(2), use_relay: true };
     assert_eq!(sent_messages(&bench.step(wants(2, true))), [&unreached], "and once more");
     let holders = |number| ToClient::Holders { blob: blob(number), holders: Vec::new() };
     let heard = Action::Holders { blob: blob(2), holders: Vec::new() };

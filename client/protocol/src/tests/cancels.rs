@@ -69,7 +69,7 @@ fn client_sends_a_cancel_even_for_a_task_that_has_finished() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    bench.hear(ToClient::Ended { batch, segments: 1, rest: None });
+    bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: None });
     let range = TaskRange::new(0, 1);
     let actions = bench.step(Event::CancelTasks { batch, range });
     assert_eq!(cancelled(&actions), [FromClient::CancelTasks { batch, range }]);

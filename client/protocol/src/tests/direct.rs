@@ -98,7 +98,7 @@ fn client_refuses_results_sent_directly_by_workers_while_its_buffer_is_full() {
 fn batch_fails_if_a_result_that_a_worker_sent_directly_to_the_client_never_arrived() {
     let (mut bench, batch) = opened(Some(0));
     let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
-    assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");
+    assert!(matches!(actions[0], Action::End { end: BatchEnd::Unreadable(_), .. }), "{actions:?}");
 }
 
 /// A worker replaces a stub only with a segment of as many tasks.
@@ -112,5 +112,5 @@ fn dropped_arguments_are_answered_with_a_segment_of_as_many_tasks() {
         panic!("{responses:?}")
     };
     let segment = Segment::parse(response.segment.bytes.clone()).unwrap();
-    assert_eq!((segment.tasks(), Stub::of(&segment)), (5, None));
+    assert_eq!((segment.tasks(), Stub::from_segment(&segment)), (5, None));
 }

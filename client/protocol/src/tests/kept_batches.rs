@@ -3,13 +3,13 @@
 use alloc::vec;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Given, Need};
+use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind};
 use allhands_common::id::TaskId;
 
 use super::*;
 
 fn append(bench: &mut Bench, batch: BatchId, names: Option<TaskId>) -> Vec<Action> {
-    let dependencies = names.map(|on| Dependency { index: 0, on, need: Need::Value });
+    let dependencies = names.map(|on| Dependency { index: 0, on, need: DependencyKind::Value });
     let (segment, dependencies) = (Bytes::from_static(b"arg"), dependencies.into_iter().collect());
     bench.step(Event::Append { batch, tasks: 1, segment, dependencies, needs: None })
 }
@@ -28,7 +28,7 @@ fn task(batch: BatchId, index: u32) -> TaskId {
 /// Which batch each message is about, and whether it opens it.
 fn order(actions: &[Action]) -> Vec<(BatchId, bool)> {
     let about = |message: &FromClient| match message {
-        FromClient::OpenBatch { batch, kept: true, .. } => Some((*batch, true)),
+        FromClient::OpenBatch { batch, keeps_outcomes: true, .. } => Some((*batch, true)),
         FromClient::Append { batch, .. } => Some((*batch, false)),
         _ => None,
     };
@@ -107,7 +107,7 @@ fn client_forgets_a_batch_once_it_has_finished_and_its_handles_are_dropped() {
         }
         bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
         bench.step(Event::Consumed { batch, segments: 1 });
-        bench.hear(ToClient::Ended { batch, segments: 1, rest: None });
+        bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: None });
         let mut actions = bench.pass(HEARTBEAT);
         assert_eq!(done(&actions, batch), released_first);
         if !released_first {
@@ -138,11 +138,11 @@ fn client_requests_an_awaited_result_from_each_new_leader_until_it_arrives() {
     assert_eq!(asked(&bench.hear(appended(own, 1, false))), [of_own]);
     let again = bench.hear(ToClient::Attached { term: Term(2), batches: vec![(own, 1)], slots: 2 });
     assert_eq!(asked(&again).len(), 2);
-    let given = Given { of: foreign, first: 0, outcome: Bytes::from_static(b"out").into() };
-    let actions = bench.hear(ToClient::Given(vec![given.clone()]));
+    let given = OutcomeReply { awaited: foreign, first: 0, outcome: Bytes::from_static(b"out").into() };
+    let actions = bench.hear(ToClient::AwaitedOutcomes(vec![given.clone()]));
     assert_eq!(actions, [Action::AwaitedOutcomes(vec![given.clone()])]);
     // It comes twice after two leaders were asked.
-    assert_eq!(bench.hear(ToClient::Given(vec![given])), []);
+    assert_eq!(bench.hear(ToClient::AwaitedOutcomes(vec![given])), []);
     let actions = bench.step(Event::StopAwaiting(vec![of_own]));
     assert!(matches!(sent_messages(&actions)[..], [FromClient::Unawait(_)]));
     let again = bench.hear(ToClient::Attached { term: Term(3), batches: vec![(own, 1)], slots: 2 });
@@ -166,7 +166,7 @@ fn client_requests_an_awaited_result_even_if_its_batch_has_already_ended() {
         }
         // Its last task has ended with the entry that has committed it.
         actions.extend(bench.hear(outcomes(own, 0, TaskRange::new(0, 2))));
-        actions.extend(bench.hear(ToClient::Ended { batch: own, segments: 1, rest: None }));
+        actions.extend(bench.hear(ToClient::Ended { batch: own, segments: 1, remaining_failure: None }));
         if !awaited_first {
             actions = bench.step(Event::Await(vec![of]));
         }
@@ -179,7 +179,7 @@ fn client_resends_its_batch_acknowledgement_even_after_a_long_outage() {
     let mut bench = Bench::attached();
     let batch = bench.one_task();
     bench.hear(outcomes(batch, 0, TaskRange::new(0, 1)));
-    bench.hear(ToClient::Ended { batch, segments: 1, rest: None });
+    bench.hear(ToClient::Ended { batch, segments: 1, remaining_failure: None });
     bench.step(Event::Consumed { batch, segments: 1 });
     bench.pass(HEARTBEAT);
     bench.step(Event::LinkDown { peer: LEADER });

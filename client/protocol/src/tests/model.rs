@@ -3,7 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::TaskId;
 use allhands_common::range::RangeSet;
 use proptest::prelude::*;
@@ -172,7 +172,7 @@ impl Model {
                 }
                 Action::End { batch, end } => {
                     let mine = self.find(batch);
-                    assert_eq!(end, End::Complete { rest: None });
+                    assert_eq!(end, BatchEnd::Complete { rest: None });
                     assert!(!mine.ended && !mine.cancelled, "a second end");
                     mine.ended = true;
                 }
@@ -239,7 +239,7 @@ impl Model {
                     mine.given += 2;
                     let segment = Bytes::from_static(b"ab");
                     let named = self.last.into_iter();
-                    let dependencies = named.map(|on| Dependency { index, on, need: Need::Value });
+                    let dependencies = named.map(|on| Dependency { index, on, need: DependencyKind::Value });
                     let dependencies = dependencies.collect();
                     if kept {
                         self.last = Some(TaskId { batch, index: index + 1 });
@@ -424,7 +424,7 @@ impl Model {
                     self.finish(batch, task);
                 }
             }
-            FromClient::Alive
+            FromClient::Heartbeat
             | FromClient::Offer { .. }
             | FromClient::Withdraw { .. }
             | FromClient::Lease(_)
@@ -432,11 +432,11 @@ impl Model {
             | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
-            | FromClient::Expect(_)
+            | FromClient::ExpectedTasks(_)
             | FromClient::Exit(_)
-            | FromClient::Compresses { .. }
+            | FromClient::OfferCompression { .. }
             | FromClient::WantBlob { .. }
-            | FromClient::AskCache { .. }
+            | FromClient::QueryCache { .. }
             | FromClient::UnwantBlob { .. }
             | FromClient::Await(_)
             | FromClient::Unawait(_)
@@ -505,7 +505,7 @@ impl Model {
             && batch_state.is_over()
         {
             let segments = batch_state.outcomes.len() as u32;
-            self.say(ToClient::Ended { batch, segments, rest: None });
+            self.say(ToClient::Ended { batch, segments, remaining_failure: None });
         }
     }
 

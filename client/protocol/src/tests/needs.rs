@@ -5,7 +5,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, Needs, Run};
+use allhands_common::wire::needs::{BlobPart, SegmentNeeds, Run};
 
 use super::*;
 
@@ -15,7 +15,7 @@ fn client_sends_the_list_of_needed_chunks_to_the_leader_ahead_of_the_tasks() {
     let (batch, _) = bench.open();
     let needs = |blob| {
         let parts = vec![BlobPart { blob: 0, chunks: ChunkRange::new(0, 8) }];
-        Needs { blobs: vec![BlobId([blob; 32])], runs: vec![Run { tasks: 2, parts }] }
+        SegmentNeeds { blobs: vec![BlobId([blob; 32])], runs: vec![Run { tasks: 2, parts }] }
     };
     let append = |bench: &mut Bench, blob: Option<u8>| {
         let needs = blob.map(|blob| Box::new(needs(blob)));

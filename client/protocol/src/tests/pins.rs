@@ -6,21 +6,21 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::WorkerId;
 use allhands_common::range::TaskRange;
-use allhands_common::wire::client::Keep;
+use allhands_common::wire::client::KeepRequest;
 
 use super::*;
 
-fn keep(number: u8, replicas: u8) -> Keep {
+fn keep(number: u8, replicas: u8) -> KeepRequest {
     let blob = BlobRef { id: BlobId([number; 32]), bytes: 7 };
-    Keep { blob, replicas, at: Some(WorkerId(3)), again: true }
+    KeepRequest { blob, replicas, known_holder: Some(WorkerId(3)), is_recomputable: true }
 }
 
-fn keeps(blobs: &[Keep]) -> Event {
+fn keeps(blobs: &[KeepRequest]) -> Event {
     Event::Pin { blobs: blobs.to_vec() }
 }
 
-fn keep_message(blobs: &[Keep], all: bool) -> FromClient {
-    FromClient::Keep { blobs: blobs.to_vec(), all }
+fn keep_message(blobs: &[KeepRequest], is_complete: bool) -> FromClient {
+    FromClient::Keep { blobs: blobs.to_vec(), is_complete }
 }
 
 fn attached(term: u64) -> ToClient {
@@ -87,14 +87,14 @@ fn lost_blob_is_recomputed_or_reported_unrecoverable() {
     bench.hear(attached(1));
     bench.step(keeps(&[keep(1, 1)]));
     let blob = BlobId([1; 32]);
-    assert_eq!(bench.hear(ToClient::Lost { blob }), [Action::BlobLost(blob)]);
-    assert_eq!(bench.hear(ToClient::Lost { blob: BlobId([2; 32]) }), [], "it is let go of");
+    assert_eq!(bench.hear(ToClient::BlobLost { blob }), [Action::BlobLost(blob)]);
+    assert_eq!(bench.hear(ToClient::BlobLost { blob: BlobId([2; 32]) }), [], "it is let go of");
     let remade = |by| Event::Recomputed { blob, by };
-    let moved = Keep { at: Some(WorkerId(5)), ..keep(1, 1) };
+    let moved = KeepRequest { known_holder: Some(WorkerId(5)), ..keep(1, 1) };
     assert_eq!(
         sent_messages(&bench.step(remade(Some(WorkerId(5))))),
         [&keep_message(&[moved], false)]
     );
-    let lost = Keep { at: None, again: false, ..keep(1, 1) };
+    let lost = KeepRequest { known_holder: None, is_recomputable: false, ..keep(1, 1) };
     assert_eq!(sent_messages(&bench.step(remade(None))), [&keep_message(&[lost], false)]);
 }

@@ -113,7 +113,7 @@ impl History {
 
     /// `None` if the job is over.
     async fn add_interim(&self, server: &ServerHandle) -> Option<()> {
-        let live = query(server, AdminRequest::Live(OWN_JOB)).await?.into_live()?;
+        let live = query(server, AdminRequest::LiveJob(OWN_JOB)).await?.into_live()?;
         self.add(Record::Interim(live.summary));
         Some(())
     }
@@ -152,7 +152,7 @@ async fn serve_connection(mut stream: UnixStream, server: ServerHandle) -> Optio
     (&mut stream).take(REQUEST_BYTES_MAX).read_to_end(&mut bytes).await.ok()?;
     let response = query(&server, codec::decode(&bytes).ok()?).await?;
     bytes.clear();
-    codec::encode(&response.sent(), &mut bytes).ok()?;
+    codec::encode(&response.attach_reports(), &mut bytes).ok()?;
     stream.write_all(&bytes).await.ok()
 }
 
@@ -191,7 +191,7 @@ fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Res
                 details_bytes +=
                     append(frames::write(DETAILS, job, now_ms, &Details { job, ..details }))?;
                 if details_bytes >= DETAILS_BYTES_MAX {
-                    let cut = Details { job, term, is_cut: true, ..Details::default() };
+                    let cut = Details { job, term, is_truncated: true, ..Details::default() };
                     append(frames::write(DETAILS, job, now_ms, &cut))?;
                 }
             }

@@ -20,7 +20,7 @@ fn holdings() -> (Holdings, Arc<Session>) {
 /// Which blobs it may have, and which not any more.
 fn told(session: &Session) -> Vec<(BlobId, bool)> {
     let offers = std::mem::take(&mut session.state().offers);
-    let has = |offer: Option<Offer>| offer.is_some_and(|offer| offer.changed.is_none());
+    let has = |offer: Option<Offer>| offer.is_some_and(|offer| offer.changed_path.is_none());
     offers.into_iter().map(|(blob, offer)| (blob, has(offer))).collect()
 }
 
@@ -162,7 +162,7 @@ fn shared_file_that_changed_is_reported_and_no_longer_served() {
     assert!(ChunkStore::present(&holdings, offered.blob()).unwrap().is_empty());
     assert_eq!(read(&holdings, offered.blob()), None);
     let offers = std::mem::take(&mut session.state().offers);
-    let [(blob, Some(Offer { changed: Some(changed), .. }))] = &offers[..] else {
+    let [(blob, Some(Offer { changed_path: Some(changed), .. }))] = &offers[..] else {
         panic!("{offers:?}")
     };
     assert_eq!((*blob, changed.as_str()), (offered.blob(), path.to_str().unwrap()));

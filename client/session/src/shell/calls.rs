@@ -9,7 +9,7 @@ use std::sync::Arc;
 use allhands_calls::outbox::{Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::writer::Cut;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
@@ -166,10 +166,10 @@ impl Shell {
     }
 
     /// Notes the end of one of a part's batches. Returns whether the part ends with it.
-    pub(super) fn ends_part(&mut self, outbox: &Arc<Outbox>, batch: BatchId, end: &End) -> bool {
+    pub(super) fn ends_part(&mut self, outbox: &Arc<Outbox>, batch: BatchId, end: &BatchEnd) -> bool {
         let Some(mut others) = self.replacements.remove(&outbox_key(outbox)) else { return true };
         others.retain(|other| *other != batch);
-        if *end == (End::Complete { rest: None }) && !others.is_empty() {
+        if *end == (BatchEnd::Complete { rest: None }) && !others.is_empty() {
             self.replacements.insert(outbox_key(outbox), others);
             return false;
         }
@@ -197,8 +197,8 @@ impl Shell {
             let outbox = Arc::clone(&calls[0].outbox);
             let again = calls.iter().map(|call| call.resubmissions(self.now()).filter(|_| is_allowed));
             let end = match again.collect::<Option<Vec<_>>>() {
-                None => End::Expired,
-                Some(again) if again.iter().all(Vec::is_empty) => End::Complete { rest: None },
+                None => BatchEnd::Expired,
+                Some(again) if again.iter().all(Vec::is_empty) => BatchEnd::Complete { rest: None },
                 Some(again) => {
                     tasks += calls.iter().map(|call| u64::from(call.unfinished.len())).sum::<u64>();
                     let opened = again.into_iter().flatten().filter_map(|it| self.open_resubmission(it));

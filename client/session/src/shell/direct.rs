@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_common::wire::direct::{ClientToWorker, Printed, WorkerToClient};
+use allhands_common::wire::direct::{ClientToWorker, PrintedOutput, WorkerToClient};
 use allhands_os::printer::Piece;
 use allhands_protocol::{Event, WorkerEvent, WorkerLink};
 use tokio::sync::mpsc::UnboundedSender;
@@ -54,13 +54,13 @@ impl Shell {
     }
 
     /// Prints what an executor has printed, and then tells its worker to send more.
-    fn print(&mut self, link: WorkerLink, piece: Printed) {
-        let Printed { stream, number, is_error, is_last, bytes } = piece;
+    fn print(&mut self, link: WorkerLink, piece: PrintedOutput) {
+        let PrintedOutput { stream, number, is_stderr, is_last, bytes } = piece;
         let Some(out) = self.direct.out.get(&link).cloned() else { return };
         let is_repeated = self.direct.printed.insert(stream, number) == Some(number);
         let bytes = if is_repeated { Vec::new() } else { bytes.bytes.into() };
         let done = move || _ = out.send(ClientToWorker::Printed { stream });
-        self.session.listeners.print(Piece { stream, is_error, is_last, bytes }, done);
+        self.session.listeners.print(Piece { stream, is_error: is_stderr, is_last, bytes }, done);
     }
 
     /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the bytes.

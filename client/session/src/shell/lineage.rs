@@ -16,10 +16,10 @@ use allhands_calls::outcomes::result_of;
 use allhands_common::blob::Content;
 use allhands_common::chain::chain;
 use allhands_common::codec;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_protocol::Event;
@@ -136,12 +136,12 @@ impl Shell {
     }
 
     /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
-    pub(super) fn on_rerun_ended(&mut self, batch: BatchId, end: &End) -> bool {
+    pub(super) fn on_rerun_ended(&mut self, batch: BatchId, end: &BatchEnd) -> bool {
         let Some(Rerun { blob, waiting, .. }) = self.reruns.remove(&batch) else {
             return false;
         };
         let why = match (end, error_of_end(end)) {
-            (End::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
+            (BatchEnd::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
             (_, Some(error)) => chain(&error),
             (_, None) => "the cluster sent neither a result nor an error".into(),
         };
@@ -198,7 +198,7 @@ impl Requester {
 
 /// The blobs that a task has left with its worker, and that worker.
 fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
-    let Some(Ok(names)) = outcome.names(0).map(Names::read) else { return (Vec::new(), None) };
+    let Some(Ok(names)) = outcome.names(0).map(ResultRefs::read) else { return (Vec::new(), None) };
     let arrays = names.contents.iter().filter_map(|(content, made)| match content {
         Content::Blob { id, .. } if *made => Some(*id),
         Content::Blob { .. } | Content::File(_) => None,

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, SessionId};
-use allhands_common::options::environment::{DETACHED, SESSION};
+use allhands_common::options::environment::{DETACHED_SUFFIX, SESSION};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::Segment;
-use allhands_common::wire::note::{ABOUT, LOOKUPS_FIELD, Note, TaskMessage};
+use allhands_common::wire::note::{WARNING_TOPIC_FIELD, LOOKUPS_FIELD, Note, TaskMessage};
 use allhands_os::hex;
 use allhands_protocol::{Event, JobKind};
 
@@ -36,7 +36,7 @@ pub(super) struct OutputWriter {
 
 impl OutputWriter {
     pub(super) fn new(session: SessionId, purpose: JobKind) -> Self {
-        let end = if purpose == JobKind::Ordinary { "" } else { DETACHED };
+        let end = if purpose == JobKind::Ordinary { "" } else { DETACHED_SUFFIX };
         Self {
             session: format!("{session}{end}"),
             commands: None,
@@ -100,7 +100,7 @@ impl Shell {
                 Ok(commands) => self.output_writer.commands = Some(commands),
                 Err(error) => {
                     let why = format!("cannot start the thread that writes outputs: {error}");
-                    self.end = Some(End::Unreadable(why));
+                    self.end = Some(BatchEnd::Unreadable(why));
                 }
             }
         }
@@ -113,7 +113,7 @@ impl Shell {
     pub(super) fn on_notes(&mut self, mut notes: Vec<Note>) {
         notes.retain(|note| {
             let TaskMessage::Line(line) = &note.said else { return true };
-            if let Some(about) = note.field(ABOUT).next() {
+            if let Some(about) = note.field(WARNING_TOPIC_FIELD).next() {
                 self.output_writer.warnings.warn(about.into(), line.text.clone());
             } else if let Some(list) = note.field(LOOKUPS_FIELD).next() {
                 let lookups = self.output_writer.warnings.split_lookups(&line.text);

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::outcomes::{result_of, without};
 use allhands_common::blob::{BlobRef, Content};
-use allhands_common::execution::Given;
+use allhands_common::execution::OutcomeReply;
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
-use allhands_common::wire::client::Keep;
+use allhands_common::wire::client::KeepRequest;
 use allhands_protocol::Event;
 
 use super::{ActiveBatch, Shell};
@@ -34,9 +34,9 @@ impl Shell {
     ) -> Result<(Segment, Vec<Arc<Mapping>>), SegmentError> {
         let (mut arrays, mut pins) = (Vec::new(), Vec::new());
         let mut lost = BTreeMap::new();
-        let rows = segment.naming().flat_map(|rows| rows.start..rows.end);
+        let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
         for row in rows {
-            let names = segment.names(row).map(Names::read);
+            let names = segment.names(row).map(ResultRefs::read);
             // An unrecorded handle is not found when it is decoded, which is an error of its task.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
@@ -73,9 +73,9 @@ impl Shell {
     }
 
     /// Delivers outcomes that were requested individually, and keeps their arrays.
-    pub(super) fn deliver_awaited(&mut self, given: Vec<Given>) {
+    pub(super) fn deliver_awaited(&mut self, given: Vec<OutcomeReply>) {
         for mut given in given {
-            let task = given.of.task;
+            let task = given.awaited.task;
             let range = TaskRange::new(task.index, task.index.saturating_add(1));
             let kept = Segment::parse(given.outcome.bytes.clone())
                 .and_then(|segment| self.pin_arrays(task.batch, range, segment));
@@ -97,7 +97,7 @@ impl Shell {
         made: bool,
         producer: Producer,
         lineage: Option<&Arc<Lineage>>,
-        pins: &mut Vec<Keep>,
+        pins: &mut Vec<KeepRequest>,
     ) -> Result<Option<Arc<Mapping>>, String> {
         // This process may already hold the array: it passed it to the task, or got it from another task.
         let held = mapping::held_for(self.data.cluster(), content);
@@ -114,8 +114,8 @@ impl Shell {
         }
         let replicas = self.replicas_of(producer.batch, producer.task);
         let lineage = lineage.filter(|_| made).cloned();
-        let again = lineage.is_some();
-        pins.push(Keep { blob, replicas, at: producer.worker.filter(|_| made), again });
+        let is_recomputable = lineage.is_some();
+        pins.push(KeepRequest { blob, replicas, known_holder: producer.worker.filter(|_| made), is_recomputable });
         Ok(Some(Mapping::remote(Box::new(RemoteArray::new(
             blob,
             producer,

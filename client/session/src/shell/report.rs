@@ -54,7 +54,7 @@ impl Shell {
         self.reporting.next_check_at = Some(now + CHECK_INTERVAL);
         let planned = self.session.planned_tasks();
         if self.reporting.last_sent.replace((leader, planned)) != Some((leader, planned)) {
-            self.send(leader.0, FromClient::Expect(planned));
+            self.send(leader.0, FromClient::ExpectedTasks(planned));
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::blob::BlobRef;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
@@ -182,7 +182,7 @@ impl Shell {
     }
 
     fn fail_unreadable(&mut self, batch: BatchId, why: &str) {
-        self.end(batch, End::Unreadable(why.to_owned()));
+        self.end(batch, BatchEnd::Unreadable(why.to_owned()));
         self.events.push(Event::Cancel {
             batch,
             reason: "the calling program received damaged results for this call".into(),
@@ -190,9 +190,9 @@ impl Shell {
     }
 
     /// Ends a batch. A completed batch ends after its queued outcomes, any other at once.
-    pub(super) fn end_in_order(&mut self, batch: BatchId, end: End) {
+    pub(super) fn end_in_order(&mut self, batch: BatchId, end: BatchEnd) {
         match end {
-            End::Complete { .. } if self.deliveries.is_waiting(&batch) => {
+            BatchEnd::Complete { .. } if self.deliveries.is_waiting(&batch) => {
                 self.session.close_batch(batch);
                 self.deliveries.end(batch, end);
             }

@@ -9,7 +9,7 @@ use allhands_calls::outbox::{Destination, Outbox, Taken};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::submission::Submission;
 use allhands_calls::writer::Cut;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::range::TaskRange;
@@ -106,7 +106,7 @@ impl SingleCalls {
     }
 
     /// Ends all remaining calls.
-    pub(super) fn end(self, end: &End) {
+    pub(super) fn end(self, end: &BatchEnd) {
         for call in self.calls.into_iter().flatten() {
             call.inbox.end(call.part, end.clone());
         }
@@ -117,7 +117,7 @@ impl Shell {
     /// Adds the single call in `cut` to the open batch for `spec`.
     pub(super) fn add_single_call(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: Cut) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
-            let end = End::Unreadable(
+            let end = BatchEnd::Unreadable(
                 "the call was never sent, because a bug in allhands damaged its arguments".into(),
             );
             return call.inbox.end(call.part, end);

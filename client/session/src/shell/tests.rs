@@ -2,7 +2,7 @@
 
 use allhands_calls::inbox::{Inbox, Rules};
 use allhands_calls::promise::referenced::NamedExecution;
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -135,7 +135,7 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
 
     let promise = submit(&session, "one", &[]).unwrap();
     let named = promise.of().task.batch;
-    let needs = [NamedExecution { promise, need: Need::Value, place: 0 }];
+    let needs = [NamedExecution { promise, need: DependencyKind::Value, place: 0 }];
     push(&needs);
     for _ in 0..2 {
         shell.next_flush_at = Some(Instant(0));

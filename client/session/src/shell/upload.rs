@@ -41,7 +41,7 @@ impl Upload {
         let send = |message| _ = out.send(message);
         if piece == Piece::Manifest {
             let earlier = builds.similar_to(self.executable.program.bytes);
-            send(FromClient::Compresses { program, earlier });
+            send(FromClient::OfferCompression { program, earlier });
         }
         match self.executable.read(piece, &builds) {
             Ok(bytes) => {

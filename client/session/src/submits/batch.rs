@@ -11,14 +11,14 @@ use allhands_calls::outcomes::named;
 use allhands_calls::promise::referenced::NamedExecution;
 use allhands_calls::promise::{Outcome, Promise, Settled, error_text_of};
 use allhands_common::blob::Content;
-use allhands_common::batch_end::End;
+use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::result_refs::contents_of;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resident::Resident;
-use allhands_common::segment::{SAME, Segment, is_value};
+use allhands_common::segment::{MERGED, Segment, is_value};
 use allhands_protocol::Event;
 use bytes::Bytes;
 
@@ -120,16 +120,16 @@ impl Settlements {
 
 impl EndedBatch {
     /// Settles the remaining promises with the reason why they have no outcome.
-    pub(super) fn settle(self, end: &End) {
+    pub(super) fn settle(self, end: &BatchEnd) {
         let end = match end {
-            End::Complete { rest: None } => {
+            BatchEnd::Complete { rest: None } => {
                 let cause = Cause::Cancelled {
                     reason: "the cluster ended the call without a result; call \
                      the task again"
                         .into(),
                 };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
-                End::Complete { rest }
+                BatchEnd::Complete { rest }
             }
             end => end.clone(),
         };
@@ -294,7 +294,7 @@ impl KeptBatch {
                 continue;
             };
             let settled = match segment.value(row) {
-                Some((SAME, _)) => {
+                Some((MERGED, _)) => {
                     settlements.merged.push(promise);
                     continue;
                 }
@@ -310,7 +310,7 @@ impl KeptBatch {
                     let error = error_text_of(segment, row);
                     Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
                 }
-                None => Settled::Ended(End::Unreadable("the data is damaged".into())),
+                None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
             };
             settlements.settled.push((promise, settled));
         }
@@ -355,7 +355,7 @@ fn left_on_workers(
             (contents.iter().map(|content| content.bytes()).sum(), own.copied().cloned().collect())
         }
         row => {
-            let resident = row.and_then(|(tag, _)| Resident::of(tag, strings[0]));
+            let resident = row.and_then(|(tag, _)| Resident::from_outcome(tag, strings[0]));
             (resident.map_or(0, |it| it.bytes.into()), Arc::default())
         }
     }

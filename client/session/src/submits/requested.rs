@@ -8,8 +8,8 @@ use allhands_calls::outcomes::Fetched;
 use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, outcome_of};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
-use allhands_common::batch_end::End;
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::batch_end::BatchEnd;
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_protocol::Event;
 
 use crate::Session;
@@ -73,12 +73,12 @@ impl Session {
     }
 
     /// Settles the promises of requested outcomes.
-    pub(crate) fn settle_requested(&self, given: Vec<(Given, Vec<Arc<Mapping>>)>) {
-        for (Given { of, outcome, .. }, arrays) in given {
-            let promises = self.submits.table().requested.take(of);
+    pub(crate) fn settle_requested(&self, given: Vec<(OutcomeReply, Vec<Arc<Mapping>>)>) {
+        for (OutcomeReply { awaited, outcome, .. }, arrays) in given {
+            let promises = self.submits.table().requested.take(awaited);
             let settled = match outcome_of(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
-                None => Settled::Ended(End::Unreadable("the data is damaged".into())),
+                None => Settled::Ended(BatchEnd::Unreadable("the data is damaged".into())),
             };
             for promise in promises.iter().filter_map(Weak::upgrade) {
                 if settled.resident().is_some() {

@@ -1,7 +1,7 @@
 //! What callers do, and what the loop would see of it: there is none here.
 
 use allhands_calls::promise::referenced::NamedExecution;
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
 use allhands_common::time::Instant;
@@ -28,7 +28,7 @@ pub(crate) fn submit(
     session: &Arc<Session>,
     function: &str,
     names: &[&Arc<Promise>],
-) -> Result<Arc<Promise>, End> {
+) -> Result<Arc<Promise>, BatchEnd> {
     submit_with(session, function, b"7", names)
 }
 
@@ -37,10 +37,10 @@ fn submit_with(
     function: &str,
     argument: &[u8],
     names: &[&Arc<Promise>],
-) -> Result<Arc<Promise>, End> {
+) -> Result<Arc<Promise>, BatchEnd> {
     let named = |promise: &&Arc<Promise>| NamedExecution {
         promise: Arc::clone(promise),
-        need: Need::Value,
+        need: DependencyKind::Value,
         place: 0,
     };
     let needs: Vec<NamedExecution> = names.iter().map(named).collect();
@@ -133,7 +133,7 @@ fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
     assert!(session.is_kept_batch(batch), "it is not over");
-    session.end_kept_batch(batch, &End::Complete { rest: None });
+    session.end_kept_batch(batch, &BatchEnd::Complete { rest: None });
     assert!(!session.is_kept_batch(batch));
     // Those that come later open another.
     let next = submit(&session, "one", &[]).unwrap();
@@ -214,7 +214,7 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     let unseen = submit(&session, "other", &[]).unwrap();
     session.replace_session_id(SessionId([3; 16]));
     for promise in [&execution, &unseen] {
-        assert!(matches!(promise.settled(), Some(Settled::Ended(End::Expired))), "{promise:?}");
+        assert!(matches!(promise.settled(), Some(Settled::Ended(BatchEnd::Expired))), "{promise:?}");
     }
     let next = submit(&session, "one", &[]).unwrap();
     assert_eq!(
@@ -226,10 +226,10 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     assert!(
         !seen.iter().any(|(what, batch, _)| *what == "append" && *batch == unseen.of().task.batch)
     );
-    session.close_submits(&End::Closed);
-    assert!(matches!(next.settled(), Some(Settled::Ended(End::Closed))));
+    session.close_submits(&BatchEnd::Closed);
+    assert!(matches!(next.settled(), Some(Settled::Ended(BatchEnd::Closed))));
     let untaken = submit(&session, "one", &[]).unwrap_err();
-    assert!(matches!(untaken, End::Closed));
+    assert!(matches!(untaken, BatchEnd::Closed));
 }
 
 #[test]

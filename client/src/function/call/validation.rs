@@ -73,7 +73,7 @@ pub(crate) fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Opti
     let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
     match cluster.session().ask_cache(CacheRequest::Find(keys), LEADER_TIMEOUT)? {
         CacheResponse::Found(found) => Ok(found),
-        CacheResponse::Functions { .. } | CacheResponse::Gone(_) | CacheResponse::Failed { .. } => {
+        CacheResponse::Functions { .. } | CacheResponse::Evicted(_) | CacheResponse::Failed { .. } => {
             Ok(Vec::new())
         }
     }

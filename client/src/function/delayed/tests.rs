@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::resources::Resources;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -153,11 +153,11 @@ fn wait_option_makes_a_call_wait_for_the_tasks_whose_handles_are_its_arguments()
         _ = (a, b, c);
     };
     let call = call(take, (&a, vec![b.clone()], &b));
-    let needs = |waits: u8| -> Vec<Need> {
+    let needs = |waits: u8| -> Vec<DependencyKind> {
         let needs = apply_wait_mask(call.call.dependencies().to_vec(), waits);
         (0..3).map(|place| needs.iter().find(|one| one.place == place).unwrap().need).collect()
     };
-    assert_eq!(needs(0), [Need::Handle, Need::Handle, Need::Returned]);
-    assert_eq!(needs(0b10), [Need::Handle, Need::End, Need::Returned]);
-    assert_eq!(needs(u8::MAX), [Need::End, Need::End, Need::Returned]);
+    assert_eq!(needs(0), [DependencyKind::Handle, DependencyKind::Handle, DependencyKind::Returned]);
+    assert_eq!(needs(0b10), [DependencyKind::Handle, DependencyKind::End, DependencyKind::Returned]);
+    assert_eq!(needs(u8::MAX), [DependencyKind::End, DependencyKind::End, DependencyKind::Returned]);
 }

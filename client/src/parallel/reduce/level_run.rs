@@ -5,7 +5,7 @@ use std::task::Poll;
 
 use allhands_calls::inbox::Arrived;
 use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 
 use super::merged::{MergeableCalls, ForwardFn};
 use super::piece::{Long, Piece};
@@ -168,6 +168,6 @@ fn stored_on_worker(arrived: &Arrived, row: u32) -> Option<Long> {
 
 /// Whether the result in `row` has handles on arrays. A call keeps those only if it encodes them itself.
 fn has_arrays(arrived: &Arrived, row: u32) -> bool {
-    let names = arrived.outcomes.names(row).map(Names::read);
+    let names = arrived.outcomes.names(row).map(ResultRefs::read);
     names.is_some_and(|names| !names.is_ok_and(|names| names.contents.is_empty()))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_calls::context;
 use allhands_calls::promise::referenced;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Dependency, Given, Need, StandIn};
+use allhands_common::execution::{Awaited, Dependency, OutcomeReply, DependencyKind, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, TaskId, Term};
 use allhands_common::net::channel::Channel;
@@ -17,7 +17,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, Segment, SegmentBuilder, split_argument_tag,
 };
-use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, FromClient, ToClient};
+use allhands_common::wire::client::{CommittedTasks, DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_executor::panics;
 use allhands_session::thread::start_with_fake;
 use bytes::Bytes;
@@ -151,7 +151,7 @@ impl Fake {
                 tasks,
                 segment,
                 sealed,
-                kept,
+                keeps_outcomes,
                 dependencies,
                 ..
             } => {
@@ -168,7 +168,7 @@ impl Fake {
                     tasks: 0,
                     waiting: Vec::new(),
                     dependencies: Vec::new(),
-                    kept,
+                    kept: keeps_outcomes,
                     segments: 0,
                     failures: 0,
                     sealed: false,
@@ -206,14 +206,14 @@ impl Fake {
             }
             FromClient::Await(awaited) => {
                 self.told.lock().unwrap().awaited.extend(&awaited);
-                let given = awaited.into_iter().map(|of| Given {
-                    of,
-                    first: of.task.index,
-                    outcome: self.given(of).into(),
+                let given = awaited.into_iter().map(|awaited| OutcomeReply {
+                    awaited,
+                    first: awaited.task.index,
+                    outcome: self.given(awaited).into(),
                 });
-                self.say(ToClient::Given(given.collect()));
+                self.say(ToClient::AwaitedOutcomes(given.collect()));
             }
-            FromClient::Alive
+            FromClient::Heartbeat
             | FromClient::Unawait(_)
             | FromClient::Offer { .. }
             | FromClient::Withdraw { .. }
@@ -222,11 +222,11 @@ impl Fake {
             | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
-            | FromClient::Expect(_)
+            | FromClient::ExpectedTasks(_)
             | FromClient::Exit(_)
-            | FromClient::Compresses { .. }
+            | FromClient::OfferCompression { .. }
             | FromClient::WantBlob { .. }
-            | FromClient::AskCache { .. }
+            | FromClient::QueryCache { .. }
             | FromClient::UnwantBlob { .. }
             | FromClient::Keep { .. }
             | FromClient::Persist { .. }
@@ -300,7 +300,7 @@ impl Fake {
             told.longest = told.longest.max(segment.len());
             told.dependencies.extend(dependencies);
         }
-        let appended = Appended { batch, tasks: first + tasks, sealed: false };
+        let appended = CommittedTasks { batch, tasks: first + tasks, sealed: false };
         self.say(ToClient::Appended(vec![appended]));
         if !self.manner.stuck && ready {
             self.run_waiting(batch).await;
@@ -321,7 +321,7 @@ impl Fake {
             return;
         };
         batch_state.sealed = true;
-        let appended = Appended { batch, tasks, sealed: true };
+        let appended = CommittedTasks { batch, tasks, sealed: true };
         self.say(ToClient::Appended(vec![appended]));
         if !self.manner.stuck {
             self.run_waiting(batch).await;
@@ -329,7 +329,7 @@ impl Fake {
         self.end(batch, None);
     }
 
-    fn end(&mut self, batch: BatchId, rest: Option<Failed>) {
+    fn end(&mut self, batch: BatchId, remaining_failure: Option<Failed>) {
         let Some(batch_state) =
             self.batches.get_mut(&batch).filter(|batch_state| !batch_state.ended)
         else {
@@ -337,7 +337,7 @@ impl Fake {
         };
         batch_state.ended = true;
         let segments = batch_state.segments;
-        self.say(ToClient::Ended { batch, segments, rest });
+        self.say(ToClient::Ended { batch, segments, remaining_failure });
     }
 
     async fn run(&mut self, batch: BatchId, first: u32, arguments: Segment) {
@@ -465,10 +465,10 @@ fn filled(
         }
         let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
         let mut given = Vec::new();
-        for task in filling.of {
+        for task in filling.tasks {
             let is_it =
-                |dependency: &&&Dependency| dependency.on == task && dependency.need.takes();
-            let takes_errors = dependencies.iter().rfind(is_it).unwrap().need == Need::Returned;
+                |dependency: &&&Dependency| dependency.on == task && dependency.need.takes_value();
+            let takes_errors = dependencies.iter().rfind(is_it).unwrap().need == DependencyKind::Returned;
             match lead(outcomes, task).unwrap() {
                 (ERROR, ..) => {
                     let message = "has no value".into();
@@ -483,7 +483,7 @@ fn filled(
         }
         let given: Vec<&[u8]> = given.iter().map(Vec::as_slice).collect();
         let mut out = Vec::new();
-        let status = Entry::resolve(filling.made_by).unwrap().call()(codec, &given, &mut out);
+        let status = Entry::resolve(filling.builder).unwrap().call()(codec, &given, &mut out);
         assert_eq!(status, CallStatus::Done);
         all.push(out);
     }

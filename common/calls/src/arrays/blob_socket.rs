@@ -16,7 +16,7 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, STORE_VARIABLE, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, StartedTaskRef, BlobRequest, RELEASE_MAPPED_BLOBS, Reply, STORE_VARIABLE, WRITERS_MAX,
 };
 use allhands_os::own_threads;
 use allhands_os::fd_passing;
@@ -37,14 +37,14 @@ pub fn open(socket: OwnedFd) {
     _ = SOCKET.set(socket);
 }
 
-/// Starts, once, a thread that empties the cache of mappings whenever the worker sends `CROWDED`.
+/// Starts, once, a thread that empties the cache of mappings whenever the worker sends `RELEASE_MAPPED_BLOBS`.
 fn evict_when_crowded(socket: &'static OwnedFd) {
     static STARTED: Once = Once::new();
     STARTED.call_once(|| {
         let thread = thread::Builder::new().name("allhands-maps".into()).stack_size(64 << 10);
         let listen = move || {
-            while let Ok((message, _)) = fd_passing::receive(socket, CROWDED.len())
-                && message == CROWDED
+            while let Ok((message, _)) = fd_passing::receive(socket, RELEASE_MAPPED_BLOBS.len())
+                && message == RELEASE_MAPPED_BLOBS
             {
                 cache::clear();
             }
@@ -94,7 +94,7 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
             &"the worker provided the wrong part of the array: this is a bug in allhands",
         )),
         Ok((Reply::Refused(cause), _)) => Err(cause),
-        Ok((Reply::Lent { .. } | Reply::Kept(_), _)) => Err(unlent(
+        Ok((Reply::Lent { .. } | Reply::Stored(_), _)) => Err(unlent(
             &"the worker's reply lacks the array's file descriptor: are too many files open?",
         )),
         Err(error) => Err(unlent(&error)),
@@ -105,7 +105,7 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
 ///
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
-pub fn deposit(task: Begun, array: &[u8]) -> Result<BlobRef, Cause> {
+pub fn deposit(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
     hand_over(task, &[array], false)
 }
 
@@ -113,11 +113,11 @@ pub fn deposit(task: Begun, array: &[u8]) -> Result<BlobRef, Cause> {
 ///
 /// # Errors
 /// As [`deposit`].
-pub fn deposit_result(task: Begun, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
+pub fn deposit_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
     hand_over(task, pieces, true)
 }
 
-fn hand_over(task: Begun, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
+fn hand_over(task: StartedTaskRef, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
         message: format!("sending {bytes} bytes to the worker for storage failed: {error}"),
@@ -133,7 +133,7 @@ fn hand_over(task: Begun, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, 
 
 fn kept(reply: Reply) -> Result<BlobRef, Cause> {
     match reply {
-        Reply::Kept(reference) => Ok(reference),
+        Reply::Stored(reference) => Ok(reference),
         Reply::Refused(cause) => Err(cause),
         Reply::Lent { .. } => Err(Cause::BadResult {
             message: "unexpected reply from the worker: this is a bug in allhands".into(),
@@ -180,7 +180,7 @@ impl Drop for WriterPermit {
 ///
 /// # Errors
 /// There is no worker, or this process has too many files open or writes too many arrays.
-pub fn stream(task: Begun) -> Result<BlobStream, Cause> {
+pub fn stream(task: StartedTaskRef) -> Result<BlobStream, Cause> {
     let permit = WriterPermit::take()?;
     let start = || -> io::Result<BlobStream> {
         let socket = SOCKET.get().ok_or(io::ErrorKind::NotConnected)?;

@@ -33,7 +33,7 @@ pub struct NamedArray {
 pub fn arrays<'a>(mappings: impl IntoIterator<Item = &'a Arc<Mapping>>) -> Vec<BlobRef> {
     let blobs = mappings.into_iter().map(|mapping| match mapping.content() {
         Content::Blob { id, bytes } => BlobRef { id, bytes },
-        Content::File(file) => file.name(),
+        Content::File(file) => file.pseudo_blob(),
     });
     BTreeSet::from_iter(blobs).into_iter().collect()
 }

@@ -16,9 +16,9 @@ use allhands_common::blob::{BlobId, BlobRef, Content, FileRef};
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
-use allhands_common::limit::SESSION_KEEPS_MAX;
+use allhands_common::limit::SESSION_PINS_MAX;
 use allhands_common::net::host_port::CLUSTER_VARIABLE;
-use allhands_common::wire::client::Keep;
+use allhands_common::wire::client::KeepRequest;
 use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
@@ -108,7 +108,7 @@ impl Drop for Copies {
 /// The error message for reaching `SESSION_KEEPS_MAX`.
 pub fn too_many_kept() -> String {
     format!(
-        "this program already holds handles to {SESSION_KEEPS_MAX} arrays stored on workers, \
+        "this program already holds handles to {SESSION_PINS_MAX} arrays stored on workers, \
          which is the limit: drop some handles, or have tasks return fewer, larger arrays"
     )
 }
@@ -266,7 +266,7 @@ impl Mapping {
         };
         let mut copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
         let replicas = workers.max(1);
-        if !pinner.keep(Keep { blob, replicas, at: None, again: false }) {
+        if !pinner.keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false }) {
             return Err(Error::new(ErrorKind::Shape(too_many_kept())));
         }
         *copies = Some(Copies { pinner, blob: blob.id, workers: replicas });

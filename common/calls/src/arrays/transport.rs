@@ -8,13 +8,13 @@ use std::sync::Arc;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::failure::Cause;
 use allhands_common::id::ClusterId;
-use allhands_common::wire::client::Keep;
+use allhands_common::wire::client::KeepRequest;
 use allhands_store::map::{FileRange, Map};
 
 /// Makes workers keep blobs for this process.
 pub trait BlobPinner: Debug + Send + Sync {
     /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of handles is reached.
-    fn keep(&self, keep: Keep) -> bool;
+    fn keep(&self, keep: KeepRequest) -> bool;
 
     /// Releases one handle on `blob`.
     fn release(&self, blob: BlobId);

@@ -40,7 +40,7 @@ fn task_failure_includes_the_task_arguments() {
 
 #[test]
 fn parallel_run_ends_when_all_its_batches_complete_or_one_is_aborted() {
-    let complete = || End::Complete { rest: None };
+    let complete = || BatchEnd::Complete { rest: None };
     let inbox = Inbox::new(RULES, Default::default());
     inbox.mail().parts = 2;
     inbox.mail().sealed = true;
@@ -51,7 +51,7 @@ fn parallel_run_ends_when_all_its_batches_complete_or_one_is_aborted() {
 
     let inbox = Inbox::new(RULES, Default::default());
     inbox.mail().parts = 2;
-    inbox.end(0, End::Expired);
+    inbox.end(0, BatchEnd::Expired);
     assert!(inbox.mail().is_over());
 }
 

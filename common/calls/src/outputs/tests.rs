@@ -45,7 +45,7 @@ impl Program {
         codec::encode(&files.iter().map(entry).collect::<Vec<_>>(), &mut list).unwrap();
         let texts: String = files.iter().map(|(_, text)| *text).collect();
         let archive = [&(list.len() as u64).to_le_bytes(), &list[..], texts.as_bytes()].concat();
-        let none = Names { worker: None, contents: Vec::new(), has_called: false };
+        let none = ResultRefs { worker: None, contents: Vec::new(), has_called: false };
         codec::encode(&none, &mut names).unwrap();
         Outputs::Inline(&archive).write(&mut names);
         let mut builder = SegmentBuilder::new(1);

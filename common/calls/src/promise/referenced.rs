@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use allhands_common::execution::{Dependency, Need};
+use allhands_common::execution::{Dependency, DependencyKind};
 
 use super::Promise;
 
@@ -23,7 +23,7 @@ thread_local! {
 #[derive(Debug, Clone)]
 pub struct NamedExecution {
     pub promise: Arc<Promise>,
-    pub need: Need,
+    pub need: DependencyKind,
     /// The index of the argument that names it.
     pub place: u8,
 }
@@ -49,12 +49,12 @@ pub fn is_needed() -> bool {
 /// Records a handle on `promise`, if an argument or a result is being written.
 pub fn note(promise: &Arc<Promise>) {
     if let Some(place) = WRITING.get() {
-        add(promise, Need::Handle, place);
+        add(promise, DependencyKind::Handle, place);
     }
 }
 
 /// Records that the argument at `place` depends on `promise`.
-pub fn add(promise: &Arc<Promise>, need: Need, place: u8) {
+pub fn add(promise: &Arc<Promise>, need: DependencyKind, place: u8) {
     promise.is_passed.store(true, Ordering::Relaxed);
     NAMED.with_borrow_mut(|named| {
         named.push(NamedExecution { promise: Arc::clone(promise), need, place })

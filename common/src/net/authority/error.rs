@@ -39,7 +39,7 @@ pub enum AuthorityError {
     #[error("invalid certificate request")]
     Request { source: rcgen::Error },
     #[error("the request's key differs from that of the certificate being renewed")]
-    OtherKey,
+    KeyMismatch,
     #[error("cannot read back the certificate just generated (this is a bug in allhands)")]
     Unreadable { source: PeerIdentityError },
     #[error("the cryptography library failed to generate a certificate")]
@@ -49,7 +49,7 @@ pub enum AuthorityError {
 }
 
 impl AuthorityError {
-    pub(in crate::net) fn generating(source: rcgen::Error) -> Self {
+    pub(in crate::net) fn generation_failed(source: rcgen::Error) -> Self {
         Self::Generate { source }
     }
 

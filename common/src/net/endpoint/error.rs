@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crate::net::cause::Cause;
 use crate::net::hint;
 use crate::net::peer::PeerIdentityError;
-use crate::net::host_port::PlaceError;
+use crate::net::host_port::HostPortError;
 use crate::net::tls::TlsError;
 
 /// Why an endpoint could not be bound.
@@ -36,9 +36,9 @@ impl BindError {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("the host name resolves to no usable address")]
-    Nowhere,
+    NoAddress,
     #[error(transparent)]
-    Unknown(#[from] PlaceError),
+    Unresolved(#[from] HostPortError),
     #[error("cannot dial {address}")]
     Invalid { address: SocketAddr, source: quinn::ConnectError },
     #[error("cannot connect to {address}")]
@@ -46,9 +46,9 @@ pub enum ConnectError {
     #[error("cannot reach the cluster over UDP, or through a gateway: {cause}")]
     Tunnel { cause: String },
     #[error("cannot authenticate {address}")]
-    Stranger { address: SocketAddr, source: PeerIdentityError },
+    Unauthenticated { address: SocketAddr, source: PeerIdentityError },
     #[error("{address} is {got}, not {expected}; correct the address")]
-    OtherPeer { address: SocketAddr, expected: String, got: String },
+    WrongPeer { address: SocketAddr, expected: String, got: String },
 }
 
 impl ConnectError {
@@ -57,12 +57,12 @@ impl ConnectError {
         match self {
             Self::Failed { source, .. } => source.retry_can_help(),
             // The name may resolve later.
-            Self::Unknown(_) => true,
+            Self::Unresolved(_) => true,
             Self::Tunnel { .. } => true,
-            Self::Nowhere
+            Self::NoAddress
             | Self::Invalid { .. }
-            | Self::Stranger { .. }
-            | Self::OtherPeer { .. } => false,
+            | Self::Unauthenticated { .. }
+            | Self::WrongPeer { .. } => false,
         }
     }
 }
@@ -73,7 +73,7 @@ pub enum AcceptError {
     #[error("the handshake with {address} failed")]
     Failed { address: SocketAddr, source: Cause },
     #[error("cannot authenticate {address}")]
-    Stranger { address: SocketAddr, source: PeerIdentityError },
+    Unauthenticated { address: SocketAddr, source: PeerIdentityError },
 }
 
 impl AcceptError {
@@ -81,7 +81,7 @@ impl AcceptError {
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Failed { source, .. } => source.retry_can_help(),
-            Self::Stranger { .. } => false,
+            Self::Unauthenticated { .. } => false,
         }
     }
 }

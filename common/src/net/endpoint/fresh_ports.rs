@@ -59,7 +59,7 @@ impl FreshPorts {
         _ = if is_due { due.insert(address) } else { due.remove(&address) };
     }
 
-    pub(super) fn open(&self) -> Vec<Endpoint> {
+    pub(super) fn open_ports(&self) -> Vec<Endpoint> {
         self.state().open.clone()
     }
 

@@ -89,8 +89,8 @@ pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::
     socket.bind(&address.into())?;
     let granted_bytes = granted_bytes(&socket)?;
     if granted_bytes < BUFFER_BYTES {
-        static SAID: Once = Once::new();
-        SAID.call_once(|| tracing::info!(
+        static LOGGED: Once = Once::new();
+        LOGGED.call_once(|| tracing::info!(
             "the kernel limits UDP buffers to {granted_bytes} bytes, so bursts lose packets; raise the limit with \
              `sysctl net.core.rmem_max={BUFFER_BYTES} net.core.wmem_max={BUFFER_BYTES}`"
         ));

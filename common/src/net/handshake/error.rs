@@ -24,7 +24,7 @@ pub enum OpenError {
         "wrong frame kinds for a {purpose} connection ({out:?} outgoing, {back:?} incoming); this \
          is a bug in allhands"
     )]
-    Kinds { purpose: Purpose, out: Kind, back: Kind },
+    WrongKinds { purpose: Purpose, out: Kind, back: Kind },
 }
 
 impl OpenError {
@@ -34,7 +34,7 @@ impl OpenError {
             Self::Refused { source, .. } => source.retry_can_help(),
             Self::NoResponse { .. } => true,
             Self::Link { source } => source.retry_can_help(),
-            Self::Kinds { .. } => false,
+            Self::WrongKinds { .. } => false,
         }
     }
 }
@@ -45,9 +45,9 @@ pub enum AdmitError {
     #[error("refused a connection request from {peer}")]
     Refused { peer: Arc<str>, source: Refusal },
     #[error("{peer} opened a stream but sent no handshake in time")]
-    Silent { peer: Arc<str> },
+    NoHello { peer: Arc<str> },
     #[error("the connection to {peer} was lost")]
-    Gone { peer: Arc<str>, source: Cause },
+    ConnectionLost { peer: Arc<str>, source: Cause },
     #[error("cannot accept a connection request")]
     Link {
         #[from]
@@ -57,23 +57,23 @@ pub enum AdmitError {
         "wrong frame kinds for a {purpose} connection ({out:?} outgoing, {back:?} incoming); this \
          is a bug in allhands"
     )]
-    Kinds { purpose: Purpose, out: Kind, back: Kind },
+    WrongKinds { purpose: Purpose, out: Kind, back: Kind },
 }
 
 impl AdmitError {
     /// Whether there is nothing more to accept on this connection.
     pub const fn connection_is_gone(&self) -> bool {
-        matches!(self, Self::Gone { .. })
+        matches!(self, Self::ConnectionLost { .. })
     }
 
     /// Whether the peer may be admitted later without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Refused { source, .. } => source.retry_can_help(),
-            Self::Silent { .. } => true,
-            Self::Gone { source, .. } => source.retry_can_help(),
+            Self::NoHello { .. } => true,
+            Self::ConnectionLost { source, .. } => source.retry_can_help(),
             Self::Link { source } => source.retry_can_help(),
-            Self::Kinds { .. } => false,
+            Self::WrongKinds { .. } => false,
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::{PlaceError, check};
+use super::{HostPortError, split_host_port};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_common::net::place::listing";
@@ -36,15 +36,15 @@ pub(super) struct Listing {
     /// One address for each `Place`.
     addresses: Mutex<Vec<String>>,
     /// When it was last run; locked while it runs.
-    ran: Mutex<Instant>,
+    last_run: Mutex<Instant>,
 }
 
 impl Listing {
     /// Runs the command.
-    pub(super) fn begin(command: &str) -> Result<Arc<Self>, PlaceError> {
-        let (command, ran) = (command.to_owned(), Instant::now());
+    pub(super) fn new(command: &str) -> Result<Arc<Self>, HostPortError> {
+        let (command, last_run) = (command.to_owned(), Instant::now());
         let addresses = Mutex::new(run(&command)?);
-        Ok(Arc::new(Self { command, addresses, ran: Mutex::new(ran) }))
+        Ok(Arc::new(Self { command, addresses, last_run: Mutex::new(last_run) }))
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
@@ -69,8 +69,8 @@ impl Listing {
     }
 
     fn refresh(&self) {
-        let mut ran = self.ran.lock().unwrap_or_else(PoisonError::into_inner);
-        if ran.elapsed() < REFRESH_AFTER {
+        let mut last_run = self.last_run.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_run.elapsed() < REFRESH_AFTER {
             return;
         }
         match run(&self.command) {
@@ -88,12 +88,12 @@ impl Listing {
                 );
             }
         }
-        *ran = Instant::now();
+        *last_run = Instant::now();
     }
 }
 
-fn run(command: &str) -> Result<Vec<String>, PlaceError> {
-    let failed = |cause: String| PlaceError::Command { command: command.to_owned(), cause };
+fn run(command: &str) -> Result<Vec<String>, HostPortError> {
+    let failed = |cause: String| HostPortError::Command { command: command.to_owned(), cause };
     let ended = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).output();
     let ended = ended.map_err(|error| failed(error.to_string()))?;
     if !ended.status.success() {
@@ -106,7 +106,7 @@ fn run(command: &str) -> Result<Vec<String>, PlaceError> {
     let printed = String::from_utf8_lossy(&ended.stdout);
     let mut listed: Vec<String> = Vec::new();
     for name in printed.split([',', ' ', '\t', '\r', '\n']).filter(|name| !name.is_empty()) {
-        check(name)?;
+        split_host_port(name)?;
         if !listed.iter().any(|other| other == name) {
             listed.push(name.to_owned());
         }

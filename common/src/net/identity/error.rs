@@ -28,17 +28,17 @@ pub enum IdentityError {
     #[error("{path} is not an X.509 certificate", path = path.display())]
     NotX509 { path: PathBuf, source: X509Error },
     #[error("{path} is not an allhands certificate", path = path.display())]
-    NotOurs { path: PathBuf, source: PeerIdentityError },
+    NotAllhands { path: PathBuf, source: PeerIdentityError },
     #[error("{path} expired on {since}; issue a new identity with `allhands init`", path = path.display())]
     Expired { path: PathBuf, since: String },
     #[error("{path} is valid only from {from}; set this machine's clock", path = path.display())]
     NotYetValid { path: PathBuf, from: String },
     #[error("{place}/key.pem is not the key of {place}/cert.pem; copy the identity's folder again", place = place.display())]
-    OtherKey { place: PathBuf },
+    KeyMismatch { place: PathBuf },
     #[error("{place}/cert.pem was not issued by {place}/ca.pem; do not mix folders of two clusters", place = place.display())]
-    OtherAuthority { place: PathBuf },
+    AuthorityMismatch { place: PathBuf },
     #[error("the certificate in {place} was replaced by one for {found}, but this process runs as {own}; restart the process with the right certificate", place = place.display())]
-    Another { place: PathBuf, found: String, own: String },
+    IdentityChanged { place: PathBuf, found: String, own: String },
     #[error("cannot use {path}", path = path.display())]
     Authority { path: PathBuf, source: TlsError },
     #[error("cannot use {path}", path = path.display())]

@@ -18,7 +18,7 @@ const RESET: &str = "reset.key";
 #[derive(Clone)]
 pub struct IdentityFiles {
     /// The directory, which error messages name.
-    pub place: PathBuf,
+    pub directory: PathBuf,
     pub cert_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
     pub ca_pem: Vec<u8>,
@@ -27,7 +27,7 @@ pub struct IdentityFiles {
 
 impl core::fmt::Debug for IdentityFiles {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "IdentityFiles({})", self.place.display())
+        write!(f, "IdentityFiles({})", self.directory.display())
     }
 }
 
@@ -39,7 +39,7 @@ impl IdentityFiles {
         };
         let reset = read(RESET)?;
         Ok(Self {
-            place: directory.to_owned(),
+            directory: directory.to_owned(),
             cert_pem: read(CERT)?,
             key_pem: read(KEY)?,
             ca_pem: read(CA)?,
@@ -52,16 +52,16 @@ impl IdentityFiles {
 
     /// Writes the directory (mode 0700, secrets 0600). It must not exist yet: identities are not overwritten.
     pub fn save(&self) -> io::Result<()> {
-        DirBuilder::new().mode(0o700).create(&self.place)?;
-        write_new(&self.place.join(CERT), &self.cert_pem, 0o644)?;
-        write_new(&self.place.join(KEY), &self.key_pem, 0o600)?;
-        write_new(&self.place.join(CA), &self.ca_pem, 0o644)?;
-        write_new(&self.place.join(RESET), &self.reset_key, 0o600)
+        DirBuilder::new().mode(0o700).create(&self.directory)?;
+        write_new(&self.directory.join(CERT), &self.cert_pem, 0o644)?;
+        write_new(&self.directory.join(KEY), &self.key_pem, 0o600)?;
+        write_new(&self.directory.join(CA), &self.ca_pem, 0o644)?;
+        write_new(&self.directory.join(RESET), &self.reset_key, 0o600)
     }
 
     /// Replaces the directory's certificate with a renewed one.
     pub(in crate::net) fn replace_certificate(&self) -> io::Result<()> {
-        let path = self.place.join(CERT);
+        let path = self.directory.join(CERT);
         RealDisk.replace(&path, &self.cert_pem)?;
         fs::set_permissions(path, Permissions::from_mode(0o644))
     }

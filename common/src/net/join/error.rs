@@ -11,7 +11,7 @@ use crate::frame::FrameError;
 use crate::net::authority::AuthorityError;
 use crate::net::cause::Cause;
 use crate::net::identity::IdentityError;
-use crate::net::host_port::PlaceError;
+use crate::net::host_port::HostPortError;
 use crate::net::tls::TlsError;
 
 /// Why joining failed.
@@ -21,7 +21,7 @@ pub enum JoinError {
         "no coordinator accepted this machine's request to join:{tried}\nthe addresses must be \
          those that `allhands token create` printed with this token"
     )]
-    Nobody { tried: String },
+    NoCoordinator { tried: String },
     #[error("the cluster refused this machine: {0}")]
     Refused(JoinRefusal),
     #[error(
@@ -29,9 +29,9 @@ pub enum JoinError {
     )]
     OtherAuthority,
     #[error("the host name resolves to no IP address")]
-    Nowhere,
+    NoAddress,
     #[error(transparent)]
-    Unknown(#[from] PlaceError),
+    Unresolved(#[from] HostPortError),
     #[error("cannot open a socket")]
     Socket(#[from] io::Error),
     #[error("cannot start a connection to {address}")]
@@ -39,7 +39,7 @@ pub enum JoinError {
     #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
     #[error(transparent)]
-    Exchange(#[from] ServeError),
+    Exchange(#[from] ExchangeError),
     #[error("cannot set up TLS with the join token")]
     Tls(#[from] TlsError),
     #[error("cannot create this machine's identity")]
@@ -61,9 +61,9 @@ impl JoinError {
             Self::Refused(refusal) => refusal.retry_can_help(),
             Self::Failed { source, .. } => source.retry_can_help(),
             Self::Exchange(error) => error.retry_can_help(),
-            Self::Unknown(_) => true,
-            Self::Nobody { .. }
-            | Self::Nowhere
+            Self::Unresolved(_) => true,
+            Self::NoCoordinator { .. }
+            | Self::NoAddress
             | Self::OtherAuthority
             | Self::Socket(_)
             | Self::Invalid { .. }
@@ -76,11 +76,11 @@ impl JoinError {
 
 /// Why the request or the reply was not delivered.
 #[derive(Debug, thiserror::Error)]
-pub enum ServeError {
+pub enum ExchangeError {
     #[error("the peer did not answer in time")]
-    Silent,
+    TimedOut,
     #[error("the peer's message is incomplete")]
-    Short,
+    Truncated,
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error(transparent)]
@@ -88,26 +88,26 @@ pub enum ServeError {
     #[error(transparent)]
     Encode(#[from] EncodeError),
     #[error("the connection was lost: {0}")]
-    Gone(Cause),
+    ConnectionLost(Cause),
     #[error("cannot receive the peer's message")]
     Read(#[from] ReadToEndError),
     #[error("the connection was closed while a message was being sent")]
     Write(#[from] WriteError),
 }
 
-impl From<ConnectionError> for ServeError {
+impl From<ConnectionError> for ExchangeError {
     fn from(error: ConnectionError) -> Self {
-        Self::Gone(Cause::of(&error))
+        Self::ConnectionLost(Cause::from_error(&error))
     }
 }
 
-impl ServeError {
+impl ExchangeError {
     /// Whether a later attempt may succeed.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            Self::Silent | Self::Read(_) | Self::Write(_) => true,
-            Self::Gone(cause) => cause.retry_can_help(),
-            Self::Short | Self::Frame(_) | Self::Decode(_) | Self::Encode(_) => false,
+            Self::TimedOut | Self::Read(_) | Self::Write(_) => true,
+            Self::ConnectionLost(cause) => cause.retry_can_help(),
+            Self::Truncated | Self::Frame(_) | Self::Decode(_) | Self::Encode(_) => false,
         }
     }
 }

@@ -29,7 +29,7 @@ pub enum LinkError {
     #[error("{peer} has stopped reading messages from this process")]
     Stopped { peer: Arc<str> },
     #[error("the link to {peer} failed before and cannot be used any more")]
-    Over { peer: Arc<str> },
+    AlreadyClosed { peer: Arc<str> },
     #[error("the connection to {peer} was lost")]
     Lost { peer: Arc<str>, source: Cause },
 }
@@ -38,7 +38,7 @@ impl LinkError {
     /// Whether a new link to the same peer may work.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            Self::Abandoned { .. } | Self::Stopped { .. } | Self::Over { .. } => true,
+            Self::Abandoned { .. } | Self::Stopped { .. } | Self::AlreadyClosed { .. } => true,
             Self::Lost { source, .. } => source.retry_can_help(),
             Self::Oversized { .. }
             | Self::Encode { .. }
@@ -49,24 +49,24 @@ impl LinkError {
         }
     }
 
-    pub(super) fn reading(peer: &Arc<str>, error: ReadError) -> Self {
+    pub(super) fn from_read_error(peer: &Arc<str>, error: ReadError) -> Self {
         let peer = Arc::clone(peer);
         match error {
             ReadError::Reset(_) => Self::Abandoned { peer },
-            ReadError::ConnectionLost(error) => Self::Lost { peer, source: Cause::of(&error) },
+            ReadError::ConnectionLost(error) => Self::Lost { peer, source: Cause::from_error(&error) },
             // Ordered reads only and no 0-RTT: what remains is a stream that we stopped ourselves.
             ReadError::ClosedStream
             | ReadError::IllegalOrderedRead
-            | ReadError::ZeroRttRejected => Self::Over { peer },
+            | ReadError::ZeroRttRejected => Self::AlreadyClosed { peer },
         }
     }
 
-    pub(super) fn writing(peer: &Arc<str>, error: WriteError) -> Self {
+    pub(super) fn from_write_error(peer: &Arc<str>, error: WriteError) -> Self {
         let peer = Arc::clone(peer);
         match error {
             WriteError::Stopped(_) => Self::Stopped { peer },
-            WriteError::ConnectionLost(error) => Self::Lost { peer, source: Cause::of(&error) },
-            WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::Over { peer },
+            WriteError::ConnectionLost(error) => Self::Lost { peer, source: Cause::from_error(&error) },
+            WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::AlreadyClosed { peer },
         }
     }
 }

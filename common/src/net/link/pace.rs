@@ -15,30 +15,30 @@ use tokio::time::{Instant, sleep_until};
 const BUFFERS_PER_TRIP: usize = 512;
 
 /// Acknowledgements come no more often than this under load, and timers are no finer.
-const TRIP_MIN: Duration = Duration::from_millis(1);
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
-pub(super) struct Pace {
-    left: usize,
-    next_trip: Instant,
+pub(super) struct Pacer {
+    buffers_left: usize,
+    refill_at: Instant,
 }
 
-impl Pace {
+impl Pacer {
     pub(super) fn new() -> Self {
-        Self { left: BUFFERS_PER_TRIP, next_trip: Instant::now() + TRIP_MIN }
+        Self { buffers_left: BUFFERS_PER_TRIP, refill_at: Instant::now() + ROUND_TRIP_MIN }
     }
 
     /// Waits until at least one buffer may be handed over.
     pub(super) async fn ready(&mut self, connection: &quinn::Connection) {
-        if self.left > 0 {
+        if self.buffers_left > 0 {
             return;
         }
-        sleep_until(self.next_trip).await;
-        self.left = BUFFERS_PER_TRIP;
-        self.next_trip = Instant::now() + connection.rtt().max(TRIP_MIN);
+        sleep_until(self.refill_at).await;
+        self.buffers_left = BUFFERS_PER_TRIP;
+        self.refill_at = Instant::now() + connection.rtt().max(ROUND_TRIP_MIN);
     }
 
-    pub(super) fn handed_over(&mut self, buffers: usize) {
-        self.left = self.left.saturating_sub(buffers);
+    pub(super) fn consume(&mut self, buffers: usize) {
+        self.buffers_left = self.buffers_left.saturating_sub(buffers);
     }
 }

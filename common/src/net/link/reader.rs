@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use quinn::RecvStream;
 
 use super::LinkError;
-use crate::bulk::{self, Carries};
+use crate::bulk::{self, HasBulk};
 use crate::codec;
 use crate::frame::{FrameError, HEADER_BYTES, Header, Kind, Message};
 use crate::net::cause::CloseCode;
@@ -42,9 +42,9 @@ pub(in crate::net) struct FrameReader {
     partial: BytesMut,
     stage: Stage,
     /// The uncopied bulk pieces, if the caller joins them itself.
-    scattered: Option<Box<Scattered>>,
+    scattered: Option<Box<ScatteredBulk>>,
     /// Bytes received, including incomplete frames.
-    received: u64,
+    received_bytes: u64,
     /// The peer's newest protocol version; 0 before its first frame.
     version: u16,
     connection: Connection,
@@ -55,14 +55,14 @@ pub(in crate::net) struct FrameReader {
 const PIECES_MAX: usize = 1 << 12;
 
 #[derive(Debug, Default)]
-struct Scattered {
+struct ScatteredBulk {
     pieces: Vec<Bytes>,
     /// Number of leading pieces that are joined copies, and hold no packet.
     joined: usize,
     bytes: usize,
 }
 
-impl Scattered {
+impl ScatteredBulk {
     fn push(&mut self, piece: Bytes) {
         self.bytes += piece.len();
         self.pieces.push(piece);
@@ -82,7 +82,7 @@ impl FrameReader {
             partial: BytesMut::new(),
             stage: Stage::Header,
             scattered: None,
-            received: 0,
+            received_bytes: 0,
             version: 0,
             connection: connection.clone(),
         }
@@ -110,19 +110,19 @@ impl FrameReader {
 
     pub(in crate::net) fn decode<T: Message>(&self, head: &[u8]) -> Result<T, LinkError> {
         codec::decode(head)
-            .map_err(|source| self.hang_up(LinkError::Decode { peer: self.peer(), source }))
+            .map_err(|source| self.close_on_violation(LinkError::Decode { peer: self.peer(), source }))
     }
 
     /// Distributes a frame's bulk over the fields of its message.
-    pub(super) fn attach<T: Carries>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
+    pub(super) fn attach<T: HasBulk>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
         bulk::attach(message, bulk)
-            .map_err(|source| self.hang_up(LinkError::Bulk { peer: self.peer(), source }))
+            .map_err(|source| self.close_on_violation(LinkError::Bulk { peer: self.peer(), source }))
     }
 
     /// As [`Self::attach`], for bulk that is joined elsewhere.
-    pub(super) fn check<T: Carries>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
+    pub(super) fn check<T: HasBulk>(&self, message: &mut T, bytes: usize) -> Result<(), LinkError> {
         bulk::check(message, bytes)
-            .map_err(|source| self.hang_up(LinkError::Bulk { peer: self.peer(), source }))
+            .map_err(|source| self.close_on_violation(LinkError::Bulk { peer: self.peer(), source }))
     }
 
     /// The next frame, if it is one of `kinds`. Its lengths are checked before anything is allocated.
@@ -133,7 +133,7 @@ impl FrameReader {
         loop {
             self.stage = match &self.stage {
                 Stage::Header => {
-                    let Some(bytes) = self.take(HEADER_BYTES, false).await? else {
+                    let Some(bytes) = self.read_exact(HEADER_BYTES, false).await? else {
                         return Ok(None);
                     };
                     let header = self.header(&bytes, kinds)?;
@@ -142,7 +142,7 @@ impl FrameReader {
                 }
                 Stage::Head(header) => {
                     let header = *header;
-                    let head = self.take(header.head_bytes(), false).await?;
+                    let head = self.read_exact(header.head_bytes(), false).await?;
                     Stage::Bulk(header, head.ok_or_else(|| self.truncated())?)
                 }
                 Stage::Bulk(header, head) => {
@@ -151,7 +151,7 @@ impl FrameReader {
                         self.scatter(header.bulk_bytes()).await?;
                         Bytes::new()
                     } else {
-                        let bulk = self.take(header.bulk_bytes(), true).await?;
+                        let bulk = self.read_exact(header.bulk_bytes(), true).await?;
                         bulk.ok_or_else(|| self.truncated())?
                     };
                     self.stage = Stage::Header;
@@ -173,13 +173,13 @@ impl FrameReader {
         header.map_err(|source| {
             let other_version = matches!(source, FrameError::Version { .. });
             let error = LinkError::Frame { peer: self.peer(), source };
-            if other_version { error } else { self.hang_up(error) }
+            if other_version { error } else { self.close_on_violation(error) }
         })
     }
 
     /// Reads exactly `want` bytes; `None` if the stream ended in order before the first. With `copy` they are in a
     /// buffer of their own. Cancel-safe, if the next call asks for the same piece.
-    async fn take(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
+    async fn read_exact(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
         if want == 0 {
             return Ok(Some(Bytes::new()));
         }
@@ -242,23 +242,23 @@ impl FrameReader {
             .stream
             .read_chunks(&mut batch)
             .await
-            .map_err(|error| LinkError::reading(self.connection.label(), error))?;
+            .map_err(|error| LinkError::from_read_error(self.connection.label(), error))?;
         for packet in batch.into_iter().take(read.unwrap_or(0)) {
-            self.received += packet.len() as u64;
+            self.received_bytes += packet.len() as u64;
             self.packets.push_back(packet);
         }
         Ok(read.is_some())
     }
 
-    pub(super) const fn received(&self) -> u64 {
-        self.received
+    pub(super) const fn received_bytes(&self) -> u64 {
+        self.received_bytes
     }
 
     pub(super) const fn version(&self) -> u16 {
         self.version
     }
 
-    fn hang_up(&self, error: LinkError) -> LinkError {
+    fn close_on_violation(&self, error: LinkError) -> LinkError {
         let source = core::error::Error::source(&error).map(ToString::to_string);
         self.connection.close(CloseCode::Protocol, &source.unwrap_or_default());
         error
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn receive_buffer_merges_tiny_pieces_of_a_message_to_limit_its_memory_use() {
-        let mut scattered = Scattered::default();
+        let mut scattered = ScatteredBulk::default();
         let packet = |at: u32| Bytes::from(vec![at as u8; 1200]);
         (0..100_000).for_each(|at| scattered.push(packet(at).slice(7..8)));
         assert!(scattered.pieces.len() <= PIECES_MAX + 100_000 / PIECES_MAX + 1);

@@ -3,34 +3,34 @@
 use bytes::Bytes;
 
 use super::{LinkError, LinkReceiver, LinkSender};
-use crate::bulk::{self, Carries};
+use crate::bulk::{self, HasBulk};
 use crate::frame::Message;
 
-impl<Out: Message + Carries> LinkSender<Out> {
+impl<Out: Message + HasBulk> LinkSender<Out> {
     /// As [`LinkSender::feed`], bulk included.
     ///
     /// # Errors
     /// As [`LinkSender::feed`].
-    pub async fn say(&mut self, mut message: Out) -> Result<(), LinkError> {
+    pub async fn feed_message(&mut self, mut message: Out) -> Result<(), LinkError> {
         let bulk = bulk::gather(&mut message);
         self.feed(message, bulk).await
     }
 }
 
-impl<In: Message + Carries> LinkReceiver<In> {
+impl<In: Message + HasBulk> LinkReceiver<In> {
     /// As [`LinkReceiver::recv`], bulk in place.
     ///
     /// # Errors
     /// As [`LinkReceiver::recv`], and when the bulk is not what the message announces.
-    pub async fn hear(&mut self) -> Result<Option<In>, LinkError> {
+    pub async fn recv_message(&mut self) -> Result<Option<In>, LinkError> {
         let Some((mut message, bulk)) = self.recv().await? else { return Ok(None) };
         self.reader.attach(&mut message, bulk)?;
         Ok(Some(message))
     }
 
     /// Bytes received, including incomplete messages.
-    pub const fn received(&self) -> u64 {
-        self.reader.received()
+    pub const fn received_bytes(&self) -> u64 {
+        self.reader.received_bytes()
     }
 
     /// As [`Self::hear`], but returns bulk as the pieces in which it arrived, without copying. The pieces keep whole
@@ -38,7 +38,7 @@ impl<In: Message + Carries> LinkReceiver<In> {
     ///
     /// # Errors
     /// As [`Self::hear`].
-    pub async fn hear_scattered(&mut self) -> Result<Option<(In, Vec<Bytes>)>, LinkError> {
+    pub async fn recv_scattered(&mut self) -> Result<Option<(In, Vec<Bytes>)>, LinkError> {
         let Some((mut message, pieces)) = self.reader.scattered().await? else { return Ok(None) };
         self.reader.check(&mut message, pieces.iter().map(Bytes::len).sum())?;
         Ok(Some((message, pieces)))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quinn::{SendStream, VarInt};
 
 use super::LinkError;
-use super::pace::Pace;
+use super::pace::Pacer;
 use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::net::connection::Connection;
@@ -22,7 +22,7 @@ const QUEUE_BYTES_MAX: usize = 1 << 20;
 const INLINE_BULK_BYTES_MAX: usize = 4 << 10;
 
 /// The reset code of an abandoned stream. The number has no meaning.
-const GIVEN_UP: VarInt = VarInt::from_u32(0);
+const ABANDONED_CODE: VarInt = VarInt::from_u32(0);
 
 /// The sending half of a stream. Dropping it without [`Self::finish`] resets the stream.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ pub(in crate::net) struct FrameWriter {
     tail: Vec<u8>,
     queue: VecDeque<Bytes>,
     /// Bytes in `queue`.
-    queued: usize,
-    pace: Pace,
+    queued_bytes: usize,
+    pacer: Pacer,
     connection: Connection,
 }
 
@@ -43,8 +43,8 @@ impl FrameWriter {
             stream,
             tail: Vec::new(),
             queue: VecDeque::new(),
-            queued: 0,
-            pace: Pace::new(),
+            queued_bytes: 0,
+            pacer: Pacer::new(),
             connection: connection.clone(),
         }
     }
@@ -61,7 +61,7 @@ impl FrameWriter {
             self.tail.extend_from_slice(&bulk);
         } else {
             self.seal_tail();
-            self.queued += bulk.len();
+            self.queued_bytes += bulk.len();
             self.queue.push_back(bulk);
         }
         Ok(())
@@ -89,38 +89,38 @@ impl FrameWriter {
 
     fn seal_tail(&mut self) {
         if !self.tail.is_empty() {
-            self.queued += self.tail.len();
+            self.queued_bytes += self.tail.len();
             self.queue.push_back(core::mem::take(&mut self.tail).into());
         }
     }
 
     pub(in crate::net) async fn flush_if_full(&mut self) -> Result<(), LinkError> {
-        if self.queued + self.tail.len() < QUEUE_BYTES_MAX { Ok(()) } else { self.flush().await }
+        if self.queued_bytes + self.tail.len() < QUEUE_BYTES_MAX { Ok(()) } else { self.flush().await }
     }
 
     pub(in crate::net) async fn flush(&mut self) -> Result<(), LinkError> {
         self.seal_tail();
         while !self.queue.is_empty() {
-            self.pace.ready(self.connection.quinn()).await;
+            self.pacer.ready(self.connection.quinn()).await;
             let written = self
                 .stream
                 .write_chunks(self.queue.make_contiguous())
                 .await
-                .map_err(|error| LinkError::writing(self.connection.label(), error))?;
+                .map_err(|error| LinkError::from_write_error(self.connection.label(), error))?;
             self.queue.drain(..written.chunks);
-            self.pace.handed_over(written.chunks.max(1));
-            self.queued -= written.bytes;
+            self.pacer.consume(written.chunks.max(1));
+            self.queued_bytes -= written.bytes;
         }
         Ok(())
     }
 
     pub(in crate::net) async fn finish(mut self) -> Result<(), LinkError> {
         self.flush().await?;
-        self.stream.finish().map_err(|_| LinkError::Over { peer: self.peer() })?;
+        self.stream.finish().map_err(|_| LinkError::AlreadyClosed { peer: self.peer() })?;
         match self.stream.stopped().await {
             Ok(None) => Ok(()),
             Ok(Some(_)) => Err(LinkError::Stopped { peer: self.peer() }),
-            Err(error) => Err(LinkError::writing(self.connection.label(), error.into())),
+            Err(error) => Err(LinkError::from_write_error(self.connection.label(), error.into())),
         }
     }
 }
@@ -129,6 +129,6 @@ impl Drop for FrameWriter {
     fn drop(&mut self) {
         // An error means that the stream is already finished or gone. quinn's own drop would finish it, and the peer
         // would mistake the truncation for the orderly end.
-        let _ = self.stream.reset(GIVEN_UP);
+        let _ = self.stream.reset(ABANDONED_CODE);
     }
 }

@@ -16,7 +16,7 @@ use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::socket::mapped;
+use super::socket::to_ipv6_mapped;
 use super::stream::{self, BUFFER_BYTES, DATAGRAMS_BYTES_MAX, Datagrams, Frame, GREETING, Outbox};
 use crate::net::endpoint::udp_socket;
 
@@ -57,7 +57,7 @@ impl Port {
 fn is_stuck(unanswered: &Unanswered, peer: SocketAddr) -> bool {
     let (mut unanswered, now) =
         (unanswered.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-    let since = unanswered.entry(mapped(peer)).or_insert(now);
+    let since = unanswered.entry(to_ipv6_mapped(peer)).or_insert(now);
     (now - *since > UNANSWERED_MAX).then(|| *since = now).is_some()
 }
 
@@ -88,7 +88,7 @@ async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<
                 tokio::spawn(look_up(name, outbox.clone()));
                 continue;
             }
-            Frame::Beat | Frame::Found(..) => continue,
+            Frame::Heartbeat | Frame::Resolved(..) => continue,
         };
         if is_stuck(&unanswered, peer) {
             fresh.remove(&peer);
@@ -98,7 +98,7 @@ async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<
         }
         let Port { socket, writable, has_ipv6, .. } = fresh.get_mut(&peer).unwrap_or(&mut usual);
         let destination = match has_ipv6 {
-            true => mapped(peer),
+            true => to_ipv6_mapped(peer),
             false => SocketAddr::new(peer.ip().to_canonical(), peer.port()),
         };
         for contents in bytes.chunks(stride.saturating_mul(socket.max_transmit_segments()).max(1)) {
@@ -115,7 +115,7 @@ async fn send(mut input: impl AsyncRead + Unpin, outbox: &Outbox) -> io::Result<
 
 async fn look_up(name: String, outbox: Outbox) {
     let addresses = lookup_host(&name).await.map(Iterator::collect).unwrap_or_default();
-    outbox.send(Frame::Found(name, addresses));
+    outbox.send(Frame::Resolved(name, addresses));
 }
 
 /// If the socket fails, its peers seem silent, and get other ports.
@@ -127,7 +127,7 @@ async fn receive(socket: Arc<dyn AsyncUdpSocket>, outbox: Outbox, unanswered: Un
             return;
         }
         let [RecvMeta { addr: peer, len, stride, .. }] = metas;
-        unanswered.lock().unwrap_or_else(PoisonError::into_inner).remove(&mapped(peer));
+        unanswered.lock().unwrap_or_else(PoisonError::into_inner).remove(&to_ipv6_mapped(peer));
         let bytes = Bytes::copy_from_slice(&buffer[..len]);
         outbox.send(Frame::Datagrams(Datagrams { peer, stride, bytes }));
     }

@@ -22,9 +22,9 @@ pub struct Gateway {
 
 impl Gateway {
     /// Reads the gateways from the cluster's directory, which is the parent of the directory of `identity`. Daemons have none. `warn` gets a message for the user if the file, or a line of it, cannot be read.
-    pub fn of(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
+    pub fn load_all(identity: &Identity, warn: impl FnMut(String)) -> Vec<Self> {
         let is_person = matches!(identity.own().role, Role::Client | Role::Admin);
-        let directory = identity.place().parent();
+        let directory = identity.directory().parent();
         let directory = directory.filter(|one| is_person && one.join(ADDRESSES_FILE).is_file());
         directory.map(|one| read(&one.join(GATEWAYS_FILE), warn)).unwrap_or_default()
     }

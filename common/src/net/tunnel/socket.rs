@@ -27,7 +27,7 @@ impl Socket {
 }
 
 /// An address as a socket for both families has it.
-pub(super) fn mapped(address: SocketAddr) -> SocketAddr {
+pub(super) fn to_ipv6_mapped(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(address) => (address.ip().to_ipv6_mapped(), address.port()).into(),
         SocketAddr::V6(_) => address,
@@ -60,7 +60,7 @@ impl AsyncUdpSocket for Socket {
         };
         let len = bytes.len().min(buffers[0].len());
         buffers[0][..len].copy_from_slice(&bytes[..len]);
-        metas[0] = RecvMeta { addr: mapped(peer), len, stride: stride.max(1), ..metas[0] };
+        metas[0] = RecvMeta { addr: to_ipv6_mapped(peer), len, stride: stride.max(1), ..metas[0] };
         Poll::Ready(Ok(1))
     }
 

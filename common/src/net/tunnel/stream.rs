@@ -33,18 +33,18 @@ const QUEUED_MAX: usize = 8192;
 
 /// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to send more slowly, before
 /// the delay reaches its idle timeout.
-const WAIT_MAX: Duration = Duration::from_millis(200);
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// An end that has nothing to send says so at this interval.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Frame {
-    Beat,
+    Heartbeat,
     Datagrams(Datagrams),
     /// Asks the exit for the addresses of `HOST:PORT`.
     Lookup(String),
-    Found(String, Vec<SocketAddr>),
+    Resolved(String, Vec<SocketAddr>),
 }
 
 /// Datagrams to or from one address. All but the last have `stride` bytes.
@@ -61,11 +61,11 @@ pub(super) struct Outbox(mpsc::Sender<(Instant, Frame)>);
 
 /// The receiving end of the queue.
 #[derive(Debug)]
-pub(super) struct Queued(mpsc::Receiver<(Instant, Frame)>);
+pub(super) struct FrameQueue(mpsc::Receiver<(Instant, Frame)>);
 
-pub(super) fn queue() -> (Outbox, Queued) {
+pub(super) fn queue() -> (Outbox, FrameQueue) {
     let (outbox, queued) = mpsc::channel(QUEUED_MAX);
-    (Outbox(outbox), Queued(queued))
+    (Outbox(outbox), FrameQueue(queued))
 }
 
 impl Outbox {
@@ -75,18 +75,18 @@ impl Outbox {
     }
 }
 
-impl Queued {
+impl FrameQueue {
     /// Writes frames until all outboxes are dropped.
     pub(super) async fn write(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut bytes = Vec::new();
         loop {
-            let beat = |_| Some((Instant::now(), Frame::Beat));
-            let mut next = timeout(BEAT, self.0.recv()).await.unwrap_or_else(beat);
+            let beat = |_| Some((Instant::now(), Frame::Heartbeat));
+            let mut next = timeout(HEARTBEAT_INTERVAL, self.0.recv()).await.unwrap_or_else(beat);
             if next.is_none() {
                 return Ok(());
             }
             while let Some((since, frame)) = next {
-                if since.elapsed() < WAIT_MAX || !matches!(frame, Frame::Datagrams(_)) {
+                if since.elapsed() < QUEUE_DELAY_MAX || !matches!(frame, Frame::Datagrams(_)) {
                     append(&frame, &mut bytes)?;
                 }
                 next =
@@ -141,7 +141,7 @@ mod tests {
     #[tokio::test]
     async fn tunnel_drops_datagrams_that_were_queued_too_long_but_keeps_control_frames() {
         let (outbox, mut queued) = queue();
-        let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + TIMEOUT);
+        let (old, new) = (Instant::now() - QUEUE_DELAY_MAX, Instant::now() + TIMEOUT);
         let lookup = || Frame::Lookup("a:1".into());
         for one in [(old, datagrams(b"old")), (old, lookup()), (new, datagrams(b"new"))] {
             outbox.0.try_send(one).unwrap();

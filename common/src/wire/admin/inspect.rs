@@ -9,7 +9,7 @@ use alloc::string::String;
 use super::Demand;
 use crate::id::WorkerId;
 use crate::resources::Resources;
-use crate::wire::measurement::Paths;
+use crate::wire::measurement::PathMode;
 use crate::wire::named_fields::named_fields;
 
 named_fields! {
@@ -40,7 +40,7 @@ named_fields! {
     /// What the leader knows about a worker beyond its [`WorkerView`](super::WorkerView).
     pub struct WorkerDetails {
         /// Which paths the files of programs have there.
-        pub paths: Option<Paths>,
+        pub paths: Option<PathMode>,
         /// Why it cannot write to its disk.
         pub disk_fault: Option<String>,
         /// Why it recently could not run a program.
@@ -99,7 +99,7 @@ mod tests {
         );
         assert_encoding(
             WorkerDetails {
-                paths: Some(Paths::Same),
+                paths: Some(PathMode::Same),
                 disk_fault: Some("x".into()),
                 program_failure: Some("y".into()),
                 exclusion: Some("z".into()),

@@ -14,7 +14,7 @@ impl AdminRequest {
                 if version < INSPECT_VERSION =>
             {
                 match (pool_resources, pool_arch) {
-                    (Some(offer), Some(arch)) => Self::DemandOn { offer, arch },
+                    (Some(offer), Some(arch)) => Self::DemandForArch { offer, arch },
                     (Some(offer), None) => Self::Demand(offer),
                     (None, _) => Self::Paths,
                 }
@@ -54,7 +54,7 @@ mod tests {
     use crate::id::WorkerId;
     use crate::resources::Resources;
     use crate::wire::admin::Demand;
-    use crate::wire::measurement::Paths;
+    use crate::wire::measurement::PathMode;
 
     #[test]
     fn only_protocol_18_gets_the_separate_requests() {
@@ -66,7 +66,7 @@ mod tests {
         for (selection, old) in [
             (workers, AdminRequest::Paths),
             (pool, AdminRequest::Demand(offer.clone())),
-            (arm_pool, AdminRequest::DemandOn { offer, arch: "aarch64".into() }),
+            (arm_pool, AdminRequest::DemandForArch { offer, arch: "aarch64".into() }),
         ] {
             let new = AdminRequest::Inspect(selection);
             assert_eq!(new.clone().for_protocol(18), old);
@@ -76,9 +76,9 @@ mod tests {
 
     #[test]
     fn replies_of_protocol_18_fill_their_fields() {
-        let paths = AdminResponse::Paths(alloc::vec![(WorkerId(7), Paths::Same)]);
+        let paths = AdminResponse::Paths(alloc::vec![(WorkerId(7), PathMode::Same)]);
         let workers = paths.into_inspection().unwrap().workers.unwrap();
-        assert_eq!(workers[&WorkerId(7)].paths, Some(Paths::Same));
+        assert_eq!(workers[&WorkerId(7)].paths, Some(PathMode::Same));
 
         let running = AdminResponse::Demand(Some(Demand::default())).into_inspection().unwrap();
         assert_eq!(running.demand, Some(Demand::default()));

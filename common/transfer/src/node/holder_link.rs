@@ -5,10 +5,10 @@ use std::time::Duration;
 use allhands_common::bulk;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
+use allhands_common::net::endpoint::{ConnectError, Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::{OpenError, open_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
-use allhands_common::wire::data::{DataResponse, Ask, Node};
+use allhands_common::wire::data::{DataResponse, DataRequest, Node};
 use bytes::Bytes;
 use std::net::SocketAddr;
 use tokio::sync::mpsc;
@@ -73,7 +73,7 @@ pub(super) async fn run(
     link: u64,
     route: Route,
     here: Vec<SocketAddr>,
-    asks: mpsc::Receiver<Ask>,
+    asks: mpsc::Receiver<DataRequest>,
     inputs: mpsc::Sender<Input>,
 ) {
     let why = match serve(peer, link, route, here, asks, &inputs).await {
@@ -89,7 +89,7 @@ async fn serve(
     number: u64,
     route: Route,
     here: Vec<SocketAddr>,
-    asks: mpsc::Receiver<Ask>,
+    asks: mpsc::Receiver<DataRequest>,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), HolderLinkError> {
     let connection = match route.connection {
@@ -101,9 +101,9 @@ async fn serve(
             connection
         }
     };
-    let (link, _): (Link<Ask, DataResponse>, _) = open_link(&connection, Purpose::Chunks, BUILD).await?;
+    let (link, _): (Link<DataRequest, DataResponse>, _) = open_link(&connection, Purpose::Chunks, BUILD).await?;
     let (mut sender, receiver) = link.split();
-    sender.say(Ask::Here { addresses: here }).await?;
+    sender.feed_message(DataRequest::Hello { addresses: here }).await?;
     tokio::select! {
         written = write(sender, asks) => written,
         read = read(peer, number, receiver, &route.counter, inputs) => read,
@@ -116,8 +116,8 @@ pub(super) async fn dial(
     node: &Node,
     addresses: &[SocketAddr],
 ) -> Result<Connection, ConnectError> {
-    let expected = Expected { role: node.role, name: Some(&node.name) };
-    let mut last = ConnectError::Nowhere;
+    let expected = ExpectedPeer { role: node.role, name: Some(&node.name) };
+    let mut last = ConnectError::NoAddress;
     for address in addresses {
         match endpoint.connect(*address, expected, CONNECT_DEADLINE).await {
             Ok(connection) => return Ok(connection),
@@ -128,11 +128,11 @@ pub(super) async fn dial(
 }
 
 async fn write(
-    mut sender: LinkSender<Ask>,
-    mut asks: mpsc::Receiver<Ask>,
+    mut sender: LinkSender<DataRequest>,
+    mut asks: mpsc::Receiver<DataRequest>,
 ) -> Result<(), HolderLinkError> {
     while let Some(ask) = asks.recv().await {
-        sender.say(ask).await?;
+        sender.feed_message(ask).await?;
         if asks.is_empty() {
             sender.flush().await?;
         }
@@ -147,10 +147,10 @@ async fn read(
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), HolderLinkError> {
-    let mut received = receiver.received();
+    let mut received = receiver.received_bytes();
     loop {
-        let Ok(heard) = timeout(SIGN_OF_LIFE, receiver.hear_scattered()).await else {
-            let before = std::mem::replace(&mut received, receiver.received());
+        let Ok(heard) = timeout(SIGN_OF_LIFE, receiver.recv_scattered()).await else {
+            let before = std::mem::replace(&mut received, receiver.received_bytes());
             let coming = Input::Happened(Event::Coming { peer });
             if received > before && inputs.send(coming).await.is_err() {
                 break;

@@ -4,9 +4,9 @@ use allhands_common::chain::chain;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::handshake::{Applicant, Refusal, accept_link};
+use allhands_common::net::handshake::{IncomingLink, Refusal, accept_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
-use allhands_common::wire::data::{DataResponse, Ask};
+use allhands_common::wire::data::{DataResponse, DataRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -101,11 +101,11 @@ pub(super) async fn connection(
 
 async fn link(
     peer: Peer,
-    applicant: Applicant,
+    applicant: IncomingLink,
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let link: Link<DataResponse, Ask> = applicant.welcome(BUILD).await?;
+    let link: Link<DataResponse, DataRequest> = applicant.welcome(BUILD).await?;
     let (sender, receiver) = link.split();
     let (responses, queue) = mpsc::channel(RESPONSES_MAX);
     // The queue identifies the link. It stays open as long as the loop holds its sender.
@@ -123,13 +123,13 @@ async fn link(
 
 async fn read(
     peer: Peer,
-    mut receiver: LinkReceiver<Ask>,
+    mut receiver: LinkReceiver<DataRequest>,
     responses: mpsc::Sender<Outgoing>,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), LinkError> {
     let name = responses.downgrade();
     let mut first = Some(responses);
-    while let Some(ask) = receiver.hear().await? {
+    while let Some(ask) = receiver.recv_message().await? {
         // The loop drops the sender if the requester does not read its responses, or has opened another link.
         let Some(responses) = first.take().or_else(|| name.upgrade()) else { break };
         if inputs.send(Input::Asked { peer, ask, responses }).await.is_err() {
@@ -147,7 +147,7 @@ async fn write(
 ) -> Result<(), LinkError> {
     while let Some(Outgoing { response, settles }) = queue.recv().await {
         counter.sent(&response);
-        sender.say(response).await?;
+        sender.feed_message(response).await?;
         if queue.is_empty() || settles.is_some() {
             sender.flush().await?;
         }

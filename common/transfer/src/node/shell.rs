@@ -13,9 +13,9 @@ use allhands_common::blob::{BlobId, chunks_of};
 use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::handshake::Applicant;
+use allhands_common::net::handshake::IncomingLink;
 use allhands_common::time;
-use allhands_common::wire::data::{Ask, ChunkRange, ChunkSet, Holder, Node};
+use allhands_common::wire::data::{DataRequest, ChunkRange, ChunkSet, Holder, Node};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -60,8 +60,8 @@ pub(super) enum Input {
     Connected(Connection),
     Disconnected(Peer),
     Connection { node: Node, response: oneshot::Sender<Option<Connection>> },
-    AcceptDirect(mpsc::Sender<Applicant>),
-    Direct(Box<Applicant>),
+    AcceptDirect(mpsc::Sender<IncomingLink>),
+    Direct(Box<IncomingLink>),
 
     ResponseReceived { peer: Peer, link: u64, response: HolderResponse },
     AskingEnded { peer: Peer, link: u64, why: HolderLinkError },
@@ -69,7 +69,7 @@ pub(super) enum Input {
     ManifestKept { request: Request, blob: BlobId, kept: WriteResult<Fetched> },
     Reserved { want: Want, blob: BlobId, reserved: Result<Opened, StoreError> },
 
-    Asked { peer: Peer, ask: Ask, responses: mpsc::Sender<Outgoing> },
+    Asked { peer: Peer, ask: DataRequest, responses: mpsc::Sender<Outgoing> },
     RequesterLinkEnded { peer: Peer, responses: mpsc::Sender<Outgoing> },
     ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: Found },
     ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
@@ -85,7 +85,7 @@ type ReplyLink = mpsc::WeakSender<Outgoing>;
 #[derive(Debug)]
 struct Asking {
     link: u64,
-    asks: mpsc::Sender<Ask>,
+    asks: mpsc::Sender<DataRequest>,
     task: AbortHandle,
 }
 
@@ -160,7 +160,7 @@ pub(super) struct Shell {
     requesters: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
     links: u64,
     /// Receives the direct links that peers open.
-    direct: Option<mpsc::Sender<Applicant>>,
+    direct: Option<mpsc::Sender<IncomingLink>>,
     repairs: Repairs,
     want_ids: WantIds,
     counter: Counter,

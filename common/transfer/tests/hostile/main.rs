@@ -12,7 +12,7 @@ use allhands_common::frame::{Header, Kind};
 use allhands_common::id::BlobId;
 use allhands_common::net::access::Role;
 use allhands_common::net::cause::{Cause, CloseCode, PeerCode};
-use allhands_common::wire::data::{DataResponse, Ask, ChunkRange, Holder, Node};
+use allhands_common::wire::data::{DataResponse, DataRequest, ChunkRange, Holder, Node};
 use allhands_transfer::node::FetchError;
 use proptest::prelude::*;
 
@@ -54,9 +54,9 @@ fn attacks(kind: Kind, wrong: Kind) -> Vec<Attack> {
 fn hostile_asks() -> Vec<Attack> {
     let kind = Kind::ChunkRequest;
     let chunk = [&[2, 1][..], &[7; 32], &[0], &huge()].concat();
-    let mut trailing = encoded(&Ask::Cancel { request: 1 });
+    let mut trailing = encoded(&DataRequest::Cancel { request: 1 });
     trailing.push(0);
-    let cut = encoded(&Ask::Follow { blob: BlobId([7; 32]) });
+    let cut = encoded(&DataRequest::Follow { blob: BlobId([7; 32]) });
     let here = [&[0][..], &huge()].concat();
     let mut all = attacks(kind, Kind::ChunkReply);
     all.extend([
@@ -135,11 +135,11 @@ fn node_keeps_serving_after_many_peers_disconnect_in_mid_request() {
         for _ in 0..40 {
             let connection = from.dialled_by(&mallory).await;
             let (mut send, mut receive) = raw_hello(&connection).await;
-            let here = encoded(&Ask::Here { addresses: Vec::new() });
+            let here = encoded(&DataRequest::Hello { addresses: Vec::new() });
             let mut asks = frame(Kind::ChunkRequest, &here, 0);
             for request in 0..8 {
                 let (blob, chunk) = (put.blob(), request as u32 % 3);
-                let ask = Ask::Chunk { request, blob, chunk, failed: Vec::new() };
+                let ask = DataRequest::Chunk { request, blob, chunk, failed: Vec::new() };
                 asks.extend(frame(Kind::ChunkRequest, &encoded(&ask), 0));
             }
             send.write_all(&asks).await.unwrap();
@@ -183,9 +183,9 @@ proptest! {
     /// What the codec makes of anything: a message or an error.
     #[test]
     fn arbitrary_bytes_decode_to_a_message_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        if let Ok(ask) = codec::decode::<Ask>(&bytes) {
+        if let Ok(ask) = codec::decode::<DataRequest>(&bytes) {
             let again = encoded(&ask);
-            prop_assert_eq!(codec::decode::<Ask>(&again).unwrap(), ask);
+            prop_assert_eq!(codec::decode::<DataRequest>(&again).unwrap(), ask);
         }
         if let Ok(response) = codec::decode::<DataResponse>(&bytes) {
             // Bulk is not part of it.
@@ -198,9 +198,9 @@ proptest! {
     fn truncated_message_does_not_decode(request in any::<u64>(), chunk in any::<u32>(), at in 0_usize..1000) {
         let node = Node { role: Role::Worker, name: "w".to_owned() };
         let blob = BlobId([7; 32]);
-        let ask = encoded(&Ask::Chunk { request, blob, chunk, failed: vec![node.clone()] });
+        let ask = encoded(&DataRequest::Chunk { request, blob, chunk, failed: vec![node.clone()] });
         let cut = at % ask.len();
-        prop_assert!(codec::decode::<Ask>(&ask[..cut]).is_err());
+        prop_assert!(codec::decode::<DataRequest>(&ask[..cut]).is_err());
         let holder = Holder { node, addresses: vec![LOOPBACK] };
         let response = encoded(&DataResponse::Redirect { request, holder });
         let cut = at % response.len();

@@ -14,7 +14,7 @@ use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::authority::{Authority, Validity};
 use allhands_common::net::cause::Cause;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{Endpoint, Expected};
+use allhands_common::net::endpoint::{Endpoint, ExpectedPeer};
 use allhands_common::net::handshake::{Hello, Welcome};
 use allhands_common::net::identity::Identity;
 use allhands_common::wire::data::{Holder, Node};
@@ -153,7 +153,7 @@ impl Honest {
 
     /// A connection that somebody else has made to it.
     pub(crate) async fn dialled_by(&self, endpoint: &Endpoint) -> Connection {
-        let expected = Expected { role: Role::Worker, name: Some(&self.holder.node.name) };
+        let expected = ExpectedPeer { role: Role::Worker, name: Some(&self.holder.node.name) };
         endpoint.connect(self.holder.addresses[0], expected, DEADLINE).await.unwrap()
     }
 }

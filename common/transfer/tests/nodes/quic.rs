@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use allhands_common::blob::BlobId;
 use allhands_common::net::access::{Purpose, Role};
-use allhands_common::net::endpoint::Expected;
+use allhands_common::net::endpoint::ExpectedPeer;
 use allhands_common::net::handshake::{OpenError, Refusal, open_link};
 use allhands_common::net::link::Link;
-use allhands_common::wire::data::{DataResponse, Ask, Holder, Node};
+use allhands_common::wire::data::{DataResponse, DataRequest, Holder, Node};
 use allhands_test_support::eventually_async;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Options, Report, Transfer};
@@ -190,7 +190,7 @@ async fn client_may_not_fetch_from_a_client() {
     let store = TestStore::new();
     let serving = cluster.node(Role::Client, "bob", &store, Config::default());
     let asking = cluster.endpoint(Role::Client, "alice");
-    let expected = Expected { role: Role::Client, name: Some("bob") };
+    let expected = ExpectedPeer { role: Role::Client, name: Some("bob") };
     let (address, shortly) = (serving.holder.addresses[0], Duration::from_millis(300));
     let refused = asking.connect(address, expected, shortly).await;
     assert!(refused.is_err(), "nobody is let in by who is nowhere");
@@ -202,7 +202,7 @@ async fn client_may_not_fetch_from_a_client() {
     let options = Options { addresses, config: Config::default() };
     let (_transfer, _reports) = Transfer::start(open, store, options);
     let connection = asking.connect(address, expected, DEADLINE).await.unwrap();
-    let opened: Result<(Link<Ask, DataResponse>, _), _> =
+    let opened: Result<(Link<DataRequest, DataResponse>, _), _> =
         open_link(&connection, Purpose::Chunks, "test").await;
     let Err(OpenError::Refused { source, .. }) = opened else { panic!("{opened:?}") };
     assert!(matches!(source, Refusal::Role { opener: Role::Client, .. }), "{source}");
@@ -217,9 +217,9 @@ async fn reconnected_peer_gets_no_responses_to_its_earlier_requests() {
     let content = content(3 * MIB);
     let blob = slow.put(&content).blob;
     let endpoint = cluster.endpoint(Role::Worker, "asker");
-    let expected = Expected { role: Role::Worker, name: Some("source") };
+    let expected = ExpectedPeer { role: Role::Worker, name: Some("source") };
     let connection = endpoint.connect(from.holder.addresses[0], expected, DEADLINE).await.unwrap();
-    let ask = |request, chunk| Ask::Chunk { request, blob, chunk, failed: Vec::new() };
+    let ask = |request, chunk| DataRequest::Chunk { request, blob, chunk, failed: Vec::new() };
     let (mut earlier, _unheard) = asking(&connection).await;
     say(&mut earlier, ask(1, 0)).await;
     eventually_async("the first read begins", async || slow.reads.load(Ordering::SeqCst) == 1)
@@ -230,7 +230,7 @@ async fn reconnected_peer_gets_no_responses_to_its_earlier_requests() {
         .await;
     slow.release();
     for number in [1, 2] {
-        let response = tokio::time::timeout(DEADLINE, responses.hear()).await.unwrap().unwrap();
+        let response = tokio::time::timeout(DEADLINE, responses.recv_message()).await.unwrap().unwrap();
         let Some(DataResponse::Chunk { request, bytes }) = response else { panic!("{response:?}") };
         assert_eq!(request, number);
         assert!(*bytes.bytes == content[number as usize * MIB..][..MIB]);
@@ -274,7 +274,7 @@ async fn client_serves_blobs_over_the_connection_that_it_opened() {
     let to = cluster.worker("sink", &sink);
     let content = content(5 * MIB);
     let blob = source.put(&content);
-    let expected = Expected { role: Role::Worker, name: Some("sink") };
+    let expected = ExpectedPeer { role: Role::Worker, name: Some("sink") };
     let address = to.holder.addresses[0];
     let connection = client.endpoint.connect(address, expected, DEADLINE).await.unwrap();
     client.transfer.adopt(connection).await;
@@ -304,7 +304,7 @@ async fn fetch_waits_for_a_client_that_connects_late() {
     let (transfer, fetch) = (to.transfer.clone(), blob.fetch(&[]));
     let fetch = Fetch { holders: vec![(holder, true)], ..fetch };
     let fetching = tokio::spawn(async move { transfer.fetch(fetch).await });
-    let expected = Expected { role: Role::Worker, name: Some("sink") };
+    let expected = ExpectedPeer { role: Role::Worker, name: Some("sink") };
     for stop_at in [4, 40] {
         assert!(!fetching.is_finished());
         let client = cluster.node(Role::Client, "alice", &source, Config::default());

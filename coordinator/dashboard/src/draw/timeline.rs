@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use allhands_common::id::WorkerId;
-use allhands_common::wire::history::QueuedFor;
+use allhands_common::wire::history::QueueReason;
 use allhands_history::Run;
 use allhands_history::phase::{Bar, Phase};
 use allhands_history::tracks::Tracks;
@@ -214,8 +214,8 @@ const fn class(phase: Phase) -> &'static str {
         Phase::Fails | Phase::Killed => "fails",
         Phase::GivenUp => "lost",
         Phase::Fetches => "fetches",
-        Phase::Queued(QueuedFor::Slot | QueuedFor::Cache) | Phase::Assigned => "queued",
-        Phase::Queued(QueuedFor::Memory | QueuedFor::Resource | QueuedFor::Cap) => "limited",
+        Phase::Queued(QueueReason::Slot | QueueReason::Cache) | Phase::Assigned => "queued",
+        Phase::Queued(QueueReason::Memory | QueueReason::Resource | QueueReason::ConcurrencyLimit) => "limited",
         Phase::Waits => "waits",
         Phase::Blocked => "blocked",
         Phase::Delayed => "delayed",

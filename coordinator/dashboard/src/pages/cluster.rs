@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_common::caching::{CacheResponse, CacheRequest};
-use allhands_common::wire::admin::{AdminResponse, OwnView, AdminRequest, Status};
+use allhands_common::wire::admin::{AdminResponse, NodeStatusView, AdminRequest, Status};
 use allhands_coordinator::Observer;
 use allhands_history::formatting::{count, duration};
 use axum::Extension;
@@ -56,7 +56,7 @@ pub(super) async fn workers(
                             @if loss.silent { "The worker stopped responding " } @else { "The worker's connection ended " }
                             (duration(loss.ago_ms * 1000)) " ago."
                         }
-                        @if let Some(why) = &worker.refuses { "The worker is passed over: " (why) }
+                        @if let Some(why) = &worker.refusal_reason { "The worker is passed over: " (why) }
                     }
                 }
             }
@@ -76,7 +76,7 @@ pub(super) async fn data(
     all.blobs.sort_by_key(|blob| Reverse(blob.bytes));
     let cache = site.ask(&viewer, AdminRequest::Cache(CacheRequest::Functions)).await?;
     let body = html! {
-        h2 { "Arrays and large results" small { (count(all.blobs.len() as u64 + all.more)) " in all" } }
+        h2 { "Arrays and large results" small { (count(all.blobs.len() as u64 + all.omitted)) " in all" } }
         (table(&["Blob", "#Size", "On workers", "Offered by", "#Workers waiting"], html! {
             @for blob in all.blobs.iter().take(ROWS) {
                 tr {
@@ -118,8 +118,8 @@ pub(super) async fn coordinators(
     let observer = check(&site, &viewer)?;
     let members = observer.members().all;
     let own = members.iter().map(async |one| {
-        match observer.ask_at(one.coordinator, viewer.name(), AdminRequest::Own).await? {
-            AdminResponse::Own(own) => Some(own),
+        match observer.ask_at(one.coordinator, viewer.name(), AdminRequest::NodeStatus).await? {
+            AdminResponse::NodeStatus(own) => Some(own),
             _ => None,
         }
     });
@@ -131,10 +131,10 @@ pub(super) async fn coordinators(
             tr {
                 td { (member.coordinator) @if member.coordinator == observer.id() { span.quiet { " (this coordinator)" } } }
                 td { (badge(own.as_ref().map_or("silent", state))) }
-                td { (member.place) }
+                td { (member.address) }
                 td { @if let Some(leader) = own.and_then(|own| own.leader) { "coordinator " (leader) } }
-                td.number { @if let Some(ms) = seen.and_then(|seen| seen.heard_ms) { (duration(ms * 1000)) " ago" } }
-                td.number { @if let Some(entries) = seen.and_then(|seen| seen.behind) { (count(entries)) } }
+                td.number { @if let Some(ms) = seen.and_then(|seen| seen.since_contact_ms) { (duration(ms * 1000)) " ago" } }
+                td.number { @if let Some(entries) = seen.and_then(|seen| seen.entries_behind) { (count(entries)) } }
             }
         }
     };
@@ -149,9 +149,9 @@ pub(super) async fn coordinators(
     Ok(page("Coordinators", "/coordinators", &table(&headings, rows)))
 }
 
-fn state(own: &OwnView) -> &'static str {
+fn state(own: &NodeStatusView) -> &'static str {
     match own.leader {
-        _ if !own.whole => "copying",
+        _ if !own.is_log_complete => "copying",
         Some(leader) if leader == own.coordinator => "leader",
         Some(_) => "follower",
         None => "hears no leader",

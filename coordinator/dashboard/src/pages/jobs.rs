@@ -53,12 +53,12 @@ pub(super) async fn page(
     Extension(viewer): Extension<Viewer>,
     Query(params): Query<Params>,
 ) -> Page {
-    let (mut jobs, problem) = match site.ask(&viewer, AdminRequest::Running).await {
+    let (mut jobs, problem) = match site.ask(&viewer, AdminRequest::RunningJobs).await {
         Ok(AdminResponse::Summaries(running)) => {
             site.catch_up().await;
             (
                 running.jobs,
-                (running.more > 0)
+                (running.omitted > 0)
                     .then(|| "Only the newest thousand running jobs are listed.".into()),
             )
         }
@@ -71,7 +71,7 @@ pub(super) async fn page(
     let wanted = move |job: &Summary| viewer.sees(job) && params.wants(job);
     let over = site.history().over(ROWS, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
-    let before = over.jobs.last().filter(|_| over.more > 0).map(|last| last.job.0);
+    let before = over.jobs.last().filter(|_| over.omitted > 0).map(|last| last.job.0);
     jobs.extend(over.jobs);
     jobs.sort_by_key(|job| (job.ended_ms.is_some(), Reverse(job.job)));
     let is_still = problem.is_none() && jobs.iter().all(is_settled);
@@ -89,7 +89,7 @@ pub(super) async fn page(
         } @else {
             (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
         }
-        @if before.is_some() { p { a href=(with(&Params { q, before })) { (count(over.more)) " older jobs" } } }
+        @if before.is_some() { p { a href=(with(&Params { q, before })) { (count(over.omitted)) " older jobs" } } }
     };
     let refresh = if is_still { Refresh::OnChange } else { Refresh::Always };
     Page { title: "Jobs".into(), section: "/", refresh, body }

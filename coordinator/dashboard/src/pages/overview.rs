@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::id::JobId;
-use allhands_common::resources::Size;
+use allhands_common::resources::MemorySize;
 use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
@@ -88,7 +88,7 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
                     @let used = job.report.used.iter().find(|(of, _)| of == name).map(|(_, used)| used);
                     @let percent = used.and_then(|used| used.cpu_percent());
                     td.number.zero[percent.is_none()] data-unit="of a core" { @if let Some(percent) = percent { (percent) " %" } }
-                    td.number.zero[used.is_none()] data-unit="at most" { @if let Some(used) = used { (Size(used.peak_bytes)) } }
+                    td.number.zero[used.is_none()] data-unit="at most" { @if let Some(used) = used { (MemorySize(used.peak_bytes)) } }
                 }
             }
         }))

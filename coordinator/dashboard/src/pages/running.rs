@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::id::JobId;
-use allhands_common::resources::Size;
+use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
 use allhands_history::running::{NO_STACK, remark, with_stacks};
@@ -21,7 +21,7 @@ const ROWS: usize = 12;
 
 /// Empty if the leader does not say. The caller checks that `viewer` may see the job.
 pub(super) async fn fetch(site: &Site, viewer: &Viewer, job: JobId) -> RunningTasks {
-    match site.ask(viewer, AdminRequest::Tasks { job, take_stacks: false }).await {
+    match site.ask(viewer, AdminRequest::Tasks { job, capture_stacks: false }).await {
         Ok(AdminResponse::Tasks(running)) => running,
         _ => RunningTasks::default(),
     }
@@ -47,7 +47,7 @@ pub(super) async fn stacks(
     site.with_run(viewer.clone(), job, |_, _| ()).await?;
     let running = with_stacks(job, |request| site.ask(&viewer, request)).await?;
     let body = html! {
-        h2 { "Stacks" small { "innermost call first" @if running.is_cut { "; only the oldest tasks are shown" } } }
+        h2 { "Stacks" small { "innermost call first" @if running.is_truncated { "; only the oldest tasks are shown" } } }
         @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }
         p.buttons { a.button href={ "/jobs/" (job) "/stacks" } { "Look again" } }
     };
@@ -71,7 +71,7 @@ fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningView>, has_stack
                     td { (task.worker) }
                     td.number { (duration(running.age_ms.saturating_mul(1000))) }
                     td.number data-unit="of a core" { (running.load.cpu_percent) " %" }
-                    td.number { (Size(running.load.memory_bytes)) }
+                    td.number { (MemorySize(running.load.memory_bytes)) }
                 }
             }
         },

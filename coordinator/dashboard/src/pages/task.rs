@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
-use allhands_common::wire::history::{QueuedFor, Span};
+use allhands_common::wire::history::{QueueReason, Span};
 use allhands_history::phase::bars;
 use allhands_history::formatting::{count, headline};
 use allhands_history::{Run, State};
@@ -113,7 +113,7 @@ pub(super) fn state(span: &Span) -> String {
         State::Failed if stretch.range.len() > 1 => {
             return format!("{} failed", count(stretch.failed.into()));
         }
-        State::NotRun if span.queued_for == QueuedFor::Cache => "cached",
+        State::NotRun if span.queued_for == QueueReason::Cache => "cached",
         State::Round => "done",
         State::DependencyFailed => "failed",
         State::Bystander => "killed",

@@ -101,7 +101,7 @@ fn history_of_a_huge_job_is_truncated_without_evicting_other_jobs() {
         journal.advance(NOW_MS);
     }
     let last = journal.frames(JobId(0), DETAILS).pop().unwrap().read().unwrap();
-    assert!(codec::decode::<Details>(Frame::read(&last).unwrap().payload).unwrap().is_cut);
+    assert!(codec::decode::<Details>(Frame::read(&last).unwrap().payload).unwrap().is_truncated);
     assert_eq!(over(&journal), [7]);
 }
 

@@ -16,7 +16,7 @@ use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 use allhands_common::wire::worker::Order;
 
 use super::Config;
@@ -129,13 +129,13 @@ impl Attempts {
             if !listed
                 && [&attempt.open, &attempt.copied, &attempt.unreported].iter().any(|set| !set.is_empty())
             {
-                return broken(
+                return violated(
                     "an unfinished attempt must be in its worker's list of attempts",
                     format!("attempt {id}"),
                 );
             }
             if attempt.is_over() {
-                return broken(
+                return violated(
                     "the leader must forget an attempt once all its tasks have finished",
                     format!("attempt {id}"),
                 );
@@ -143,7 +143,7 @@ impl Attempts {
         }
         for (worker, worker_state) in workers.iter() {
             if let Some(id) = worker_state.attempts.iter().find(|id| !self.all().contains_key(id)) {
-                return broken(
+                return violated(
                     "every attempt in a worker's list must also be in the leader's table of \
                      attempts",
                     format!("{id} of worker {worker}"),

@@ -23,7 +23,7 @@ use core::ops::Bound;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
-use allhands_common::limit::{HOLDERS_NAMED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
+use allhands_common::limit::{HOLDERS_LISTED_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX};
 use allhands_common::result_refs::blobs_of;
 use allhands_common::role::Role;
 use allhands_common::segment::{ARITY_MAX, Segment};
@@ -42,7 +42,7 @@ use locations::ChunkLocations;
 use needs::Needs;
 
 /// Maximum number of complete holders in one answer.
-const WHOLE_NAMED_MAX: usize = HOLDERS_NAMED_MAX / 2;
+const WHOLE_NAMED_MAX: usize = HOLDERS_LISTED_MAX / 2;
 
 /// If fewer workers than this have the complete blob, clients that offer it are named too.
 const WHOLE_ENOUGH: usize = 2;
@@ -490,7 +490,7 @@ impl BlobHandler<'_> {
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
         for session in named.clients {
             if let Some(by) = by.clone() {
-                self.clients.tell(session, ToClient::Wanted { blob, by }, out);
+                self.clients.tell(session, ToClient::BlobWanted { blob, by }, out);
             }
         }
     }
@@ -538,7 +538,7 @@ impl BlobHandler<'_> {
         if whole.len() < WHOLE_ENOUGH && worker.as_ref().is_some_and(can_be_dialled) {
             clients.extend(entry.offered.iter().filter(attached).take(CLIENTS_NAMED_MAX));
         }
-        let left = HOLDERS_NAMED_MAX - whole.len() - clients.len();
+        let left = HOLDERS_LISTED_MAX - whole.len() - clients.len();
         let part = after(last_part, |range| entry.part.range(range)).filter(usable);
         let part = part.filter(|id| !replicas.contains(id));
         let part: Vec<WorkerId> = part.take(left).collect();

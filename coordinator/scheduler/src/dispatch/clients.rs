@@ -15,7 +15,7 @@ use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{Appended, FromClient, ToClient};
+use allhands_common::wire::client::{CommittedTasks, FromClient, ToClient};
 use allhands_common::wire::resident::FromReader;
 
 use super::timers::{Silence, Timers};
@@ -313,7 +313,7 @@ impl Clients {
             }
             let batches = core::mem::take(notices).batches.into_iter();
             let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.end_is_told());
-            let appended: Vec<Appended> = batches
+            let appended: Vec<CommittedTasks> = batches
                 .filter(|id| !told(id))
                 .filter_map(|id| state.batches.get(&id).map(|batch| appended(id, batch)))
                 .collect();
@@ -335,12 +335,12 @@ impl Dispatcher {
         message: FromClient,
         out: &mut Vec<Action>,
     ) {
-        if let FromClient::Attach { low, batches, .. } = message {
+        if let FromClient::Attach { low_water_mark, batches, .. } = message {
             let client = ClientEntry {
                 attached: true,
                 was_attached: true,
                 batches,
-                low,
+                low: low_water_mark,
                 ..ClientEntry::absent(now)
             };
             return self.attach(state, session, owner, client, out);
@@ -358,20 +358,20 @@ impl Dispatcher {
         };
         let command = match message {
             FromClient::Attach { .. }
-            | FromClient::Alive
+            | FromClient::Heartbeat
             | FromClient::Program(_)
             | FromClient::WantWorker
             | FromClient::Reader(FromReader::WantAddress(_))
             | FromClient::Tree(..)
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
-            | FromClient::Expect(_)
+            | FromClient::ExpectedTasks(_)
             | FromClient::Exit(_)
-            | FromClient::Compresses { .. }
+            | FromClient::OfferCompression { .. }
             | FromClient::ProgramPiece { .. } => return,
-            FromClient::OpenJob { request, program, name, detached } => {
+            FromClient::OpenJob { request, program, name, detached_retention_ms } => {
                 let low = client.low;
-                Command::OpenJob { session, request, low, program, name, detached }
+                Command::OpenJob { session, request, low, program, name, detached: detached_retention_ms }
             }
             FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
             FromClient::Read(batches) => return self.clients.read(state, session, batches, out),
@@ -401,7 +401,7 @@ impl Dispatcher {
                 tasks,
                 segment,
                 sealed,
-                kept,
+                keeps_outcomes,
                 dependencies,
             } => {
                 if let Some(reason) = refusal(&spec) {
@@ -420,7 +420,7 @@ impl Dispatcher {
                     tasks,
                     segment,
                     sealed,
-                    kept,
+                    kept: keeps_outcomes,
                     dependencies,
                 }
             }
@@ -467,9 +467,9 @@ impl Dispatcher {
                 return self.blob_handler().withdrawn(session, &blobs);
             }
             // The shell handles this request.
-            FromClient::AskCache { .. } => return,
-            FromClient::WantBlob { blob, pass_on } => {
-                if !self.blob_handler().try_relay(now, Requester::Session(session), blob, pass_on, out)
+            FromClient::QueryCache { .. } => return,
+            FromClient::WantBlob { blob, use_relay } => {
+                if !self.blob_handler().try_relay(now, Requester::Session(session), blob, use_relay, out)
                 {
                     self.blob_handler().session_wants(session, blob, out);
                 }
@@ -480,8 +480,8 @@ impl Dispatcher {
             }
             FromClient::Await(of) => return self.graph.client_awaits(state, session, of),
             FromClient::Unawait(of) => return self.graph.client_unawaits(state, session, &of),
-            FromClient::Keep { blobs, all } => {
-                return self.blob_handler().keep(session, blobs, all);
+            FromClient::Keep { blobs, is_complete } => {
+                return self.blob_handler().keep(session, blobs, is_complete);
             }
             FromClient::Release { blobs } => return self.blob_handler().release_session_claims(session, &blobs),
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
@@ -544,10 +544,10 @@ impl Dispatcher {
 }
 
 /// The commit progress of a batch. A stopped batch counts as fully committed, so that its client drops what it would append.
-fn appended(batch: BatchId, batch_state: &Batch) -> Appended {
+fn appended(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
     let stopped = batch_state.stopped().is_some();
     let tasks = if stopped { u32::MAX } else { batch_state.tasks };
-    Appended { batch, tasks, sealed: batch_state.sealed || stopped }
+    CommittedTasks { batch, tasks, sealed: batch_state.sealed || stopped }
 }
 
 /// The reason why a batch with this specification is refused, if it is.

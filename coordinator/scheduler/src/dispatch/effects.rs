@@ -7,8 +7,8 @@ use allhands_common::id::{BatchId, JobId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
-use allhands_common::wire::history::QueuedFor;
-use allhands_common::wire::record::End;
+use allhands_common::wire::history::QueueReason;
+use allhands_common::wire::record::EndReason;
 use allhands_common::wire::worker::Order;
 
 use super::Dispatcher;
@@ -119,7 +119,7 @@ impl Dispatcher {
                 if new {
                     self.task_handler(state).watch_batch(batch, ANY);
                 }
-                self.workers.order(worker, Order::Opened { batch, attempt });
+                self.workers.order(worker, Order::SubmitAcknowledged { batch, attempt });
             }
             Effect::CalledWith { holder, worker, arrays, new } => {
                 self.blob_handler().called_with(holder, worker, &arrays, new, out);
@@ -178,8 +178,8 @@ impl Dispatcher {
             if let Some(batch) = state.batches.get(&id) {
                 active.idle(range).for_each(|idle| {
                     let is_asked = active.awaiting_cache.contains(idle.start);
-                    let queued_for = if is_asked { QueuedFor::Cache } else { QueuedFor::Slot };
-                    self.records.not_run(id, batch, idle, End::NotRun, queued_for);
+                    let queued_for = if is_asked { QueueReason::Cache } else { QueueReason::Slot };
+                    self.records.not_run(id, batch, idle, EndReason::NotRun, queued_for);
                 });
             }
             active.end(range);
@@ -222,7 +222,7 @@ impl Dispatcher {
             None => batch.unfinished(whole).iter().collect(),
         };
         for range in idle {
-            self.records.not_run(id, batch, range, End::NotRun, QueuedFor::Slot);
+            self.records.not_run(id, batch, range, EndReason::NotRun, QueueReason::Slot);
         }
     }
 

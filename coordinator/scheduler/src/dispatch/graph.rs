@@ -18,15 +18,15 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use allhands_common::bulk::Bulk;
-use allhands_common::execution::{Awaited, Given, Need, SEGMENT_IDS_START};
+use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind, SEGMENT_IDS_START};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::AWAITED_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::history::QueuedFor;
-use allhands_common::wire::record::End;
+use allhands_common::wire::history::QueueReason;
+use allhands_common::wire::record::EndReason;
 use allhands_common::wire::worker::Order;
 
 use super::clients::Clients;
@@ -48,7 +48,7 @@ enum Watcher {
     /// A task that cannot start without the outcome.
     Dependant {
         task: TaskId,
-        need: Need,
+        need: DependencyKind,
         /// The dependency as the task names it, before following forwards.
         named: TaskId,
     },
@@ -149,7 +149,7 @@ impl Graph {
         state: &State,
         task: TaskId,
         named: TaskId,
-        need: Need,
+        need: DependencyKind,
     ) -> DependencyState {
         let (end, status) = match crate::planted("forwarded_not_followed") {
             true => (named, state.task_status(named)),
@@ -164,10 +164,10 @@ impl Graph {
             (TaskStatus::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
                 DependencyState::Met
             }
-            (TaskStatus::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), Need::Returned) => {
+            (TaskStatus::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), DependencyKind::Returned) => {
                 DependencyState::Met
             }
-            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), Need::End) => DependencyState::Met,
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), DependencyKind::End) => DependencyState::Met,
             (TaskStatus::Unknown, _) if state.batches.contains_key(&end.batch) => {
                 DependencyState::Failed(expired(named))
             }
@@ -306,14 +306,14 @@ impl Graph {
         state: &State,
         worker: WorkerId,
         owner: &str,
-        of: Awaited,
+        awaited: Awaited,
     ) {
-        if !may_read(state, Some(owner), of.task) {
-            return workers.refuse(worker, Some(owner), of);
+        if !may_read(state, Some(owner), awaited.task) {
+            return workers.refuse(worker, Some(owner), awaited);
         }
-        match self.wait_at(state, None, of) {
-            Some(_) => workers.order(worker, Order::NotYet { of }),
-            None => workers.give(state, worker, of),
+        match self.wait_at(state, None, awaited) {
+            Some(_) => workers.order(worker, Order::NotReady { awaited }),
+            None => workers.give(state, worker, awaited),
         }
     }
 
@@ -330,7 +330,7 @@ impl Graph {
         for (TaskId { batch, index }, cause) in core::mem::take(&mut self.hopeless) {
             let range = TaskRange::new(index, index + 1);
             if let Some(batch_state) = state.batches.get(&batch) {
-                records.not_run(batch, batch_state, range, End::Hopeless, QueuedFor::Slot);
+                records.not_run(batch, batch_state, range, EndReason::DependencyFailed, QueueReason::Slot);
             }
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
@@ -381,7 +381,7 @@ impl TaskHandler<'_> {
         let Some(links) = self.state.batches.get(&id).and_then(Batch::links) else { return };
         for (index, named) in links.dependencies.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
-            let needs: SortedSet<&(TaskId, Need)> =
+            let needs: SortedSet<&(TaskId, DependencyKind)> =
                 named.iter().filter(|(_, need)| need.waits()).collect();
             let (mut waits, mut hopeless) = (0, None);
             for (on, need) in needs {
@@ -457,7 +457,7 @@ impl TaskHandler<'_> {
     }
 
     /// Checks a dependant again after one of its dependencies has ended.
-    fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: Need) {
+    fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: DependencyKind) {
         let waits = self.backlog.waits(task);
         let unfinished = self.state.task_status(task) == TaskStatus::Unfinished;
         if !waits || !unfinished {
@@ -510,12 +510,12 @@ impl TaskHandler<'_> {
 
 /// The order that sends an outcome to tasks of `owner`. The shell fills in the outcome.
 fn give(owner: Option<&str>, of: Awaited) -> Order {
-    Order::Give { owner: owner.map(Into::into), given: unfilled(of) }
+    Order::AwaitedOutcome { owner: owner.map(Into::into), given: unfilled(of) }
 }
 
 /// A response whose outcome the shell has yet to fill in.
-pub(super) fn unfilled(of: Awaited) -> Given {
-    Given { of, first: 0, outcome: Bulk::default() }
+pub(super) fn unfilled(awaited: Awaited) -> OutcomeReply {
+    OutcomeReply { awaited, first: 0, outcome: Bulk::default() }
 }
 
 /// Approximate size of a kept task's outcome, or of a segment, as a task gets it: with its resident values.

@@ -2,7 +2,7 @@
 
 use alloc::format;
 
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 
 use super::Dispatcher;
 use crate::State;
@@ -21,7 +21,7 @@ impl Dispatcher {
         self.graph.check(&self.backlog, &self.attempts, &self.clients, &self.workers, state)?;
         self.check_records()?;
         if !self.single_flight.is_consistent() {
-            return broken("a key is computed by one task", format!("{:?}", self.single_flight));
+            return violated("a key is computed by one task", format!("{:?}", self.single_flight));
         }
         self.backlog.check_queue(&self.workers, &self.attempts, state)
     }
@@ -29,10 +29,10 @@ impl Dispatcher {
     /// Checks the record's counters, and that its open attempts exist.
     fn check_records(&self) -> Result<(), Violation> {
         if !self.records.is_counted_right() {
-            return broken("what is recorded is counted", format!("{:?}", self.records));
+            return violated("what is recorded is counted", format!("{:?}", self.records));
         }
         match self.records.live().find(|id| !self.attempts.all().contains_key(id)) {
-            Some(id) => broken("only attempts that there are go on in the record", format!("{id}")),
+            Some(id) => violated("only attempts that there are go on in the record", format!("{id}")),
             None => Ok(()),
         }
     }

@@ -16,9 +16,9 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerDetails,
-    WorkerView, shown,
+    WorkerView, truncate_name,
 };
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::measurement::PathMode;
 
 use super::Dispatcher;
 use crate::State;
@@ -26,7 +26,7 @@ use crate::state::{Batch, Job};
 
 impl Dispatcher {
     /// Which paths the files of programs have on the workers that have said so.
-    pub fn paths(&self) -> Vec<(WorkerId, Paths)> {
+    pub fn paths(&self) -> Vec<(WorkerId, PathMode)> {
         self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.paths.clone()?))).collect()
     }
 
@@ -37,9 +37,9 @@ impl Dispatcher {
         let refusal = worker.and_then(|worker| worker.refused.values().next());
         WorkerDetails {
             paths: worker.and_then(|worker| worker.paths.clone()),
-            disk_fault: disk_fault.map(|fault| shown(&fault.what)),
-            program_failure: refusal.map(|refusal| shown(&refusal.cause.to_string())),
-            exclusion: self.health.exclusion(id).map(|why| shown(&why)),
+            disk_fault: disk_fault.map(|fault| truncate_name(&fault.description)),
+            program_failure: refusal.map(|refusal| truncate_name(&refusal.cause.to_string())),
+            exclusion: self.health.exclusion(id).map(|why| truncate_name(&why)),
         }
     }
 
@@ -63,7 +63,7 @@ impl Dispatcher {
                 draining: worker_state.is_some_and(|worker| worker.draining),
                 resources: record.resources.clone(),
                 tasks: held(id),
-                refuses: self.worker_details(*id).into_refusal(),
+                refusal_reason: self.worker_details(*id).into_refusal(),
                 lost: None,
             }
         });
@@ -74,7 +74,7 @@ impl Dispatcher {
             draining: false,
             resources: lost.resources.clone(),
             tasks: 0,
-            refuses: None,
+            refusal_reason: None,
             lost: Some(lost.view(now)),
         });
         let unfinished: u64 = state
@@ -114,7 +114,7 @@ impl Dispatcher {
         for job in state.shrunk_calls() {
             shown.get_mut(&job).into_iter().for_each(count_shrunk);
         }
-        Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), more: more as u64 }
+        Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), omitted: more as u64 }
     }
 
     /// One job with its batches. Visits each batch once.
@@ -134,7 +134,7 @@ impl Dispatcher {
         }
         batches.sort_unstable();
         let batches = batches.iter().filter_map(|(_, _, id)| self.batch(state, *id)).collect();
-        Some(JobView { summary, batches, more: (more + shrunk) as u64 })
+        Some(JobView { summary, batches, omitted: (more + shrunk) as u64 })
     }
 
     fn count(&self, id: BatchId, batch: &Batch, summary: &mut JobSummary) {
@@ -144,7 +144,7 @@ impl Dispatcher {
         summary.failed += u64::from(batch.progress().map_or(0, |progress| progress.failed));
         summary.running += u64::from(self.running(id));
         if batch.kept && !batch.over() {
-            summary.open += u64::from(batch.tasks - batch.ended());
+            summary.open_executions += u64::from(batch.tasks - batch.ended());
         }
     }
 
@@ -159,8 +159,8 @@ impl Dispatcher {
         let batch = state.batches.get(&id)?;
         Some(BatchView {
             batch: id,
-            name: shown(&batch.spec.name),
-            group: batch.spec.policy.group.as_deref().map(shown),
+            name: truncate_name(&batch.spec.name),
+            group: batch.spec.policy.group.as_deref().map(truncate_name),
             tasks: batch.tasks,
             sealed: batch.sealed,
             ended: batch.ended(),
@@ -182,13 +182,13 @@ const fn count_shrunk(summary: &mut JobSummary) {
 fn summary(id: JobId, job: &Job) -> JobSummary {
     JobSummary {
         job: id,
-        name: shown(&job.name),
-        owner: shown(&job.owner),
+        name: truncate_name(&job.name),
+        owner: truncate_name(&job.owner),
         batches: 0,
         tasks: 0,
         ended: 0,
         failed: 0,
         running: 0,
-        open: 0,
+        open_executions: 0,
     }
 }

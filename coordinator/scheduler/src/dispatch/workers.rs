@@ -27,7 +27,7 @@ use allhands_common::resident::Replica;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::measurement::Paths;
+use allhands_common::wire::measurement::PathMode;
 use allhands_common::wire::worker::{Order, Registration};
 use smallvec::SmallVec;
 
@@ -112,7 +112,7 @@ pub(super) struct Worker {
     /// Whether it takes nothing new.
     pub(super) draining: bool,
     /// Which paths the files of programs have on it, once it has said so.
-    pub(super) paths: Option<Paths>,
+    pub(super) paths: Option<PathMode>,
     bad_disk: Option<BadDisk>,
     /// Whether it gets nothing new because of that.
     is_quarantined: bool,
@@ -152,7 +152,7 @@ impl Worker {
     pub(super) fn suits(&self, need: &Resources, program: &Program) -> bool {
         need.fits(&self.total)
             && !self.refused.contains_key(&program.id)
-            && program.platform.obstacle(&self.platform).is_none()
+            && program.platform.incompatibility(&self.platform).is_none()
     }
 
     /// Slots occupied, in thousandths of those there are.

@@ -152,7 +152,7 @@ impl State {
         let is_call = |batch_state: &Batch| batch_state.tasks == 1 && batch_state.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)
             && outcomes.runs().all(|(tag, _)| tag == DONE)
-            && outcomes.naming().next().is_none()
+            && outcomes.ranges_with_names().next().is_none()
         {
             self.ended_calls.whole.push_back(batch);
         }

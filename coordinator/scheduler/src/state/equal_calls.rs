@@ -10,12 +10,12 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Dependency, Need};
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::limit::FORWARDS_MAX;
 use allhands_common::policy::{BatchSpec, EqualCalls};
 use allhands_common::range::TaskRange;
-use allhands_common::segment::{ARITY_MAX, SAME, Segment, SegmentBuilder, split_argument_tag};
+use allhands_common::segment::{ARITY_MAX, MERGED, Segment, SegmentBuilder, split_argument_tag};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -150,8 +150,8 @@ impl State {
             wanted.extend(theirs);
         }
         let one = TaskRange::new(index, index + 1);
-        let outcome = SegmentBuilder::repeated(0, SAME, &[&as_.to_bytes()], 1);
-        let dependency = Dependency { index, on: as_, need: Need::Handle };
+        let outcome = SegmentBuilder::repeated(0, MERGED, &[&as_.to_bytes()], 1);
+        let dependency = Dependency { index, on: as_, need: DependencyKind::Handle };
         self.finish(batch, one, outcome, &[dependency], Callees::All, out);
     }
 

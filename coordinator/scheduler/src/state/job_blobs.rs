@@ -149,7 +149,7 @@ impl State {
         let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached else { return };
         let mut blobs = Vec::new();
-        let rows = outcomes.naming().flat_map(|rows| rows.start..rows.end);
+        let rows = outcomes.ranges_with_names().flat_map(|rows| rows.start..rows.end);
         for row in rows.filter(|row| accepted.contains(first + row)) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };

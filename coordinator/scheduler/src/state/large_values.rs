@@ -10,7 +10,7 @@ use core::ops::Range;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Dependency;
 use allhands_common::id::{BatchId, SegmentId, TaskId, WorkerId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
 use allhands_common::resident::{Replica, Resident, ValueId};
 use allhands_common::segment::{RESIDENT, STORED, Segment};
@@ -76,13 +76,13 @@ impl Place {
 /// The rows of a segment whose outcomes are large values, with the length and the location of each.
 pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, Place)> {
     let residents = outcomes.runs().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
-    let rows = residents.chain(outcomes.naming()).flat_map(|rows| rows.start..rows.end);
+    let rows = residents.chain(outcomes.ranges_with_names()).flat_map(|rows| rows.start..rows.end);
     rows.filter_map(|row| {
         let (tag, string) = outcomes.value(row)?;
-        if let Some(resident) = Resident::of(tag, string) {
+        if let Some(resident) = Resident::from_outcome(tag, string) {
             return Some((row, resident.bytes.into(), Place::Resident(resident)));
         }
-        let names = Names::read(outcomes.names(row)?).ok()?;
+        let names = ResultRefs::read(outcomes.names(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
         // An array that is only handed on adds no bytes, but its worker holds it for this outcome too.
         let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
@@ -228,7 +228,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(values) = &mut self.values else { return };
-        let returned = named.iter().filter(|it| !it.need.takes() && accepted.contains(it.index));
+        let returned = named.iter().filter(|it| !it.need.takes_value() && accepted.contains(it.index));
         let is_of_program =
             |task: &TaskId| self.batches.get(&task.batch).is_some_and(|it| it.depth() == 0);
         values.returned.extend(returned.map(|it| it.on).filter(is_of_program));

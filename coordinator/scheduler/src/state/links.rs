@@ -15,12 +15,12 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
-use allhands_common::execution::{Dependency, Need};
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::FORWARDS_MAX;
 use allhands_common::range::TaskRange;
-use allhands_common::segment::{ERROR, FAILED, FORWARDED, SAME, Segment};
+use allhands_common::segment::{ERROR, FAILED, FORWARDED, MERGED, Segment};
 use serde::{Deserialize, Serialize};
 
 use super::{Batch, CallKey, OutcomeSegment, Rare, State};
@@ -39,7 +39,7 @@ pub struct Links {
     /// Batches that its unfinished tasks have called.
     pub children: Rare<BTreeMap<u32, Vec<BatchId>>>,
     /// The tasks that its unfinished tasks refer to.
-    pub dependencies: Rare<BTreeMap<u32, Vec<(TaskId, Need)>>>,
+    pub dependencies: Rare<BTreeMap<u32, Vec<(TaskId, DependencyKind)>>>,
     /// How many unfinished tasks, outcomes and parents pin it.
     pub pins: u32,
     /// Batches that its outcomes pin.
@@ -186,7 +186,7 @@ impl Batch {
             links.places.entry(first_of_all).or_insert(0);
             links.places.insert(part.start, place);
         }
-        let is_noted = |tag: &u16| matches!(*tag, ERROR | FAILED | FORWARDED | SAME);
+        let is_noted = |tag: &u16| matches!(*tag, ERROR | FAILED | FORWARDED | MERGED);
         for (tag, rows) in outcomes.runs().filter(|(tag, _)| is_noted(tag)) {
             let tasks = TaskRange::new(first + rows.start, first + rows.end).intersection(part);
             for task in tasks.start..tasks.end {
@@ -197,8 +197,8 @@ impl Batch {
                         links.note_fault(one, failed(text, outcomes.description(task - first)))
                     }
                     FAILED => links.note_fault(one, returned(outcomes.description(task - first))),
-                    FORWARDED | SAME => {
-                        if tag == SAME {
+                    FORWARDED | MERGED => {
+                        if tag == MERGED {
                             links.same.insert(task);
                         }
                         if let Some((to, _)) = text.split_first_chunk::<TASK_ID_BYTES>() {

@@ -281,7 +281,7 @@ impl Batch {
             true => self.outcome_of(index).is_some_and(|outcome| outcome.attempt == attempt),
             false => range.contains(index),
         };
-        let taken = dependencies.iter().filter(|one| one.need.takes() && one.on.batch == id);
+        let taken = dependencies.iter().filter(|one| one.need.takes_value() && one.on.batch == id);
         let unfounded = taken.filter(|one| !is_there(one.on.index)).map(|one| one.index).min();
         match unfounded.filter(|_| !crate::planted("chain_without_its_first")) {
             Some(end) => range.intersection(TaskRange::new(0, end)),

@@ -4,7 +4,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::caching::CacheSelection;
-use allhands_common::execution::{Dependency, Need};
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::id::{AttemptId, BatchId};
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
@@ -42,7 +42,7 @@ impl State {
         let fresh = counts.intersection(TaskRange::new(stale, batch_state.tasks));
         let mut results = batch_state.unfinished(fresh);
         // Results with handles on executions are not cached: a handle is only valid while its execution exists.
-        for one in dependencies.iter().filter(|one| one.need == Need::Handle) {
+        for one in dependencies.iter().filter(|one| one.need == DependencyKind::Handle) {
             results.remove(TaskRange::new(one.index, one.index.saturating_add(1)));
         }
         for part in results.iter() {

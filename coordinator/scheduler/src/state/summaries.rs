@@ -14,8 +14,8 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{ERROR, Segment, is_value};
-use allhands_common::wire::admin::{JOBS_SHOWN_MAX, shown};
-use allhands_common::wire::history::{self, Counts, Error, Summary, kept};
+use allhands_common::wire::admin::{JOBS_SHOWN_MAX, truncate_name};
+use allhands_common::wire::history::{self, Counts, Error, Summary, truncate_text};
 use serde::{Deserialize, Serialize};
 
 use super::{Batch, State};
@@ -51,7 +51,7 @@ impl State {
         let newest = self.jobs.keys().rev().take(JOBS_SHOWN_MAX);
         history::Summaries {
             jobs: newest.filter_map(|job| Some(self.summary(*job)?.brief())).collect(),
-            more: self.jobs.len().saturating_sub(JOBS_SHOWN_MAX) as u64,
+            omitted: self.jobs.len().saturating_sub(JOBS_SHOWN_MAX) as u64,
         }
     }
 
@@ -79,7 +79,7 @@ impl State {
     pub(super) fn open_summary(&mut self, job: JobId) {
         let Some((started_ms, job_state)) = self.now_ms().zip(self.jobs.get(&job)) else { return };
         let [name, program, owner] =
-            [&job_state.name, &job_state.program.name, &job_state.owner].map(|text| shown(text));
+            [&job_state.name, &job_state.program.name, &job_state.owner].map(|text| truncate_name(text));
         let summary = Summary { job, name, program, owner, started_ms, ..Summary::default() };
         self.summaries.jobs.insert(job, (summary, started_ms));
     }
@@ -149,7 +149,7 @@ impl State {
         if let Some((summary, function)) = self.summary_of(batch) {
             let (task, call) =
                 (TaskId { batch, index: first.start }, &summary.functions[function].0);
-            let error = || Error { task, call: call.clone(), cause: kept(&cause.to_string()) };
+            let error = || Error { task, call: call.clone(), cause: truncate_text(&cause.to_string()) };
             summary.first_error.get_or_insert_with(error);
         }
     }
@@ -206,5 +206,5 @@ pub(crate) fn error(task: TaskId, function: &str, outcomes: &Segment, row: u32) 
         None if returned.starts_with("raised ") => returned.into(),
         None => format!("returned an error: {returned}"),
     };
-    Error { task, call: kept(call), cause: kept(&cause) }
+    Error { task, call: truncate_text(call), cause: truncate_text(&cause) }
 }

@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use allhands_common::id::{SessionId, TokenId};
 use allhands_common::role::Role;
 use allhands_common::trust::{
-    Change, IDENTITIES_MAX, Issued, REVOKED_MAX, Revoked, Serial, TOKENS_MAX, Token, TrustError,
+    TrustChange, IDENTITIES_MAX, IssuedIdentity, REVOKED_MAX, RevokedName, Serial, TOKENS_MAX, Token, TrustError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ pub struct Trust {
     /// Used and expired tokens stay too, so that their bearers get a precise error. Expired ones go when a token is added.
     pub tokens: BTreeMap<TokenId, Token>,
     /// Issued identities by name. Expired ones go when another is issued.
-    pub identities: BTreeMap<String, Issued>,
+    pub identities: BTreeMap<String, IssuedIdentity>,
     /// Revoked names, each with the one certificate that is valid again, if any.
     pub revoked: BTreeMap<String, Option<Serial>>,
 }
@@ -33,60 +33,60 @@ impl Trust {
     ///
     /// # Errors
     /// The reason why it cannot.
-    pub fn check(&self, change: &Change) -> Result<(), TrustError> {
+    pub fn check(&self, change: &TrustChange) -> Result<(), TrustError> {
         let room = |taken: usize, max: usize, what: &str| {
             let full = || TrustError::Full { count: max as u32, what: what.into() };
             if taken < max { Ok(()) } else { Err(full()) }
         };
         match change {
-            Change::AddToken { at, .. } => {
-                let live = self.tokens.values().filter(|token| token.until > *at);
+            TrustChange::AddToken { at, .. } => {
+                let live = self.tokens.values().filter(|token| token.expires_at > *at);
                 room(live.count(), TOKENS_MAX, "tokens")
             }
-            Change::RemoveToken { id } => {
+            TrustChange::RemoveToken { id } => {
                 self.tokens.get(id).map(|_| ()).ok_or(TrustError::UnknownToken)
             }
-            Change::Issue { id, name, issued, at } => {
+            TrustChange::Issue { id, name, issued, at } => {
                 let token = self.tokens.get(id).ok_or(TrustError::UnknownToken)?;
                 if token.role != issued.role {
-                    return Err(TrustError::OtherRole { theirs: token.role, ours: issued.role });
+                    return Err(TrustError::WrongRole { theirs: token.role, ours: issued.role });
                 }
-                let existing = self.identities.get(name).filter(|existing| existing.until > *at);
+                let existing = self.identities.get(name).filter(|existing| existing.expires_at > *at);
                 if existing.is_some_and(|existing| existing.serial == issued.serial) {
                     // A repeated request: the response was lost.
                     return Ok(());
                 }
-                if token.until <= *at {
+                if token.expires_at <= *at {
                     return Err(TrustError::Expired);
                 }
                 if token.uses == 0 {
-                    return Err(TrustError::Used);
+                    return Err(TrustError::NoUsesLeft);
                 }
                 // A worker's name may be reissued, for a reinstalled machine. A program's may not: it gives
                 // access to jobs and results.
                 let may_follow =
-                    |existing: &&Issued| [existing.role, issued.role] == [Role::Worker; 2];
-                if let Some(Issued { role, .. }) = existing.filter(|existing| !may_follow(existing))
+                    |existing: &&IssuedIdentity| [existing.role, issued.role] == [Role::Worker; 2];
+                if let Some(IssuedIdentity { role, .. }) = existing.filter(|existing| !may_follow(existing))
                 {
-                    return Err(TrustError::Taken { name: name.clone(), role: *role });
+                    return Err(TrustError::NameTaken { name: name.clone(), role: *role });
                 }
                 room(self.identities.len(), IDENTITIES_MAX, "identities")
             }
-            Change::Revoke { name } if self.revoked.contains_key(name) => Ok(()),
-            Change::Revoke { .. } => room(self.revoked.len(), REVOKED_MAX, "revoked names"),
+            TrustChange::Revoke { name } if self.revoked.contains_key(name) => Ok(()),
+            TrustChange::Revoke { .. } => room(self.revoked.len(), REVOKED_MAX, "revoked names"),
         }
     }
 
-    fn change(&mut self, change: &Change) -> Result<(), TrustError> {
+    fn change(&mut self, change: &TrustChange) -> Result<(), TrustError> {
         self.check(change)?;
         match change {
-            Change::AddToken { id, token, at } => {
-                self.tokens.retain(|_, entry| entry.until > *at);
+            TrustChange::AddToken { id, token, at } => {
+                self.tokens.retain(|_, entry| entry.expires_at > *at);
                 self.tokens.entry(*id).or_insert_with(|| token.clone());
             }
-            Change::RemoveToken { id } => _ = self.tokens.remove(id),
-            Change::Issue { id, name, issued, at } => {
-                self.identities.retain(|_, entry| entry.until > *at);
+            TrustChange::RemoveToken { id } => _ = self.tokens.remove(id),
+            TrustChange::Issue { id, name, issued, at } => {
+                self.identities.retain(|_, entry| entry.expires_at > *at);
                 let former = self.identities.insert(name.clone(), issued.clone());
                 let is_new = former.is_none_or(|former| former.serial != issued.serial);
                 if let Some(token) = self.tokens.get_mut(id).filter(|_| is_new) {
@@ -96,7 +96,7 @@ impl Trust {
                     *good = Some(issued.serial.clone());
                 }
             }
-            Change::Revoke { name } => {
+            TrustChange::Revoke { name } => {
                 self.identities.remove(name);
                 self.revoked.insert(name.clone(), None);
             }
@@ -105,21 +105,21 @@ impl Trust {
     }
 
     /// All revoked names.
-    pub fn revoked(&self) -> impl Iterator<Item = Revoked> + '_ {
+    pub fn revoked(&self) -> impl Iterator<Item = RevokedName> + '_ {
         self.revoked.iter().map(|(name, good)| (name.clone(), good.clone()))
     }
 
     /// The revocation entry that a change affects, which connected peers must learn.
-    pub fn revoked_by(&self, change: &Change) -> Option<Revoked> {
-        let (Change::Revoke { name } | Change::Issue { name, .. }) = change else { return None };
+    pub fn revoked_by(&self, change: &TrustChange) -> Option<RevokedName> {
+        let (TrustChange::Revoke { name } | TrustChange::Issue { name, .. }) = change else { return None };
         Some((name.to_string(), self.revoked.get(name)?.clone()))
     }
 }
 
 impl State {
-    pub(super) fn change_trust(&mut self, change: Change, out: &mut Vec<Effect>) {
+    pub(super) fn change_trust(&mut self, change: TrustChange, out: &mut Vec<Effect>) {
         let refused = self.trust.change(&change).err();
-        if let (Change::Revoke { name }, None) = (&change, &refused) {
+        if let (TrustChange::Revoke { name }, None) = (&change, &refused) {
             let theirs = self.sessions.iter().filter(|(_, session)| session.owner == *name);
             let theirs: Vec<SessionId> = theirs.map(|(id, _)| *id).collect();
             theirs.into_iter().for_each(|session| self.close_session(session, out));

@@ -21,7 +21,7 @@ use allhands_common::caching::{
 use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::id::{BatchId, BlobId, SegmentId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::ARITY_MAX;
 use allhands_common::wire::client::ToClient;
@@ -302,7 +302,7 @@ impl Service {
                 let gone = self.reduce(owner.as_deref(), &which, room, now_ms);
                 if let Some(responder) = responder {
                     let failed = |cause| CacheResponse::Failed { cause };
-                    responder.respond(gone.map_or_else(failed, CacheResponse::Gone));
+                    responder.respond(gone.map_or_else(failed, CacheResponse::Evicted));
                 }
             }
             Request::Count { owner, now_ms, responder } => {
@@ -667,9 +667,9 @@ impl Service {
 /// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from now on.
 fn without_worker(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
-    if let Ok((names, outputs)) = Names::split(names) {
+    if let Ok((names, outputs)) = ResultRefs::split(names) {
         // Encoding numbers cannot fail.
-        _ = codec::encode(&Names { worker: None, ..names }, &mut string);
+        _ = codec::encode(&ResultRefs { worker: None, ..names }, &mut string);
         string.extend_from_slice(outputs);
     }
     string

@@ -10,7 +10,7 @@ use allhands_common::caching::{
 };
 use allhands_common::codec;
 use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, FAILED, STORED, Segment, SegmentBuilder};
 
@@ -223,7 +223,7 @@ fn large(number: u8, bytes: u64) -> (BlobRef, [Vec<u8>; 2]) {
     let blob = BlobRef { id: BlobId([number; 32]), bytes };
     let mut names = Vec::new();
     let worker = Some(WorkerId(9));
-    codec::encode(&Names { worker, contents: Vec::new(), has_called: false }, &mut names).unwrap();
+    codec::encode(&ResultRefs { worker, contents: Vec::new(), has_called: false }, &mut names).unwrap();
     (blob, [blob.to_bytes().to_vec(), names])
 }
 
@@ -280,7 +280,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     assert_eq!((response.found.len(), response.needs), (2, needs.to_vec()));
     let segment = Segment::parse(response.outcomes[0].1.clone()).unwrap();
     assert_eq!(segment.value(0), Some((STORED, &large(2, 300 << 20).1[0][..])));
-    assert_eq!(Names::read(segment.names(0).unwrap()).unwrap().worker, None);
+    assert_eq!(ResultRefs::read(segment.names(0).unwrap()).unwrap().worker, None);
     drop(cache);
     // Whoever leads next tells them again.
     let mut cache = Cache::new(config(dir.path(), 800 << 20));
@@ -331,18 +331,18 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
         function: function.clone(),
         key: Owner::of("ann").key(&key(2)),
     };
-    assert_eq!(ask(&mut cache, reduce(one, CacheLimits::NONE)), CacheResponse::Gone(1));
+    assert_eq!(ask(&mut cache, reduce(one, CacheLimits::NONE)), CacheResponse::Evicted(1));
     assert_eq!(look_up(&mut cache, "ann", &[1, 2, 3], caching("f"), 0), [(0, 1), (2, 3)]);
     let other = CacheSelection::Function { namespace: namespace.clone(), function: "g".into() };
-    assert_eq!(ask(&mut cache, reduce(other, CacheLimits::NONE)), CacheResponse::Gone(0));
+    assert_eq!(ask(&mut cache, reduce(other, CacheLimits::NONE)), CacheResponse::Evicted(0));
     let room = CacheLimits { results: Some(1), ..CacheLimits::default() };
     assert_eq!(
         ask(&mut cache, reduce(CacheSelection::Function { namespace, function }, room)),
-        CacheResponse::Gone(1)
+        CacheResponse::Evicted(1)
     );
     assert_eq!(
         ask(&mut cache, reduce(CacheSelection::All, CacheLimits::NONE)),
-        CacheResponse::Gone(1)
+        CacheResponse::Evicted(1)
     );
     assert_eq!(look_up(&mut cache, "bob", &[1], caching("f"), 0), [(0, 1)], "bob's stay");
 }
@@ -440,7 +440,7 @@ fn clearing_the_cache_reports_a_disk_failure() {
     let CacheResponse::Failed { cause } = ask(&mut cache, clear) else { panic!("it was refused") };
     assert!(!cause.is_empty());
     assert_eq!(look_up(&mut cache, "ann", &[1], caching("f"), 0), [(0, 1)]);
-    assert_eq!(ask(&mut cache, clear), CacheResponse::Gone(1));
+    assert_eq!(ask(&mut cache, clear), CacheResponse::Evicted(1));
 }
 
 #[test]
@@ -470,7 +470,7 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     cache.ask(Request::Find { owner, keys, now_ms, responder: responder() });
     drop(gate);
     assert!(matches!(tells.recv().unwrap(), CacheResponse::Found(_)));
-    assert_eq!(tells.recv().unwrap(), CacheResponse::Gone(100));
+    assert_eq!(tells.recv().unwrap(), CacheResponse::Evicted(100));
 }
 
 #[test]
@@ -507,7 +507,7 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
         since,
         responder: Some(responder),
     };
-    assert_eq!(ask(&mut cache, clear), CacheResponse::Gone(2));
+    assert_eq!(ask(&mut cache, clear), CacheResponse::Evicted(2));
     // Nothing is left to be listed, and what was counted stays.
     let (listed, _, namespaces) = count(&mut cache);
     assert_eq!((listed, namespaces[0].misses, namespaces[0].results), (0, FUNCTIONS, 0));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use allhands_common::id::SegmentId;
 use allhands_common::net::random;
-use allhands_common::paged::Paged;
+use allhands_common::paged::PagedMap;
 use allhands_os::disk::Disk;
 use bytes::Bytes;
 
@@ -134,7 +134,7 @@ struct SegmentFile {
 
 #[derive(Debug)]
 pub(super) struct Index {
-    segments: Paged<Location>,
+    segments: PagedMap<Location>,
     files: BTreeMap<u64, SegmentFile>,
     /// The file being appended to. All others only lose segments.
     active: Option<u64>,
@@ -152,7 +152,7 @@ impl Index {
         }
         numbers.sort_unstable();
         let mut index = Self {
-            segments: Paged::new(),
+            segments: PagedMap::new(),
             files: BTreeMap::new(),
             active: None,
             next_file: numbers.last().map_or(0, |last| last + 1),

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use allhands_common::chain::chain;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, SegmentId, SessionId, WorkerId};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
-use allhands_common::wire::admin::Loss;
-use allhands_common::wire::client::{Appended, ToClient};
+use allhands_common::wire::admin::WorkerLoss;
+use allhands_common::wire::client::{CommittedTasks, ToClient};
 use allhands_common::wire::worker::{Order, ToWorker};
 use allhands_scheduler::{Action, Command, Located, OutcomeSegment};
 use bytes::Bytes;
@@ -73,10 +73,10 @@ impl Shell {
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
                 let given = of.into_iter().map(|of| self.given(of, owner)).collect();
-                self.links.send_to_session(session, ToClient::Given(given));
+                self.links.send_to_session(session, ToClient::AwaitedOutcomes(given));
             }
             Action::Tell { session, message } => {
-                if let ToClient::JobAttached { job, more: false, .. } = message {
+                if let ToClient::JobAttached { job, has_more: false, .. } = message {
                     self.tell_outputs(session, job);
                 }
                 self.links.send_to_session(session, message);
@@ -159,7 +159,7 @@ impl Shell {
         let loss =
             self.dispatcher.as_ref().and_then(|dispatcher| dispatcher.loss_of(self.now(), id));
         match loss {
-            Some(Loss { silent: true, .. }) => tracing::warn!(target: LOG_TARGET, 
+            Some(WorkerLoss { silent: true, .. }) => tracing::warn!(target: LOG_TARGET, 
                 "worker {name} is lost: it is connected but not responding; reassigning its tasks"
             ),
             Some(_) => tracing::warn!(target: LOG_TARGET, 
@@ -198,7 +198,7 @@ impl Shell {
                 };
                 // Tells the client that the batch exists, so that it can cancel it.
                 let appended =
-                    Appended { batch, tasks: batch_state.tasks, sealed: batch_state.sealed };
+                    CommittedTasks { batch, tasks: batch_state.tasks, sealed: batch_state.sealed };
                 self.links.send_to_session(job.session, ToClient::Appended(vec![appended]));
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
                 self.links.send_to_session(job.session, message);
@@ -245,11 +245,11 @@ impl Shell {
                 let batch = self.state.batches.get(&run.batch);
                 let job = batch.and_then(|batch| self.state.job_of(batch));
                 let owner = job.map(|job| job.owner.as_str());
-                for given in &mut run.given {
-                    *given = self.given(given.of, owner);
+                for given in &mut run.input_outcomes {
+                    *given = self.given(given.awaited, owner);
                 }
             }
-            Order::Give { owner, given } => *given = self.given(given.of, owner.as_deref()),
+            Order::AwaitedOutcome { owner, given } => *given = self.given(given.awaited, owner.as_deref()),
             Order::Batch(shared) => {
                 let batch = self.state.batches.get(&shared.batch);
                 let context = batch.and_then(|batch| batch.progress()).and_then(|p| p.context);
@@ -268,29 +268,29 @@ impl Shell {
             Order::Retract { .. }
             | Order::Cancel { .. }
             | Order::Committed { .. }
-            | Order::Opened { .. }
+            | Order::SubmitAcknowledged { .. }
             | Order::Forget { .. }
             | Order::Keep { .. }
             | Order::Release { .. }
-            | Order::NotYet { .. }
+            | Order::NotReady { .. }
             | Order::Spread { .. }
             | Order::Fetched { .. } => {}
         }
     }
 
     /// The awaited outcomes, or an error outcome if they are not available.
-    fn given(&self, of: Awaited, owner: Option<&str>) -> Given {
-        let read = match self.state.locate(of, owner) {
+    fn given(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
+        let read = match self.state.locate(awaited, owner) {
             Located::Row { segment, row } => self
                 .outcomes(segment, TaskRange::new(row, row + 1))
-                .map(|read| (of.task.index, read)),
+                .map(|read| (awaited.task.index, read)),
             Located::Rows { segment, rows, first } => {
                 self.outcomes(segment, rows).map(|read| (first, read))
             }
             Located::Failed(failed) => Err(failed),
         };
-        let (first, outcome) = read.unwrap_or_else(|failed| (of.task.index, error(&failed)));
-        Given { of, first, outcome: outcome.into() }
+        let (first, outcome) = read.unwrap_or_else(|failed| (awaited.task.index, error(&failed)));
+        OutcomeReply { awaited, first, outcome: outcome.into() }
     }
 
     fn outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {

@@ -14,7 +14,7 @@ use crate::shell::{Log, Shell};
 impl Shell {
     pub(crate) fn respond_to_operator(&mut self, name: String, request: AdminRequest) -> AdminResponse {
         // The caller may read the history next.
-        if let AdminRequest::Live(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) = request {
+        if let AdminRequest::LiveJob(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) = request {
             self.record();
         }
         let Some(dispatcher) = &self.dispatcher else {
@@ -52,28 +52,28 @@ impl Shell {
                     None => self.unknown_job(*job),
                 }
             }
-            AdminRequest::Running => self.running(None),
-            AdminRequest::Live(job) => {
+            AdminRequest::RunningJobs => self.running(None),
+            AdminRequest::LiveJob(job) => {
                 let live = dispatcher.live(self.now(), state, *job, self.recording.clock_ms);
                 let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
                 live.summary.report.used = used;
-                AdminResponse::Live(Box::new(live))
+                AdminResponse::LiveJob(Box::new(live))
             }
             AdminRequest::Batches(prefix) => self.batches_like(*prefix, None),
             AdminRequest::Usage => AdminResponse::Usage(dispatcher.usage(self.now(), state)),
             AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
-            AdminRequest::Tasks { job, take_stacks } => {
-                if *take_stacks {
+            AdminRequest::Tasks { job, capture_stacks } => {
+                if *capture_stacks {
                     self.links.take_stacks(*job);
                 }
                 AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
             AdminRequest::Inspect(selection) => AdminResponse::Inspect(self.inspect(selection)),
             AdminRequest::Demand(offer) => AdminResponse::Demand(self.demand(offer, None)),
-            AdminRequest::DemandOn { offer, arch } => AdminResponse::Demand(self.demand(offer, Some(arch))),
-            AdminRequest::Dismiss => {
+            AdminRequest::DemandForArch { offer, arch } => AdminResponse::Demand(self.demand(offer, Some(arch))),
+            AdminRequest::DismissWorkers => {
                 self.links.dismiss();
                 AdminResponse::Done(
                     "all `allhands scale` commands and the workers that they started are stopping"
@@ -93,10 +93,10 @@ impl Shell {
             // A leader passes this request to the cache, so only a follower gets it here.
             AdminRequest::Cache(_) => AdminResponse::NotLeader { leader: None },
             // The coordinator answers these before they reach the loop.
-            AdminRequest::Own
+            AdminRequest::NodeStatus
             | AdminRequest::Members
             | AdminRequest::ChangeMembers(_)
-            | AdminRequest::Over
+            | AdminRequest::FinishedJobs
             | AdminRequest::History { .. }
             | AdminRequest::Dashboard { .. } => AdminResponse::NotLeader { leader: None },
             AdminRequest::CancelJob(id) => {
@@ -189,7 +189,7 @@ impl Shell {
         let state = &self.state;
         let (job, subject) = match &request {
             AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.jobs(state, Some(&owner))),
-            AdminRequest::Running => return self.running(Some(&owner)),
+            AdminRequest::RunningJobs => return self.running(Some(&owner)),
             AdminRequest::Batches(prefix) => {
                 // The caller may search the history next.
                 self.record();
@@ -199,7 +199,7 @@ impl Shell {
             | AdminRequest::Notes(job)
             | AdminRequest::Record { job, .. }
             | AdminRequest::Tasks { job, .. }
-            | AdminRequest::Live(job)
+            | AdminRequest::LiveJob(job)
             | AdminRequest::CancelJob(job)
             | AdminRequest::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
             AdminRequest::Explain(TaskId { batch, .. })
@@ -207,8 +207,8 @@ impl Shell {
             | AdminRequest::CancelTasks(batch, _)
             | AdminRequest::CancelBatch(batch) => (state.job_by_batch(batch), format!("batch {batch}")),
             // A coordinator that leads answers these before they reach the loop.
-            AdminRequest::Own
-            | AdminRequest::Over
+            AdminRequest::NodeStatus
+            | AdminRequest::FinishedJobs
             | AdminRequest::History { .. }
             | AdminRequest::Dashboard { .. } => {
                 return self.not_leader();
@@ -216,8 +216,8 @@ impl Shell {
             AdminRequest::Status
             | AdminRequest::Usage
             | AdminRequest::Demand(_)
-            | AdminRequest::DemandOn { .. }
-            | AdminRequest::Dismiss
+            | AdminRequest::DemandForArch { .. }
+            | AdminRequest::DismissWorkers
             | AdminRequest::Drain { .. }
             | AdminRequest::Paths
             | AdminRequest::Inspect(_)
@@ -264,7 +264,7 @@ impl Shell {
         let name = self.state.worker_name(worker);
         if self.links.of_worker(worker).is_none() {
             return match self.state.workers.contains_key(&worker) {
-                true => AdminResponse::Awaits(format!("worker {name} is not connected")),
+                true => AdminResponse::WaitingForNode(format!("worker {name} is not connected")),
                 false => AdminResponse::Done("has left the cluster".into()),
             };
         }
@@ -275,7 +275,7 @@ impl Shell {
         }
         tracing::info!(%worker, name, operator, now, "telling a worker to drain");
         self.links.send_to_worker(worker, ToWorker::Drain { now });
-        AdminResponse::Underway(format!("worker {name} does not react"))
+        AdminResponse::InProgress(format!("worker {name} does not react"))
     }
 
     /// The jobs of the state; with an `owner`, only theirs.
@@ -284,7 +284,7 @@ impl Shell {
         if let Some(owner) = owner {
             all.jobs
                 .retain(|one| self.state.jobs.get(&one.job).is_some_and(|job| job.owner == owner));
-            all.more = 0;
+            all.omitted = 0;
         }
         self.add_reports(&mut all.jobs);
         AdminResponse::Summaries(all)

@@ -59,7 +59,7 @@ impl Shell {
         let kept_batch =
             |batch: &BatchId| self.state.batches.get(batch).filter(|batch_state| batch_state.kept);
         let (batch, first, segment, spec) = match message {
-            FromClient::OpenBatch { batch, segment, spec, kept: true, .. } => {
+            FromClient::OpenBatch { batch, segment, spec, keeps_outcomes: true, .. } => {
                 (batch, 0, segment, Some(spec))
             }
             FromClient::Append { batch, first, segment, .. } => {
@@ -357,15 +357,15 @@ impl Shell {
                 self.cache.ask(Request::Find { owner, keys, now_ms, responder });
             }
             (CacheRequest::Find(_), None) => responder.respond(CacheResponse::Found(Vec::new())),
-            (CacheRequest::Reduce { mut which, room }, owner) => {
-                if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut which, &owner) {
+            (CacheRequest::Reduce { mut selection, limits }, owner) => {
+                if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut selection, &owner) {
                     *key = Owner::of(owner).key(key);
                 }
                 // The id in the high bits makes the number unique among coordinators.
                 let asked = self.id.0 << 48 | self.cache.numbered;
                 self.cache.numbered += 1;
                 self.cache.waiting.insert(asked, responder);
-                self.propose_for_cache(Command::ReduceCache { owner, which, room, asked });
+                self.propose_for_cache(Command::ReduceCache { owner, which: selection, room: limits, asked });
             }
         }
     }

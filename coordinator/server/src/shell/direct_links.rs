@@ -76,7 +76,7 @@ impl Shell {
         let is_it = |id: &&WorkerId| self.dialable(**id).is_some_and(|it| it.node.name == worker);
         let Some(&id) = self.links.registered.keys().find(is_it) else { return };
         let Some(relay) = self.relay_holder() else { return };
-        self.links.send_to_worker(id, ToWorker::Wanted { by: relay.clone() });
+        self.links.send_to_worker(id, ToWorker::BlobWanted { by: relay.clone() });
         self.links.send_to_session(session, ToClient::DialRelay { relay, worker });
     }
 

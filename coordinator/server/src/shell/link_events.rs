@@ -110,26 +110,26 @@ impl Shell {
             FromClient::ProgramPiece { program, piece, bytes } => {
                 // On a slow link the client's own signs of life wait behind its chunks.
                 if let (Some(session), Some(_)) = (session, term) {
-                    self.events.push(Event::Client { session, owner, message: FromClient::Alive });
+                    self.events.push(Event::Client { session, owner, message: FromClient::Heartbeat });
                 }
                 return self.take_piece(id, *program, *piece, bytes.bytes.clone());
             }
             FromClient::Program(program) => return self.offered_program(id, program.clone()),
-            FromClient::Compresses { program, earlier } => {
+            FromClient::OfferCompression { program, earlier } => {
                 return self.compresses(id, *program, earlier);
             }
             FromClient::OpenJob { program, .. } if term.is_some() => {
                 self.want_program(id, program.clone());
             }
             FromClient::OpenJob { .. } => {}
-            FromClient::AskCache { request, query } if term.is_some() => {
+            FromClient::QueryCache { request, query } if term.is_some() => {
                 let request = *request;
                 let responder = Responder::new(move |response| {
-                    _ = out.send(ToClient::CacheSays { request, response });
+                    _ = out.send(ToClient::CacheResponse { request, response });
                 });
                 return self.ask_cache(Some(owner), query.clone(), responder);
             }
-            FromClient::AskCache { .. } => {}
+            FromClient::QueryCache { .. } => {}
             FromClient::WantRelay { worker } => {
                 session.into_iter().for_each(|session| self.want_relay(session, worker.clone()))
             }
@@ -145,13 +145,13 @@ impl Shell {
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.want_worker(session))
             }
-            FromClient::Expect(_) | FromClient::Exit(_) | FromClient::Detach => {
+            FromClient::ExpectedTasks(_) | FromClient::Exit(_) | FromClient::Detach => {
                 if let (Some(session), Some(_)) = (session, term) {
                     self.hear_report(session, &owner, &message);
                 }
             }
             FromClient::Attach { .. }
-            | FromClient::Alive
+            | FromClient::Heartbeat
             | FromClient::OpenBatch { .. }
             | FromClient::Append { .. }
             | FromClient::Seal { .. }
@@ -198,7 +198,7 @@ impl Shell {
 
     fn handle_worker(&mut self, id: LinkId, message: FromWorker) {
         let Some(link) = self.links.workers.get_mut(&id) else { return };
-        let Some(mut message) = message.joined(&mut link.held) else { return };
+        let Some(mut message) = message.reassemble_inventory(&mut link.held) else { return };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
             registration.store_info.node = link.node.clone();

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::data::Holder;
-use allhands_common::wire::worker::{FromWorker, Held, ToWorker};
+use allhands_common::wire::worker::{FromWorker, InventoryEntry, ToWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// Identifies a link in this process. Ids ascend in the order of connection.
@@ -42,7 +42,7 @@ pub(crate) struct ConnectedWorker {
     /// Where other workers can dial it, once it has registered an address.
     pub(crate) holder: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
-    pub(crate) held: Vec<Held>,
+    pub(crate) held: Vec<InventoryEntry>,
     /// Its last `Register`.
     pub(crate) register: Option<FromWorker>,
     /// The worker's id, once it has sent `Register`.
@@ -104,7 +104,7 @@ impl LinkTable {
     pub(crate) fn take_stacks(&self, job: JobId) {
         let links = self.registered.values().filter_map(|link| self.workers.get(link));
         for link in links {
-            let _ = link.out.send(ToWorker::TakeStacks(job));
+            let _ = link.out.send(ToWorker::CaptureStacks(job));
         }
     }
 

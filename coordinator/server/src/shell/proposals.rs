@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use allhands_common::bulk::{self, Carries};
+use allhands_common::bulk::{self, HasBulk};
 use allhands_common::codec::{self, DecodeError, EncodeError};
 use allhands_common::limit::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use allhands_common::policy::BatchSpec;
@@ -219,7 +219,7 @@ fn head_bytes(command: &Command) -> usize {
         Command::OpenBatch { spec, dependencies, .. } => {
             spec_bytes(spec) + DEPENDENCY_BYTES * dependencies.len()
         }
-        Command::Call { child, .. } => spec_bytes(&child.spec) + child.named_bytes(),
+        Command::Call { child, .. } => spec_bytes(&child.spec) + child.reference_bytes(),
         Command::OpenSession { .. }
         | Command::OpenJob { .. }
         | Command::Stop { .. }

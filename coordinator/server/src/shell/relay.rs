@@ -166,12 +166,12 @@ impl Shell {
                 let by = || running.holder.clone();
                 let mut sources = Vec::new();
                 for (worker, holder, whole) in from {
-                    self.links.send_to_worker(worker, ToWorker::Wanted { by: by() });
+                    self.links.send_to_worker(worker, ToWorker::BlobWanted { by: by() });
                     sources.push((holder, whole));
                 }
                 for (session, client) in clients {
                     self.links
-                        .send_to_session(session, ToClient::Wanted { blob: blob.id, by: by() });
+                        .send_to_session(session, ToClient::BlobWanted { blob: blob.id, by: by() });
                     sources.push((client, true));
                 }
                 running.sources.learn(blob, sources);

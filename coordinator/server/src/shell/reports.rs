@@ -52,7 +52,7 @@ impl Shell {
         }
         let told = self.recording.reports.told.entry(session).or_default();
         match message {
-            FromClient::Expect(tasks) => told.planned = *tasks,
+            FromClient::ExpectedTasks(tasks) => told.planned = *tasks,
             FromClient::Exit(exit) => told.exit = Some(exit.cut(TEXT_BYTES_MAX)),
             FromClient::Detach => told.has_detached = true,
             _ => {}

@@ -11,12 +11,12 @@ use allhands_common::chain::chain;
 use allhands_common::codec::EncodeError;
 use allhands_common::net::authority::Validity;
 use allhands_common::net::identity::Identity;
-use allhands_common::net::issuing::Issuing;
+use allhands_common::net::issuing::IntermediateAuthority;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest};
 use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
 use allhands_common::trust::{
-    Change, IDENTITIES_SHOWN_MAX, Issued, JOINING, Token, TrustError, UnixSeconds, is_name,
+    TrustChange, IDENTITIES_SHOWN_MAX, IssuedIdentity, JOINABLE_ROLES, Token, TrustError, UnixSeconds, is_valid_name,
 };
 use allhands_common::wire::admin::{AdminResponse, Identities, IdentityView};
 use allhands_common::wire::worker::ToWorker;
@@ -41,7 +41,7 @@ pub(crate) struct Credentials {
     /// The identity of all its endpoints.
     pub(crate) identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
-    pub(crate) issuing: Option<Arc<Issuing>>,
+    pub(crate) issuing: Option<Arc<IntermediateAuthority>>,
 }
 
 /// A requester waiting for a change to be committed, with the reply that it gets on success.
@@ -70,7 +70,7 @@ impl TrustWaiter {
 /// # Errors
 /// When a name is too long.
 pub fn revocation(names: impl Iterator<Item = String>) -> Result<Bytes, EncodeError> {
-    let commands = names.map(|name| Command::Trust(Change::Revoke { name })).collect();
+    let commands = names.map(|name| Command::Trust(TrustChange::Revoke { name })).collect();
     proposals::encode(Entry { at: ClusterTime(0), commands })
 }
 
@@ -83,7 +83,7 @@ impl Shell {
     pub(crate) fn change_trust(
         &mut self,
         operator: &str,
-        change: Change,
+        change: TrustChange,
         responder: oneshot::Sender<AdminResponse>,
     ) {
         let change = by_this_clock(change);
@@ -94,10 +94,10 @@ impl Shell {
     }
 
     /// Validates a change. Returns the operator's message for success, or the reason for a refusal.
-    fn done(&self, operator: &str, change: &Change) -> Result<String, String> {
+    fn done(&self, operator: &str, change: &TrustChange) -> Result<String, String> {
         self.state.trust.check(change).map_err(|error| error.to_string())?;
         match change {
-            Change::AddToken { token, .. } => {
+            TrustChange::AddToken { token, .. } => {
                 let Some(credentials) = &self.credentials else {
                     return Err("cannot create a join token: this coordinator has no key to issue identities with".into());
                 };
@@ -105,7 +105,7 @@ impl Shell {
                     let coordinator = credentials.identity.own().name.clone();
                     return Err(JoinRefusal::NoIssuer { coordinator }.to_string());
                 }
-                if !JOINING.contains(&token.role) {
+                if !JOINABLE_ROLES.contains(&token.role) {
                     return Err(format!(
                         "cannot create a join token for the role {}: create the identity with \
                          `allhands init DIR --add {}:NAME`",
@@ -124,16 +124,16 @@ impl Shell {
                 }
                 Ok("the token is created".into())
             }
-            Change::RemoveToken { id } => Ok(format!("token {id} is revoked")),
+            TrustChange::RemoveToken { id } => Ok(format!("token {id} is revoked")),
             // Operators cannot issue identities on behalf of others.
-            Change::Issue { .. } => {
+            TrustChange::Issue { .. } => {
                 Err("cannot issue an identity for another node: that node must request it itself, with a join token".into())
             }
-            Change::Revoke { name } if name == operator => Err(format!(
+            TrustChange::Revoke { name } if name == operator => Err(format!(
                 "cannot revoke your own identity {name}: ask another admin, or create a second \
                  admin with `allhands init DIR --add admin:NAME`"
             )),
-            Change::Revoke { name }
+            TrustChange::Revoke { name }
                 if named(name).is_some_and(|id| self.members.get(id).is_some()) =>
             {
                 Err(format!(
@@ -141,7 +141,7 @@ impl Shell {
                      stolen, make a new cluster: the thief can issue other identities"
                 ))
             }
-            Change::Revoke { name } => {
+            TrustChange::Revoke { name } => {
                 let exists = self.state.trust.identities.contains_key(name)
                     || self.connected().contains_key(name);
                 let machine = self.links.workers.values().find(|link| {
@@ -165,7 +165,7 @@ impl Shell {
     }
 
     fn check_name(&self, name: &str) -> Result<(), TrustError> {
-        if is_name(name) && named(name).is_none() {
+        if is_valid_name(name) && named(name).is_none() {
             Ok(())
         } else {
             Err(TrustError::BadName { name: name.to_owned() })
@@ -191,13 +191,13 @@ impl Shell {
         // The state has the standing token only for this one use, so it ends when the coordinators' files no longer name it.
         _ = self.proposals.push(
             self.now(),
-            Command::Trust(Change::AddToken { id, token, at }),
+            Command::Trust(TrustChange::AddToken { id, token, at }),
             Urgency::Awaited,
         );
         self.propose_trust(change, waiter);
         _ = self.proposals.push(
             self.now(),
-            Command::Trust(Change::RemoveToken { id }),
+            Command::Trust(TrustChange::RemoveToken { id }),
             Urgency::Awaited,
         );
     }
@@ -205,13 +205,13 @@ impl Shell {
     /// The terms of the request's token, if that is the standing token.
     fn standing_token(&self, request: &JoinRequest, at: UnixSeconds) -> Option<Token> {
         let is_standing = self.credentials.as_ref()?.issuing.as_ref()?.is_standing(request.token());
-        let until = UnixSeconds(at.0 + 1);
+        let expires_at = UnixSeconds(at.0 + 1);
         is_standing.then_some(Token {
             role: Role::Worker,
             name: None,
             uses: u32::MAX,
-            until,
-            days: STANDING_DAYS,
+            expires_at,
+            validity_days: STANDING_DAYS,
         })
     }
 
@@ -221,7 +221,7 @@ impl Shell {
         request: &JoinRequest,
         standing: Option<&Token>,
         at: UnixSeconds,
-    ) -> Result<(Change, JoinReply), JoinRefusal> {
+    ) -> Result<(TrustChange, JoinReply), JoinRefusal> {
         let credentials = self.credentials.as_ref().filter(|_| self.dispatcher.is_some());
         let Some(credentials) = credentials else {
             let leader = self.leadership.leader.map(|leader| leader.id);
@@ -230,7 +230,7 @@ impl Shell {
         let coordinator = || credentials.identity.own().name.clone();
         let seconds = at.0.abs_diff(request.clock.0);
         if seconds > CLOCKS_APART_MAX.as_secs() {
-            return Err(JoinRefusal::Clocks { coordinator: coordinator(), seconds });
+            return Err(JoinRefusal::ClockSkew { coordinator: coordinator(), seconds });
         }
         let issuing = credentials.issuing.as_ref();
         let issuing =
@@ -241,31 +241,31 @@ impl Shell {
         let name = token.name.as_ref().unwrap_or(&request.name).clone();
         self.check_name(&name).map_err(JoinRefusal::Trust)?;
         let now = UNIX_EPOCH + Duration::from_secs(at.0);
-        let validity = Validity::days(now, token.days);
+        let validity = Validity::days(now, token.validity_days);
         let certified = issuing.certify(&request.request, request.role, &name, validity);
         let certified = certified.map_err(|error| {
             tracing::warn!(error = chain(&error), "cannot issue a certificate to a joining node");
             JoinRefusal::Unreadable
         })?;
         let until = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let issued = Issued {
+        let issued = IssuedIdentity {
             role: request.role,
             serial: certified.serial,
-            until: UnixSeconds(until.as_secs()),
+            expires_at: UnixSeconds(until.as_secs()),
         };
-        let change = Change::Issue { id, name: name.clone(), issued, at };
+        let change = TrustChange::Issue { id, name: name.clone(), issued, at };
         if standing.is_none() {
             self.state.trust.check(&change).map_err(JoinRefusal::Trust)?;
         }
         if let Some(role) = self.connected().get(&name) {
-            return Err(JoinRefusal::Trust(TrustError::Taken { name, role: *role }));
+            return Err(JoinRefusal::Trust(TrustError::NameTaken { name, role: *role }));
         }
         let (chain_pem, authority_pem) =
             (certified.chain_pem, credentials.identity.authority_pem().to_vec());
         Ok((change, JoinReply::Certified { chain_pem, authority_pem }))
     }
 
-    fn propose_trust(&mut self, change: Change, waiter: TrustWaiter) {
+    fn propose_trust(&mut self, change: TrustChange, waiter: TrustWaiter) {
         let command = Command::Trust(change.clone());
         match self.proposals.push(self.now(), command, Urgency::Awaited) {
             Ok(()) => self.trust_waiters.push((change, waiter)),
@@ -275,15 +275,15 @@ impl Shell {
     }
 
     /// Applies a decided change, and answers its waiters.
-    pub(crate) fn trust_changed(&mut self, change: &Change, refused: Option<&TrustError>) {
+    pub(crate) fn trust_changed(&mut self, change: &TrustChange, refused: Option<&TrustError>) {
         let revoked = self.state.trust.revoked_by(change).filter(|_| refused.is_none());
         if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
-            credentials.identity.distrust([revoked.clone()]);
+            credentials.identity.add_revocations([revoked.clone()]);
             for worker in self.links.registered.keys() {
                 self.links.send_to_worker(*worker, ToWorker::Revoked(vec![revoked.clone()]));
             }
         }
-        if let (Change::Issue { id, name, issued, .. }, None) = (change, refused) {
+        if let (TrustChange::Issue { id, name, issued, .. }, None) = (change, refused) {
             tracing::info!(%name, role = %issued.role, token = %id, "a node joined with a token");
         }
         let decided = self.trust_waiters.extract_if(.., |(waited, _)| waited == change);
@@ -293,7 +293,7 @@ impl Shell {
     /// Rejects all revoked identities, after a snapshot has replaced the state.
     pub(crate) fn distrust_all(&self) {
         if let Some(credentials) = &self.credentials {
-            credentials.identity.distrust(self.state.trust.revoked());
+            credentials.identity.add_revocations(self.state.trust.revoked());
         }
     }
 
@@ -312,23 +312,23 @@ impl Shell {
             let one = all.entry(name).or_insert_with(|| view(name));
             (one.role, one.is_connected) = (Some(role), true);
         }
-        for (name, issued) in trust.identities.iter().filter(|(_, issued)| issued.until > now()) {
+        for (name, issued) in trust.identities.iter().filter(|(_, issued)| issued.expires_at > now()) {
             let one = all.entry(name).or_insert_with(|| view(name));
             (one.role, one.issued) = (Some(issued.role), Some(issued.clone()));
         }
         for name in trust.revoked.iter().filter(|(_, good)| good.is_none()).map(|(name, _)| name) {
             all.entry(name).or_insert_with(|| view(name)).is_revoked = true;
         }
-        let more = all.len().saturating_sub(IDENTITIES_SHOWN_MAX) as u64;
-        Identities { identities: all.into_values().take(IDENTITIES_SHOWN_MAX).collect(), more }
+        let omitted = all.len().saturating_sub(IDENTITIES_SHOWN_MAX) as u64;
+        Identities { identities: all.into_values().take(IDENTITIES_SHOWN_MAX).collect(), omitted }
     }
 }
 
 /// Converts a token's times from the requester's clock to this machine's.
-fn by_this_clock(mut change: Change) -> Change {
-    if let Change::AddToken { token, at, .. } = &mut change {
+fn by_this_clock(mut change: TrustChange) -> TrustChange {
+    if let TrustChange::AddToken { token, at, .. } = &mut change {
         let now = now();
-        token.until = UnixSeconds(now.0.saturating_add(token.until.0.saturating_sub(at.0)));
+        token.expires_at = UnixSeconds(now.0.saturating_add(token.expires_at.0.saturating_sub(at.0)));
         *at = now;
     }
     change

@@ -469,11 +469,11 @@ impl World {
         &mut self,
         number: usize,
         id: BatchId,
-        end: batch_end::End,
+        end: batch_end::BatchEnd,
         events: &mut Vec<Event>,
     ) -> Result<(), Violation> {
         // The loss of the job is reported once, not per batch.
-        let batch_end::End::Complete { rest } = end else { return Ok(()) };
+        let batch_end::BatchEnd::Complete { rest } = end else { return Ok(()) };
         let Some(reading) =
             self.attachment(number).and_then(|attachment| attachment.reading.remove(&id))
         else {

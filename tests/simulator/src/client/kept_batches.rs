@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::resident::ValueId;
@@ -171,12 +171,12 @@ impl World {
     pub(super) fn client_is_given(
         &mut self,
         number: usize,
-        given: Vec<Given>,
+        given: Vec<OutcomeReply>,
     ) -> Result<(), Violation> {
-        for Given { of, outcome, .. } in given {
-            let Some(sure) = self.clients[number].awaiting.remove(&of) else { continue };
+        for OutcomeReply { awaited, outcome, .. } in given {
+            let Some(sure) = self.clients[number].awaiting.remove(&awaited) else { continue };
             let by = format!("client {number}");
-            self.oracle.check_given(of, &self.oracle.copied.complete(&outcome.bytes), sure, &by)?;
+            self.oracle.check_given(awaited, &self.oracle.copied.complete(&outcome.bytes), sure, &by)?;
             self.stats.count("outcomes awaited by clients");
         }
         Ok(())

@@ -1,10 +1,10 @@
 //! What a simulated task returns, as bytes.
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Dependency, Given, Need};
+use allhands_common::execution::{Awaited, Dependency, OutcomeReply, DependencyKind};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{TaskId, WorkerId};
-use allhands_common::segment::{AGAIN, DONE, ERROR, FAILED, FORWARDED, SegmentBuilder};
+use allhands_common::segment::{RUN_AGAIN, DONE, ERROR, FAILED, FORWARDED, SegmentBuilder};
 use bytes::Bytes;
 
 use super::{Made, Running};
@@ -20,15 +20,15 @@ impl Running {
     }
 
     /// The outcome for the next task of a chain. `None` unless it is a plain value.
-    pub(super) fn handed_on(&self, worker: WorkerId) -> Option<Given> {
+    pub(super) fn handed_on(&self, worker: WorkerId) -> Option<OutcomeReply> {
         let plain = matches!((self.status, self.made), (Status::Value, Made::Value(_, None)));
         let task = TaskId { batch: self.batch, index: self.index };
-        let of = Awaited { task, follow: true };
-        plain.then(|| Given { of, first: self.index, outcome: self.outcome(worker).0.into() })
+        let awaited = Awaited { task, follow: true };
+        plain.then(|| OutcomeReply { awaited, first: self.index, outcome: self.outcome(worker).0.into() })
     }
 
     pub(super) fn dependency(&self) -> Option<Dependency> {
-        let (index, need) = (self.index, Need::Handle);
+        let (index, need) = (self.index, DependencyKind::Handle);
         match (self.status, self.made) {
             (Status::Value, Made::Value(_, Some(on)) | Made::Forward(on)) => {
                 Some(Dependency { index, on, need })
@@ -57,7 +57,7 @@ impl Running {
             (Status::Value | Status::Death | Status::Hang, _) => {
                 builder.push(DONE, [&whole[..]].into_iter());
             }
-            (Status::Again, _) => builder.push(AGAIN, [&number[..]].into_iter()),
+            (Status::Again, _) => builder.push(RUN_AGAIN, [&number[..]].into_iter()),
             (Status::Err, _) => builder.push(FAILED, [&whole[..]].into_iter()),
             (Status::Panic, _) => {
                 let failed = Failed {

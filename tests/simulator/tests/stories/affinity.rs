@@ -19,7 +19,7 @@ fn submit_with_affinity(leader: &mut Leader, sequence: u32) -> Vec<Action> {
         tasks: 1,
         segment: arguments(range(0, 1)).into(),
         sealed: true,
-        kept: false,
+        keeps_outcomes: false,
         dependencies: Vec::new(),
     })
 }

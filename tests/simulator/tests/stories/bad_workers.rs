@@ -54,7 +54,7 @@ fn probes_of_an_excluded_worker_fail_no_call() {
     });
     let (before, status) =
         (on_it(&fleet), fleet.leader.dispatcher.status(fleet.leader.now, &fleet.leader.state));
-    let why = status.workers[0].refuses.as_ref().unwrap();
+    let why = status.workers[0].refusal_reason.as_ref().unwrap();
     assert!(why.starts_with("job 0 has excluded it: "), "{why}");
     let details = fleet.leader.dispatcher.worker_details(status.workers[0].worker);
     assert_eq!(details.exclusion.as_ref(), Some(why));

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, BootId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::limit::{
-    HOLDERS_NAMED_MAX, SESSION_OFFERS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
+    HOLDERS_LISTED_MAX, SESSION_OFFERS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
 };
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
@@ -69,8 +69,8 @@ fn with_workers(workers: u64) -> Leader {
     leader
 }
 
-fn want_of(blob: BlobId, pass_on: bool) -> FromWorker {
-    FromWorker::WantBlob { blob: BlobRef { id: blob, bytes: BYTES }, pass_on }
+fn want_of(blob: BlobId, use_relay: bool) -> FromWorker {
+    FromWorker::WantBlob { blob: BlobRef { id: blob, bytes: BYTES }, use_relay }
 }
 
 fn want(leader: &mut Leader, worker: u64) -> Vec<Action> {
@@ -78,12 +78,12 @@ fn want(leader: &mut Leader, worker: u64) -> Vec<Action> {
 }
 
 fn have(leader: &mut Leader, worker: u64, whole: bool) -> Vec<Action> {
-    let come = named_with_length(&[(BLOB, whole)]);
-    leader.worker(worker, FromWorker::HaveBlobs { come, gone: Vec::new() })
+    let added = named_with_length(&[(BLOB, whole)]);
+    leader.worker(worker, FromWorker::HaveBlobs { added, removed: Vec::new() })
 }
 
 fn lose(leader: &mut Leader, worker: u64) -> Vec<Action> {
-    leader.worker(worker, FromWorker::HaveBlobs { come: Vec::new(), gone: vec![BLOB] })
+    leader.worker(worker, FromWorker::HaveBlobs { added: Vec::new(), removed: vec![BLOB] })
 }
 
 fn offer(leader: &mut Leader) -> Vec<Action> {
@@ -91,7 +91,7 @@ fn offer(leader: &mut Leader) -> Vec<Action> {
 }
 
 fn offer_of(id: BlobId) -> Offer {
-    Offer { blob: BlobRef { id, bytes: BYTES }, changed: None, held: false }
+    Offer { blob: BlobRef { id, bytes: BYTES }, changed_path: None, held: false }
 }
 
 /// Who is told of whom.
@@ -107,7 +107,7 @@ fn named(actions: &[Action]) -> Vec<(u64, Vec<(Holder, bool)>)> {
 }
 
 fn wanted_by(worker: u64) -> ToClient {
-    ToClient::Wanted { blob: BLOB, by: holder(worker) }
+    ToClient::BlobWanted { blob: BLOB, by: holder(worker) }
 }
 
 #[test]
@@ -202,13 +202,13 @@ fn worker_that_sent_a_corrupt_blob_is_used_as_a_source_only_if_no_other_remains(
     let mut leader = with_workers(4);
     have(&mut leader, 1, true);
     have(&mut leader, 2, true);
-    let wrong = |worker| FromWorker::SentWrong { node: holder(worker).node, blob: BLOB };
+    let wrong = |worker| FromWorker::CorruptData { node: holder(worker).node, blob: BLOB };
     leader.worker(3, wrong(1));
     // It is not the same as to have it no more.
     have(&mut leader, 1, true);
     for worker in [3, 4] {
         assert_eq!(named(&want(&mut leader, worker)), [(worker, vec![(holder(2), true)])]);
-        leader.worker(worker, FromWorker::HaveBlobs { come: vec![], gone: vec![BLOB] });
+        leader.worker(worker, FromWorker::HaveBlobs { added: vec![], removed: vec![BLOB] });
     }
     lose(&mut leader, 2);
     assert_eq!(named(&want(&mut leader, 4)), [(4, vec![(holder(1), true)])]);
@@ -221,7 +221,7 @@ fn worker_that_sent_several_corrupt_blobs_is_avoided_for_other_blobs_too() {
     let mut leader = with_workers(4);
     for (by, blob) in [(3, 7), (4, 8)] {
         let (node, blob) = (holder(1).node, BlobId([blob; 32]));
-        leader.worker(by, FromWorker::SentWrong { node, blob });
+        leader.worker(by, FromWorker::CorruptData { node, blob });
         // Also when it has registered anew.
         register(&mut leader, 1, &[(BLOB, true)]);
     }
@@ -238,7 +238,7 @@ fn hundreds_of_requests_for_a_blob_are_spread_over_many_sources() {
     let mut asked: BTreeMap<String, u32> = BTreeMap::new();
     for worker in 11..=300 {
         let (_, holders) = named(&want(&mut leader, worker)).remove(0);
-        assert!(holders.len() <= HOLDERS_NAMED_MAX);
+        assert!(holders.len() <= HOLDERS_LISTED_MAX);
         assert!(holders.iter().any(|(_, whole)| *whole));
         assert!(!holders.contains(&(holder(worker), false)), "not itself");
         for (holder, _) in holders {
@@ -356,7 +356,7 @@ fn client_remains_a_blob_source_when_the_session_of_another_client_ends() {
     let say = |leader: &mut Leader, message| {
         leader.step(Event::Client { session: other, owner: "bob".into(), message })
     };
-    let attach = FromClient::Attach { session: other, low: RequestId(0), batches: Vec::new() };
+    let attach = FromClient::Attach { session: other, low_water_mark: RequestId(0), batches: Vec::new() };
     say(&mut leader, attach);
     say(&mut leader, FromClient::Offer { blobs: vec![offer_of(BLOB)] });
     let view = leader.dispatcher.blobs();
@@ -375,10 +375,10 @@ fn leader_tracks_a_limited_number_of_blobs_per_worker_and_client() {
     leader.attach(&[]);
     let all: Vec<(BlobId, bool)> = (0..WORKER_BLOBS_MAX + 9).map(|n| (blob(n), true)).collect();
     register(&mut leader, 1, &all);
-    assert_eq!(leader.dispatcher.blobs().more as usize + 1024, WORKER_BLOBS_MAX);
-    let come = named_with_length(&[(blob(WORKER_BLOBS_MAX + 20), true)]);
-    leader.worker(1, FromWorker::HaveBlobs { come, gone: Vec::new() });
-    assert_eq!(leader.dispatcher.blobs().more as usize + 1024, WORKER_BLOBS_MAX);
+    assert_eq!(leader.dispatcher.blobs().omitted as usize + 1024, WORKER_BLOBS_MAX);
+    let added = named_with_length(&[(blob(WORKER_BLOBS_MAX + 20), true)]);
+    leader.worker(1, FromWorker::HaveBlobs { added, removed: Vec::new() });
+    assert_eq!(leader.dispatcher.blobs().omitted as usize + 1024, WORKER_BLOBS_MAX);
 
     register(&mut leader, 1, &[]);
     assert_eq!(leader.dispatcher.blobs().blobs.len(), 0);
@@ -386,10 +386,10 @@ fn leader_tracks_a_limited_number_of_blobs_per_worker_and_client() {
         leader.worker(1, want_of(blob(number), false));
     }
     let view = leader.dispatcher.blobs();
-    assert_eq!(view.blobs.len() as u64 + view.more, WORKER_WANTS_MAX as u64);
+    assert_eq!(view.blobs.len() as u64 + view.omitted, WORKER_WANTS_MAX as u64);
 
     let blobs = (0..SESSION_OFFERS_MAX + 9).map(|number| offer_of(blob(number))).collect();
     leader.client(FromClient::Offer { blobs });
     let view = leader.dispatcher.blobs();
-    assert_eq!(view.blobs.len() as u64 + view.more, SESSION_OFFERS_MAX as u64);
+    assert_eq!(view.blobs.len() as u64 + view.omitted, SESSION_OFFERS_MAX as u64);
 }

@@ -1,7 +1,7 @@
 //! Calls whose results are cached: the cache is asked first, and what it lacks is computed once a key.
 
 use allhands_common::caching::{CacheKey, CacheLimits, CacheSelection, Caching};
-use allhands_common::execution::{Dependency, Need};
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::policy::Policy;
@@ -281,7 +281,7 @@ fn result_that_contains_task_handles_is_not_cached() {
     leader.open_job(0);
     leader.open(JobId(0), 0, cached());
     leader.append(0, range(0, 3));
-    let dependencies = vec![names(1, task(7, 0), Need::Handle)];
+    let dependencies = vec![names(1, task(7, 0), DependencyKind::Handle)];
     let published = published_with(&mut leader, range(0, 3), dependencies);
     assert_eq!(published, [range(0, 1), range(2, 3)]);
 }

@@ -1,6 +1,6 @@
 //! Single tasks of a batch that nobody wants any more.
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::policy::{EqualCalls, Policy};
@@ -190,7 +190,7 @@ fn cancellation_reaches_a_grandchild_after_the_child_has_returned_a_handle_to_it
 fn cancellation_of_a_task_spares_another_whose_handle_it_received_and_returned() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
-    leader.kept(1, 1, &[names(0, task(0, 0), Need::Handle)]);
+    leader.kept(1, 1, &[names(0, task(0, 0), DependencyKind::Handle)]);
     leader.tell(1, attempt(1), task(1, 0), forwarded(0, task(0, 0)));
     cancel(&mut leader, task(1, 0));
     assert_eq!(leader.state.task_status(task(0, 0)), TaskStatus::Unfinished, "its caller wants it");

@@ -8,7 +8,7 @@ use allhands_common::id::{
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, FromClient, ToClient};
+use allhands_common::wire::client::{CommittedTasks, DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Command, Config, Event, Explanation, State};
 use bytes::Bytes;
@@ -182,7 +182,7 @@ fn resubmitting_a_batch_is_idempotent() {
     leader.append(0, range(7, 9));
     assert_eq!(leader.state.batches, before);
     leader.append(0, range(0, 3));
-    let appended = Appended { batch: batch(0), tasks: 3, sealed: true };
+    let appended = CommittedTasks { batch: batch(0), tasks: 3, sealed: true };
     assert_eq!(told(&leader.wait(5)), [ToClient::Appended(vec![appended])]);
 }
 
@@ -193,7 +193,7 @@ fn large_segment_is_confirmed_at_once_although_a_small_one_ends_its_entry() {
     leader.slow = true;
     leader.append(0, range(0, 300_000));
     leader.append(0, range(300_000, 300_001));
-    let appended = Appended { batch: batch(0), tasks: 300_001, sealed: false };
+    let appended = CommittedTasks { batch: batch(0), tasks: 300_001, sealed: false };
     assert_eq!(told(&leader.commit()), [ToClient::Appended(vec![appended])]);
 }
 
@@ -204,10 +204,10 @@ fn batch_id_of_another_client_is_rejected() {
     let before = leader.state.batches.clone();
     let other = SessionId([8; 16]);
     let say = |message| Event::Client { session: other, owner: "eve".into(), message };
-    let (low, batches) = (RequestId(0), Vec::new());
-    leader.step(say(FromClient::Attach { session: other, low, batches }));
+    let (low_water_mark, batches) = (RequestId(0), Vec::new());
+    leader.step(say(FromClient::Attach { session: other, low_water_mark, batches }));
     let (request, name) = (RequestId(0), "job".into());
-    leader.step(say(FromClient::OpenJob { request, program: program(), name, detached: None }));
+    leader.step(say(FromClient::OpenJob { request, program: program(), name, detached_retention_ms: None }));
     let actions = leader.step(say(FromClient::OpenBatch {
         batch: batch(0),
         sequence: 0,
@@ -218,7 +218,7 @@ fn batch_id_of_another_client_is_rejected() {
         tasks: 0,
         segment: Bytes::new().into(),
         sealed: false,
-        kept: false,
+        keeps_outcomes: false,
         dependencies: Vec::new(),
     }));
     let refused = |message: &ToClient| matches!(message, ToClient::Refused { batch: Some(id), .. } if *id == batch(0));
@@ -294,10 +294,10 @@ fn queued_batches_are_dropped_when_the_session_of_a_silent_client_expires() {
     assert!(leader.state.sessions.is_empty() && leader.state.jobs.is_empty());
     let actions = leader.register(1, Resources::cpus(1), Vec::new());
     assert_eq!(runs(&actions), []);
-    let actions = leader.client(FromClient::Alive);
+    let actions = leader.client(FromClient::Heartbeat);
     assert_eq!(told(&actions), [ToClient::SessionExpired]);
     let batches: Vec<(BatchId, u32)> = Vec::new();
-    let attach = FromClient::Attach { session: SESSION, low: RequestId(1), batches };
+    let attach = FromClient::Attach { session: SESSION, low_water_mark: RequestId(1), batches };
     assert_eq!(told(&leader.client(attach)), [ToClient::SessionExpired], "its jobs are gone");
 }
 
@@ -309,7 +309,7 @@ fn reconnecting_client_learns_that_an_operator_cancelled_its_job() {
     let request = allhands_common::wire::admin::AdminRequest::CancelJob(job);
     leader.step(Event::Operator { name: "bob".into(), request });
     leader.wait(15_001);
-    let attach = FromClient::Attach { session: SESSION, low: RequestId(1), batches: Vec::new() };
+    let attach = FromClient::Attach { session: SESSION, low_water_mark: RequestId(1), batches: Vec::new() };
     let reason = "bob cancelled this program's job while the program was disconnected".into();
     let refused = ToClient::Refused { batch: None, request: None, reason };
     assert_eq!(told(&leader.client(attach)), [refused, ToClient::SessionExpired]);
@@ -441,7 +441,7 @@ fn resubmitting_a_batch_with_more_tasks_adds_them_without_duplicates() {
         tasks,
         segment: arguments(range(0, tasks)).into(),
         sealed,
-        kept: false,
+        keeps_outcomes: false,
         dependencies: Vec::new(),
     };
     leader.client(again(2, false));

@@ -16,8 +16,8 @@ const JOB: JobId = JobId(1);
 /// tasks, and one of one.
 fn detached() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
-    let (request, name, detached) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
-    leader.client(FromClient::OpenJob { request, program: program(), name, detached });
+    let (request, name, detached_retention_ms) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     assert_eq!(runs(&leader.submit_in(JOB, 0, 4, policy.clone())).len(), 4);
     leader.submit_in(JOB, 1, 1, policy);
@@ -31,8 +31,8 @@ fn says(leader: &mut Leader, number: u8, owner: &str, message: FromClient) -> Ve
 }
 
 fn comes(leader: &mut Leader, number: u8, owner: &str) {
-    let (session, low, batches) = (SessionId([number; 16]), RequestId(0), Vec::new());
-    says(leader, number, owner, FromClient::Attach { session, low, batches });
+    let (session, low_water_mark, batches) = (SessionId([number; 16]), RequestId(0), Vec::new());
+    says(leader, number, owner, FromClient::Attach { session, low_water_mark, batches });
 }
 
 fn attaches(leader: &mut Leader, number: u8, owner: &str, job: JobId) -> Vec<ToClient> {
@@ -62,7 +62,7 @@ fn detached_job_keeps_running_and_a_later_client_reads_its_results() {
     assert_eq!(delivered(&more), [], "nobody is there");
     comes(&mut leader, 7, "ann");
     let replies = attaches(&mut leader, 7, "ann", JOB);
-    let [ToClient::JobAttached { job: JOB, name, batches, more: false, .. }] = replies.as_slice()
+    let [ToClient::JobAttached { job: JOB, name, batches, has_more: false, .. }] = replies.as_slice()
     else {
         panic!("{replies:?}")
     };
@@ -106,7 +106,7 @@ fn only_the_owner_can_attach_to_a_detached_job_and_only_one_client_at_a_time() {
     assert_eq!(told(&says(&mut leader, 8, "bob", FromClient::PollJob(JOB))), []);
     assert!(matches!(attaches(&mut leader, 7, "ann", JOB)[..], [ToClient::JobAttached { .. }]));
     let seen = told(&says(&mut leader, 7, "ann", FromClient::PollJob(JOB)));
-    let [ToClient::JobSeen(summary)] = seen.as_slice() else { panic!("{seen:?}") };
+    let [ToClient::JobProgress(summary)] = seen.as_slice() else { panic!("{seen:?}") };
     assert_eq!((summary.tasks, summary.ended, summary.batches), (5, 0, 2));
 }
 
@@ -121,7 +121,7 @@ fn client_reading_a_detached_job_is_told_of_its_cancellation() {
     let reason = "enough".to_owned();
     let ended = told(&says(&mut leader, 7, "ann", FromClient::CancelJob { job: JOB, reason }));
     let rest = ended.iter().find_map(|message| match message {
-        ToClient::Ended { batch: id, segments: 1, rest } if *id == batch(0) => rest.clone(),
+        ToClient::Ended { batch: id, segments: 1, remaining_failure } if *id == batch(0) => remaining_failure.clone(),
         _ => None,
     });
     assert!(rest.is_some_and(|rest| rest.cause.to_string().contains("enough")), "{ended:?}");
@@ -142,7 +142,7 @@ fn retention_period_of_a_finished_job_starts_when_its_last_reader_leaves() {
     attaches(&mut leader, 7, "ann", JOB);
     for _ in 0..12 {
         leader.live(&[1], 10_000);
-        says(&mut leader, 7, "ann", FromClient::Alive);
+        says(&mut leader, 7, "ann", FromClient::Heartbeat);
     }
     assert_eq!(leader.state.batches.len(), 2, "somebody reads it");
     says(&mut leader, 7, "ann", FromClient::Detach);
@@ -158,8 +158,8 @@ fn retention_period_of_a_finished_job_starts_when_its_last_reader_leaves() {
 #[test]
 fn unread_results_do_not_block_a_detached_job() {
     let mut leader = Leader::with_workers(1, 1);
-    let (request, name, detached) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
-    leader.client(FromClient::OpenJob { request, program: program(), name, detached });
+    let (request, name, detached_retention_ms) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let policy = Policy { batch_size: Some(1), ..Policy::default() };
     let mut given = runs(&leader.submit_in(JOB, 0, 300, policy));
     leaves(&mut leader);
@@ -204,7 +204,7 @@ fn attaching_to_a_detached_job_just_before_it_expires_postpones_the_expiry() {
     leaves(&mut leader);
     for _ in 0..RETENTION_MS / 10_000 {
         leader.live(&[1], 9_999);
-        says(&mut leader, 7, "ann", FromClient::Alive);
+        says(&mut leader, 7, "ann", FromClient::Heartbeat);
     }
     leader.slow = true;
     attaches(&mut leader, 7, "ann", JOB);

@@ -20,9 +20,9 @@ fn worker_gets_no_tasks_until_its_disk_works_again() {
     fleet.run_until(8_000);
     assert_eq!(started_on(&fleet, 1), 1, "only the one that had started");
     let status = fleet.leader.dispatcher.status(fleet.leader.now, &fleet.leader.state);
-    assert_eq!(status.workers[0].refuses.as_deref(), Some("a bad disk"));
+    assert_eq!(status.workers[0].refusal_reason.as_deref(), Some("a bad disk"));
     let details = fleet.leader.dispatcher.worker_details(status.workers[0].worker);
-    assert_eq!(details.disk_fault, status.workers[0].refuses);
+    assert_eq!(details.disk_fault, status.workers[0].refusal_reason);
     assert_eq!(details.exclusion, None);
     fleet.bad_disks.clear();
     let fleet = fleet.run();
@@ -55,7 +55,7 @@ fn worker_with_a_bad_disk_runs_what_no_other_can() {
     let mut leader = Leader::with_workers(1, 1);
     let gpu = Resources::cpus(1).with("gpu", 1);
     leader.register(2, gpu.clone(), Vec::new());
-    let fault = Measurement::Disk(DiskFault { what: String::new(), hangs: false });
+    let fault = Measurement::Disk(DiskFault { description: String::new(), hangs: false });
     leader.worker(2, FromWorker::Measured([fault].into_iter().collect()));
     let runs_on = |actions: &[_]| {
         let mut runs = orders(actions).into_iter().filter(|(_, it)| matches!(it, Order::Run(_)));

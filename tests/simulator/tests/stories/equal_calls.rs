@@ -1,6 +1,6 @@
 //! Equal calls of a job: the first of a memo and the newest of those that are deferred are what all of them are.
 
-use allhands_common::execution::{Awaited, Need};
+use allhands_common::execution::{Awaited, DependencyKind};
 use allhands_common::failure::Cause;
 use allhands_common::id::TaskId;
 use allhands_common::policy::{EqualCalls, Policy};
@@ -230,7 +230,7 @@ fn memoized_call_that_returns_its_own_handle_fails_with_a_cycle_error() {
     leader.tell(1, attempt(0), task(0, 0), forwarded(0, own));
     assert!(matches!(leader.cause(task(0, 0)), Some(Cause::Cycle { .. })));
     assert!(!leader.state.task_status(own).is_final() || leader.cause(own).is_some());
-    let waits = leader.kept(1, 1, &[names(0, own, Need::Value)]);
+    let waits = leader.kept(1, 1, &[names(0, own, DependencyKind::Value)]);
     assert_eq!(runs(&waits), []);
     assert_eq!(leader.root(task(1, 0)), Some(task(0, 0)));
 }
@@ -266,7 +266,7 @@ fn superseded_debounced_call_is_taken_back_from_the_queue_of_its_worker() {
 fn dependency_that_ends_as_a_deferred_call_returns_to_the_backlog_counts_once() {
     let mut leader = Leader::with_workers(1, 4);
     (0..2).for_each(|sequence| _ = leader.kept(sequence, 1, &[]));
-    let both = [0, 1].map(|sequence| names(0, task(sequence, 0), Need::End));
+    let both = [0, 1].map(|sequence| names(0, task(sequence, 0), DependencyKind::End));
     leader.keep(2, 1, true, &both, Policy { delay_ms: None, ..deferred() });
     leader.slow = true;
     leader.keep(3, 1, true, &[], deferred());

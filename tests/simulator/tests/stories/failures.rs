@@ -118,7 +118,7 @@ fn tasks_suspected_of_crashing_a_process_are_rerun_one_at_a_time() {
     leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
     let actions = leader.end(1, attempt(0), 0, range(0, 2), RangeEnd::Bystander);
     let given = full_runs(&actions);
-    assert!(given.iter().all(|(_, run)| run.alone && run.range.len() == 1), "{given:?}");
+    assert!(given.iter().all(|(_, run)| run.is_isolated && run.range.len() == 1), "{given:?}");
     assert_eq!(given.len(), 2);
     assert_eq!(leader.state.batches[&batch(0)].exception(0).deaths, 0, "nobody is charged");
 }

@@ -1,6 +1,6 @@
 //! Tasks that name others: when they start, and what of.
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::failure::Cause;
 use allhands_common::id::{JobId, RequestId, SessionId};
 use allhands_common::policy::{Backoff, Policy};
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::support::*;
 
 /// A leader with one worker that runs task 0 of batch 0, which those of batch 1 name for what they need.
-fn waiting(needs: &[Need]) -> Leader {
+fn waiting(needs: &[DependencyKind]) -> Leader {
     let mut leader = Leader::with_workers(1, 1);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);
     let named = (0..).zip(needs).map(|(index, need)| names(index, task(0, 0), *need));
@@ -25,14 +25,14 @@ fn waiting(needs: &[Need]) -> Leader {
 
 #[test]
 fn task_starts_only_once_the_result_of_its_dependency_is_committed() {
-    let mut leader = waiting(&[Need::Value]);
+    let mut leader = waiting(&[DependencyKind::Value]);
     leader.slow = true;
     assert_eq!(runs(&leader.done(1, attempt(0), task(0, 0))), [], "it is not committed");
     let actions = leader.commit();
     let given = full_runs(&actions);
     let [(1, run)] = given.as_slice() else { panic!("{actions:?}") };
-    assert_eq!((run.batch, run.given.len(), run.given[0].of), (batch(1), 1, of(task(0, 0))));
-    let Located::Row { row: 0, .. } = leader.state.locate(run.given[0].of, None) else { panic!() };
+    assert_eq!((run.batch, run.input_outcomes.len(), run.input_outcomes[0].awaited), (batch(1), 1, of(task(0, 0))));
+    let Located::Row { row: 0, .. } = leader.state.locate(run.input_outcomes[0].awaited, None) else { panic!() };
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn dependants_of_a_failed_task_are_skipped_with_an_error_naming_the_failed_task(
         |leader| leader.cancel(0),
     ];
     for (number, fail) in fails.iter().enumerate() {
-        let mut leader = waiting(&[Need::Value]);
+        let mut leader = waiting(&[DependencyKind::Value]);
         leader.kept(2, 1, &[value(0, task(1, 0))]);
         assert_eq!(runs(&fail(&mut leader)), [], "the {number}-th");
         assert_eq!(leader.root(task(1, 0)), Some(task(0, 0)), "the {number}-th");
@@ -56,10 +56,10 @@ fn dependants_of_a_failed_task_are_skipped_with_an_error_naming_the_failed_task(
 fn task_starts_after_its_dependency_returns_err_unless_it_needs_the_ok_value() {
     let mut leader = Leader::with_workers(1, 8);
     leader.kept(0, 1, &[]);
-    let all = [Need::Value, Need::Returned, Need::End, Need::Handle];
+    let all = [DependencyKind::Value, DependencyKind::Returned, DependencyKind::End, DependencyKind::Handle];
     for (sequence, need) in (1..).zip(all) {
         let given = leader.kept(sequence, 1, &[names(0, task(0, 0), need)]);
-        assert_eq!(runs(&given).len(), usize::from(need == Need::Handle), "{need:?}");
+        assert_eq!(runs(&given).len(), usize::from(need == DependencyKind::Handle), "{need:?}");
     }
     let started = given_out(&leader.tell(1, attempt(0), task(0, 0), returned_err()));
     let started: Vec<_> = started.into_iter().map(|(batch, ..)| batch).collect();
@@ -68,10 +68,10 @@ fn task_starts_after_its_dependency_returns_err_unless_it_needs_the_ok_value() {
         [batch(2), batch(3)],
         "an Err is no value, but something that was returned"
     );
-    let mut leader = waiting(&[Need::End]);
+    let mut leader = waiting(&[DependencyKind::End]);
     let failed = ran(error(panic()), range(0, 1));
     let actions = leader.tell(1, attempt(0), task(0, 0), failed);
-    assert!(full_runs(&actions)[0].1.given.is_empty(), "it wants to know that, not what");
+    assert!(full_runs(&actions)[0].1.input_outcomes.is_empty(), "it wants to know that, not what");
 }
 
 #[test]
@@ -120,10 +120,10 @@ fn client_cannot_read_the_results_of_another_user() {
         let (session, owner) = (SessionId([4; 16]), "bob".into());
         leader.step(Event::Client { session, owner, message })
     };
-    let (session, low) = (SessionId([4; 16]), RequestId(0));
-    bob(&mut leader, FromClient::Attach { session, low, batches: Vec::new() });
-    let (request, name, detached) = (RequestId(0), "job".into(), None);
-    bob(&mut leader, FromClient::OpenJob { request, program: program(), name, detached });
+    let (session, low_water_mark) = (SessionId([4; 16]), RequestId(0));
+    bob(&mut leader, FromClient::Attach { session, low_water_mark, batches: Vec::new() });
+    let (request, name, detached_retention_ms) = (RequestId(0), "job".into(), None);
+    bob(&mut leader, FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     let open = FromClient::OpenBatch {
         batch: batch(77),
         sequence: 0,
@@ -134,7 +134,7 @@ fn client_cannot_read_the_results_of_another_user() {
         tasks: 1,
         segment: arguments(range(0, 1)).into(),
         sealed: true,
-        kept: true,
+        keeps_outcomes: true,
         dependencies: vec![value(0, task(0, 0))],
     };
     bob(&mut leader, open);
@@ -158,7 +158,7 @@ fn dependant_gets_the_final_value_when_its_dependency_returns_another_task_handl
     let actions = leader.done(1, attempt(2), task(0, 2));
     assert_eq!(given_out(&actions), [(batch(1), range(0, 1), attempt(3))]);
     assert_eq!(
-        full_runs(&actions)[0].1.given[0].of,
+        full_runs(&actions)[0].1.input_outcomes[0].awaited,
         of(task(0, 0)),
         "by the name that it has there"
     );
@@ -179,25 +179,25 @@ fn retried_dependant_still_gets_its_inputs() {
     let again = leader.tell(1, attempt(1), task(1, 0), ran(error(panic()), range(0, 1)));
     let given = full_runs(&again);
     let [(1, run)] = given.as_slice() else { panic!("{again:?}") };
-    assert_eq!((run.attempt, run.given[0].of), (attempt(2), of(task(0, 0))));
+    assert_eq!((run.attempt, run.input_outcomes[0].awaited), (attempt(2), of(task(0, 0))));
     assert!(leader.state.batches.contains_key(&batch(0)), "who may be tried again names it");
 }
 
 #[test]
 fn new_leader_restores_waiting_dependants() {
-    let mut leader = waiting(&[Need::Value, Need::End]).succeed();
+    let mut leader = waiting(&[DependencyKind::Value, DependencyKind::End]).succeed();
     leader.register(1, Resources::cpus(1), vec![held(attempt(0), batch(0), &[range(0, 1)], &[])]);
     assert_eq!(runs(&leader.live(&[1], 100)), []);
     let started = given_out(&leader.done(1, attempt(0), task(0, 0)));
     assert_eq!(started.len(), 2);
-    let mut leader = waiting(&[Need::Value]);
+    let mut leader = waiting(&[DependencyKind::Value]);
     leader.tell(1, attempt(0), task(0, 0), ran(error(panic()), range(0, 1)));
     assert_eq!(leader.succeed().root(task(1, 0)), Some(task(0, 0)));
 }
 
 #[test]
 fn result_is_deleted_once_neither_its_client_nor_a_dependent_task_needs_it() {
-    let mut leader = waiting(&[Need::Value]);
+    let mut leader = waiting(&[DependencyKind::Value]);
     leader.done(1, attempt(0), task(0, 0));
     leader.acknowledge(0, DONE_WITH_BATCH);
     assert!(leader.state.batches.contains_key(&batch(0)));
@@ -220,7 +220,7 @@ fn finished_batches_whose_results_hold_handles_to_each_other_are_removed_togethe
     let RangeEnd::Ran { segment, run_us, .. } = ran(values(range(0, 1)), range(0, 1)) else {
         panic!()
     };
-    let dependencies = vec![names(0, task(0, 0), Need::Handle)];
+    let dependencies = vec![names(0, task(0, 0), DependencyKind::Handle)];
     leader.tell(1, attempt(2), task(1, 0), RangeEnd::Ran { segment, run_us, dependencies });
     leader.acknowledge(0, DONE_WITH_BATCH);
     assert_eq!(leader.state.batches.len(), 2);
@@ -230,7 +230,7 @@ fn finished_batches_whose_results_hold_handles_to_each_other_are_removed_togethe
 
 #[test]
 fn batches_and_results_are_removed_when_their_session_closes() {
-    let mut leader = waiting(&[Need::Value]);
+    let mut leader = waiting(&[DependencyKind::Value]);
     leader.kept(2, 1, &[value(0, task(9, 0)), value(0, task(1, 0))]);
     leader.client(FromClient::Detach);
     assert!(leader.state.batches.is_empty() && leader.segments.is_empty());
@@ -240,7 +240,7 @@ fn batches_and_results_are_removed_when_their_session_closes() {
 
 #[test]
 fn snapshot_includes_dependency_links() {
-    let mut leader = waiting(&[Need::Value]);
+    let mut leader = waiting(&[DependencyKind::Value]);
     leader.kept(2, 1, &[value(0, task(9, 0))]);
     leader.call(1, vec![call(task(0, 0), attempt(0), 0)]);
     let again = State::from_snapshot(&leader.state.to_snapshot()).unwrap();
@@ -266,7 +266,7 @@ fn client_awaiting_a_task_by_id_gets_a_response_even_if_the_task_is_unknown() {
 
 #[test]
 fn new_leader_does_not_tell_a_client_again_that_its_batch_has_ended() {
-    let mut leader = waiting(&[Need::Value]);
+    let mut leader = waiting(&[DependencyKind::Value]);
     leader.done(1, attempt(0), task(0, 0));
     let mut leader = leader.succeed();
     leader.attach(&[]);
@@ -292,11 +292,11 @@ fn leader_answers_a_poll_at_once_whether_or_not_the_task_has_finished() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
     let poll = |leader: &mut Leader| {
-        let (owner, of) = ("ann".into(), of(task(0, 0)));
-        leader.worker(1, FromWorker::Poll { owner, of })
+        let (owner, awaited) = ("ann".into(), of(task(0, 0)));
+        leader.worker(1, FromWorker::Poll { owner, awaited })
     };
     let actions = poll(&mut leader);
-    assert_eq!(orders(&actions), [(1, Order::NotYet { of: of(task(0, 0)) })]);
+    assert_eq!(orders(&actions), [(1, Order::NotReady { awaited: of(task(0, 0)) })]);
     assert_eq!(gives(&leader.done(1, attempt(0), task(0, 0))), [], "nobody waits for it");
     assert_eq!(gives(&poll(&mut leader)), [(1, task(0, 0))]);
 }

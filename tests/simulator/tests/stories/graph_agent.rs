@@ -5,7 +5,7 @@ use std::time::Duration;
 use allhands_agent::{AgentAction, AgentEvent, ExecutorEvent};
 use allhands_common::bulk::Bulk;
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Given, Need};
+use allhands_common::execution::{Awaited, OutcomeReply, DependencyKind};
 use allhands_common::failure::Cause;
 use allhands_common::id::{ExecutorId, JobId, TaskId, Term};
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
@@ -15,7 +15,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::resident::ToReader;
 use allhands_common::wire::worker::{
-    ChildCall, Ended, FromWorker, Order, RangeEnd, Run, Shared, ToWorker,
+    ChildCall, RangeReport, FromWorker, Order, RangeEnd, Run, WorkerBatch, ToWorker,
 };
 use bytes::Bytes;
 
@@ -49,14 +49,14 @@ fn order(worker: &mut TestWorker, term: u64, number: u64, orders: Vec<Order>) {
 }
 
 fn shared(sequence: u32, policy: Policy) -> Order {
-    Order::Batch(Box::new(Shared {
+    Order::Batch(Box::new(WorkerBatch {
         batch: batch(sequence),
         job: JobId(0),
         owner: "ann".into(),
         program: program(),
         spec: spec(policy).into(),
         context: Bulk::default(),
-        kept: false,
+        keeps_outcomes: false,
     }))
 }
 
@@ -67,12 +67,12 @@ fn run(number: u64, sequence: u32, range: TaskRange) -> Order {
         range,
         segments: vec![arguments(range).into()],
         threads: 1,
-        alone: false,
+        is_isolated: false,
         chained: false,
         task_ns: None,
-        given: Vec::new(),
-        earlier: Vec::new(),
-        ends: Vec::new(),
+        input_outcomes: Vec::new(),
+        previous_tries: Vec::new(),
+        deadlines: Vec::new(),
     })
 }
 
@@ -96,12 +96,12 @@ fn block(worker: &mut TestWorker, parent: TaskId) {
     hear(worker, ExecutorEvent::Finished { attempt: attempt(0) });
 }
 
-fn give(owner: &str, given: &Given) -> Order {
-    Order::Give { owner: Some(owner.into()), given: given.clone() }
+fn give(owner: &str, given: &OutcomeReply) -> Order {
+    Order::AwaitedOutcome { owner: Some(owner.into()), given: given.clone() }
 }
 
 /// What the worker has reported since it was last asked.
-fn reported(worker: &mut TestWorker) -> Vec<Ended> {
+fn reported(worker: &mut TestWorker) -> Vec<RangeReport> {
     let sent = std::mem::take(&mut worker.sent).into_iter();
     let reports = sent.filter_map(|message| match message {
         FromWorker::Report { ended, .. } => Some(ended),
@@ -130,7 +130,7 @@ fn worker_reports_a_result_only_after_the_child_calls_of_the_task_are_committed(
     hear(&mut worker, outcome(1));
     let mut ended: Vec<_> = reported(&mut worker).into_iter().map(|ended| ended.range).collect();
     assert_eq!(ended, [range(1, 2)], "the first has calls that nobody may have heard of");
-    let opened = |number| Order::Opened { batch: child(parent, number).batch, attempt: attempt(0) };
+    let opened = |number| Order::SubmitAcknowledged { batch: child(parent, number).batch, attempt: attempt(0) };
     order(&mut worker, 1, 2, vec![opened(0)]);
     assert_eq!(reported(&mut worker), []);
     order(&mut worker, 1, 3, vec![opened(1)]);
@@ -150,7 +150,7 @@ fn worker_keeps_blobs_of_a_crashed_task_until_the_leader_has_its_child_calls() {
     let release = AgentAction::ReleaseBlobs { attempt: attempt(0), range: range(0, 1) };
     assert!(!worker.other.contains(&release), "the call may need it");
     let batch = child(task(0, 0), 0).batch;
-    order(&mut worker, 1, 2, vec![Order::Opened { batch, attempt: attempt(0) }]);
+    order(&mut worker, 1, 2, vec![Order::SubmitAcknowledged { batch, attempt: attempt(0) }]);
     assert!(worker.other.contains(&release));
 }
 
@@ -170,7 +170,7 @@ fn worker_reports_the_results_of_a_sequence_of_dependent_tasks_in_order() {
     };
     assert_eq!(ended(&mut worker), [range(0, 1)], "the leader takes none whose origin it lacks");
     let opened =
-        |index| Order::Opened { batch: child(task(0, index), 0).batch, attempt: attempt(0) };
+        |index| Order::SubmitAcknowledged { batch: child(task(0, index), 0).batch, attempt: attempt(0) };
     order(&mut worker, 1, 2, vec![opened(2)]);
     assert_eq!(ended(&mut worker), []);
     worker.agent.check().unwrap();
@@ -189,9 +189,9 @@ fn result_is_not_reported_until_the_child_calls_of_the_same_attempt_are_committe
     hear(&mut worker, outcome(0));
     assert_eq!(reported(&mut worker), []);
     let batch = child(parent, 0).batch;
-    order(&mut worker, 1, 3, vec![Order::Opened { batch, attempt: attempt(1) }]);
+    order(&mut worker, 1, 3, vec![Order::SubmitAcknowledged { batch, attempt: attempt(1) }]);
     assert_eq!(reported(&mut worker), [], "that the other's is committed says nothing of this one");
-    order(&mut worker, 1, 4, vec![Order::Opened { batch, attempt: attempt(0) }]);
+    order(&mut worker, 1, 4, vec![Order::SubmitAcknowledged { batch, attempt: attempt(0) }]);
     assert_eq!(reported(&mut worker).len(), 1);
 }
 
@@ -225,7 +225,7 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     assert_eq!(ends, [waits, ended(attempt(0), batch(0), range(1, 4), RangeEnd::Returned)]);
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 4))]);
     assert_eq!(worker.loads.len(), 1, "on the same executor");
-    let given = |task| Given { of: of(task), first: 0, outcome: Bytes::new().into() };
+    let given = |task| OutcomeReply { awaited: of(task), first: 0, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 1, 3, vec![give("ann", &given(task(9, 9)))]);
     assert_eq!(worker.other, [], "nobody here waits for that");
@@ -249,12 +249,12 @@ fn heartbeat_lists_blocked_tasks_and_what_they_wait_for() {
     worker.sent.clear();
     worker.step(Instant(1_000_000), AgentEvent::Tick);
     let held = worker.sent.iter().find_map(|message| match message {
-        FromWorker::Heartbeat { held, .. } => Some(held.clone()),
+        FromWorker::Heartbeat { inventory, .. } => Some(inventory.clone()),
         _ => None,
     });
     // Both since the beginning.
     let mut expected = held_blocked(attempt(0), parent, &[child(parent, 0)]);
-    (expected.since_us, expected.blocked[0].since_us) = (1_000_000, 1_000_000);
+    (expected.age_us, expected.blocked[0].waited_us) = (1_000_000, 1_000_000);
     assert_eq!(held, Some(vec![expected]));
 }
 
@@ -280,9 +280,9 @@ fn heartbeat_that_lists_many_tasks_is_split_and_reassembled() {
     let inventory = std::mem::take(&mut worker.sent);
     assert!(inventory.len() > 1 && inventory.iter().all(|part| head_bytes(part) < 2 << 20));
     let mut parts = Vec::new();
-    let whole: Vec<_> = inventory.into_iter().filter_map(|part| part.joined(&mut parts)).collect();
-    let [FromWorker::Heartbeat { held, .. }] = whole.as_slice() else { panic!("{}", whole.len()) };
-    assert_eq!((held.len(), parts.len()), (TASKS as usize, 0));
+    let whole: Vec<_> = inventory.into_iter().filter_map(|part| part.reassemble_inventory(&mut parts)).collect();
+    let [FromWorker::Heartbeat { inventory, .. }] = whole.as_slice() else { panic!("{}", whole.len()) };
+    assert_eq!((inventory.len(), parts.len()), (TASKS as usize, 0));
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn head_bytes(message: &FromWorker) -> usize {
 #[test]
 fn large_reports_and_calls_are_split_into_several_messages() {
     let mut worker = working(Policy::default());
-    let named = |index| vec![names(index, task(9, u32::MAX), Need::Handle); 14_000];
+    let named = |index| vec![names(index, task(9, u32::MAX), DependencyKind::Handle); 14_000];
     let calls = (0..4).map(|number| {
         let one = call(task(0, 3), attempt(0), number);
         ExecutorEvent::Called(ChildCall { dependencies: named(0), ..one })
@@ -405,7 +405,7 @@ fn watched(worker: &mut TestWorker) -> Vec<Awaited> {
     let sent = std::mem::take(&mut worker.sent).into_iter();
     assert!(sent.as_slice().iter().all(|message| head_bytes(message) < 1 << 17));
     let watched = sent.filter_map(|message| match message {
-        FromWorker::Watch { of, .. } => Some(of),
+        FromWorker::Watch { awaited, .. } => Some(awaited),
         _ => None,
     });
     watched.flatten().collect()
@@ -423,7 +423,7 @@ fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends
     worker.step(Instant(0), AgentEvent::Connected { term: Term(2) });
     worker.step(Instant(0), AgentEvent::Leader(ToWorker::Registered { term: Term(2) }));
     assert_eq!(watched(&mut worker), all, "a new leader knows nothing of it");
-    let given = Given { of: all[1], first: 1, outcome: Bytes::new().into() };
+    let given = OutcomeReply { awaited: all[1], first: 1, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 2, 1, vec![give("ann", &given)]);
     assert_eq!(worker.other, [AgentAction::Give { executor: EXECUTOR, given }]);
@@ -460,11 +460,11 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     let parent = task(0, 0);
     hear(&mut worker, ExecutorEvent::Called(call(parent, attempt(0), 0)));
     block(&mut worker, parent);
-    let response = Given { of: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
+    let response = OutcomeReply { awaited: of(child(parent, 0)), first: 0, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 1, 2, vec![give("ann", &response)]);
     assert_eq!(worker.other, [], "it is about an earlier try");
-    let opened = Order::Opened { batch: child(parent, 0).batch, attempt: attempt(0) };
+    let opened = Order::SubmitAcknowledged { batch: child(parent, 0).batch, attempt: attempt(0) };
     order(&mut worker, 1, 3, vec![opened, give("ann", &response)]);
     assert!(worker.other.contains(&AgentAction::Give { executor: EXECUTOR, given: response }));
 }
@@ -538,7 +538,7 @@ fn worker_repeats_a_poll_for_a_result_until_a_leader_answers() {
     let polls = |worker: &mut TestWorker| {
         let sent = std::mem::take(&mut worker.sent).into_iter();
         let is_poll = |message: &FromWorker| {
-            *message == FromWorker::Poll { owner: "ann".into(), of: of(other) }
+            *message == FromWorker::Poll { owner: "ann".into(), awaited: of(other) }
         };
         sent.filter(is_poll).count()
     };
@@ -558,7 +558,7 @@ fn worker_repeats_a_poll_for_a_result_until_a_leader_answers() {
         })
         .collect();
     assert_eq!(again, [0, 1]);
-    order(&mut worker, 2, 1, vec![Order::NotYet { of: of(other) }]);
+    order(&mut worker, 2, 1, vec![Order::NotReady { awaited: of(other) }]);
     worker.step(Instant(0) + Duration::from_secs(2), AgentEvent::Tick);
     assert_eq!(polls(&mut worker), 0);
 }
@@ -602,10 +602,10 @@ fn heartbeats_list_many_blocked_tasks_only_when_the_leader_may_not_know_them() {
         hear(&mut worker, ExecutorEvent::Finished { attempt });
     }
     (1..20).for_each(|seconds| tell(&mut worker, seconds, ToWorker::Reader(ToReader::Allow)));
-    let is_short = |it: &_| matches!(it, FromWorker::Pulse { running, .. } if running.is_empty());
+    let is_short = |it: &_| matches!(it, FromWorker::ShortHeartbeat { running, .. } if running.is_empty());
     assert!(worker.sent.iter().any(is_short), "{:?}", worker.sent);
 
     tell(&mut worker, 20, ToWorker::WantInventory);
-    let is_whole = |it: &_| matches!(it, FromWorker::Heartbeat { held, .. } if held.len() == 20);
+    let is_whole = |it: &_| matches!(it, FromWorker::Heartbeat { inventory, .. } if inventory.len() == 20);
     assert!(worker.sent.iter().any(is_whole), "{:?}", worker.sent);
 }

@@ -1,6 +1,6 @@
 //! Tasks that call others and wait for them: slots, claims, and what becomes of the callees.
 
-use allhands_common::execution::Earlier;
+use allhands_common::execution::EarlierTries;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, JobId, RequestId, SessionId, TaskId, Term};
 use allhands_common::options::Isolation;
@@ -280,12 +280,12 @@ fn task_cannot_read_the_results_of_another_user() {
     leader.kept(0, 1, &[]);
     let (eve, hers, anns) = (SessionId([7; 16]), BatchId([7; 16]), task(0, 0));
     let messages = [
-        FromClient::Attach { session: eve, low: RequestId(0), batches: Vec::new() },
+        FromClient::Attach { session: eve, low_water_mark: RequestId(0), batches: Vec::new() },
         FromClient::OpenJob {
             request: RequestId(0),
             program: program(),
             name: "job".into(),
-            detached: None,
+            detached_retention_ms: None,
         },
         FromClient::OpenBatch {
             batch: hers,
@@ -297,7 +297,7 @@ fn task_cannot_read_the_results_of_another_user() {
             tasks: 1,
             segment: arguments(range(0, 1)).into(),
             sealed: true,
-            kept: true,
+            keeps_outcomes: true,
             dependencies: Vec::new(),
         },
     ];
@@ -308,7 +308,7 @@ fn task_cannot_read_the_results_of_another_user() {
     assert_eq!(messages.map(&mut says).concat(), [(hers, range(0, 1), attempt(1))]);
     let responses = |actions: &[Action]| -> Vec<_> {
         let given = orders(actions).into_iter().filter_map(|(_, order)| match order {
-            Order::Give { owner, given } => Some((owner.unwrap(), given.of.task)),
+            Order::AwaitedOutcome { owner, given } => Some((owner.unwrap(), given.awaited.task)),
             _ => None,
         });
         given.collect()
@@ -316,7 +316,7 @@ fn task_cannot_read_the_results_of_another_user() {
     let hers = TaskId { batch: hers, index: 0 };
     let refused = [("eve".to_owned(), anns)];
     assert_eq!(responses(&leader.tell(1, attempt(1), hers, blocked(&[anns]))), refused);
-    let poll = FromWorker::Poll { owner: "eve".into(), of: of(anns) };
+    let poll = FromWorker::Poll { owner: "eve".into(), awaited: of(anns) };
     assert_eq!(responses(&leader.worker(1, poll.clone())), refused);
     assert_eq!(responses(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
     assert_eq!(responses(&leader.worker(1, poll)), refused);
@@ -341,8 +341,8 @@ fn retried_task_is_told_which_of_its_earlier_child_calls_failed() {
     let runs = full_runs(&rerun).into_iter().chain(full_runs(&leader.live(&[1, 2], 300)));
     let again = runs.map(|(_, run)| run).find(|run| run.batch == parent.batch).unwrap();
     assert!(again.attempt > attempt(0), "another attempt");
-    let earlier = Earlier { index: 0, round: 0, failed: vec![cancelled.batch] };
-    assert_eq!(again.earlier, [earlier], "what has a value is found, and so is what runs");
+    let earlier = EarlierTries { index: 0, round: 0, failed: vec![cancelled.batch] };
+    assert_eq!(again.previous_tries, [earlier], "what has a value is found, and so is what runs");
 }
 
 #[test]
@@ -370,7 +370,7 @@ fn task_that_avoids_a_worker_without_memory_does_not_join_a_crowd() {
     leader.register(1, Resources::cpus(1).memory(200), Vec::new());
     let spec = spec_with(Policy::default(), |it| it.isolation = Some(Isolation::Task));
     let mut given = runs(&leader.submit_with(0, 20, spec));
-    let needs = [Measurement::Needs(vec![(given[0].1, 150)])].into_iter().collect();
+    let needs = [Measurement::MemoryNeeds(vec![(given[0].1, 150)])].into_iter().collect();
     leader.worker(1, FromWorker::Measured(needs));
     while let Some((_, attempt, tasks)) = given.pop() {
         for index in tasks.start..tasks.end {

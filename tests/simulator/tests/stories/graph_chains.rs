@@ -1,7 +1,7 @@
 //! Tasks that each take the value of the one before them: they are given out together, and their outcomes count
 //! together.
 
-use allhands_common::execution::{Dependency, Need};
+use allhands_common::execution::{Dependency, DependencyKind};
 use allhands_common::failure::Cause;
 use allhands_common::id::AttemptId;
 use allhands_common::policy::{Backoff, Policy};
@@ -27,7 +27,7 @@ fn chained(policy: Policy) -> (Leader, AttemptId) {
     let given = leader.keep(1, 4, true, &links(range(0, 4)), policy);
     let given = full_runs(&given);
     let [(1, run)] = given.as_slice() else { panic!("{given:?}") };
-    assert_eq!((run.range, run.chained, run.given.len()), (range(0, 4), true, 0));
+    assert_eq!((run.range, run.chained, run.input_outcomes.len()), (range(0, 4), true, 0));
     (leader, run.attempt)
 }
 
@@ -67,7 +67,7 @@ fn dependent_tasks_that_a_worker_hands_back_wait_for_their_dependency_again() {
     let given = leader.end(1, first, 1, range(1, 2), other);
     assert_eq!(given_out(&given), [(batch(1), range(2, 4), attempt(2))]);
     let [(_, run)] = &full_runs(&given)[..] else { panic!() };
-    assert_eq!(run.given.iter().map(|given| given.of).collect::<Vec<_>>(), [of(task(1, 1))]);
+    assert_eq!(run.input_outcomes.iter().map(|given| given.awaited).collect::<Vec<_>>(), [of(task(1, 1))]);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn task_is_dispatched_with_its_dependency_only_if_its_other_dependencies_are_don
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 2, &[]);
     leader.done(1, attempt(0), task(0, 0));
-    let named = [value(1, task(1, 0)), value(2, task(1, 1)), names(2, task(0, 1), Need::End)];
+    let named = [value(1, task(1, 0)), value(2, task(1, 1)), names(2, task(0, 1), DependencyKind::End)];
     let given = leader.kept(1, 3, &named);
     assert_eq!(given_out(&given), [(batch(1), range(0, 2), attempt(2))]);
 }

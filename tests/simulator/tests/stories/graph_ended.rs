@@ -1,6 +1,6 @@
 //! Calls that have ended while their caller goes on: a task may have a million of them.
 
-use allhands_common::execution::{Awaited, Dependency, Need};
+use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::{BatchId, JobId, SegmentId, TaskId};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::RangeEnd;
@@ -51,7 +51,7 @@ fn leader_compacts_the_records_of_finished_child_calls_but_keeps_their_results()
     assert_eq!(located, Located::Rows { segment, rows: range(0, 1), first: 0 });
     assert_eq!(leader.state.task_status(Awaited::segment(calls[0].batch, 1).task), TaskStatus::Unknown);
     let job = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
-    assert_eq!((job.summary.tasks, job.summary.ended, job.more), (4, 3, 2));
+    assert_eq!((job.summary.tasks, job.summary.ended, job.omitted), (4, 3, 2));
     assert_eq!(gives(&leader.tell(1, attempt(0), parent, blocked(&[calls[0]]))), [(1, calls[0])]);
 }
 
@@ -66,7 +66,7 @@ fn rerun_parent_reuses_its_finished_child_calls() {
 #[test]
 fn finished_child_calls_are_removed_with_their_parent_unless_referenced() {
     let (mut leader, parent, calls) = with_ended_calls();
-    let named = Dependency { index: 0, on: calls[0], need: Need::Handle };
+    let named = Dependency { index: 0, on: calls[0], need: DependencyKind::Handle };
     leader.kept(1, 1, &[named]);
     let value = segment_of(&leader, calls[0]);
     leader.done(1, attempt(0), parent);

@@ -6,7 +6,7 @@ use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, Held, RangeEnd};
+use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, InventoryEntry, RangeEnd};
 use allhands_scheduler::{Action, Located};
 
 use crate::support::*;
@@ -72,9 +72,9 @@ fn new_leader_resumes_delivery_of_batch_outcomes() {
     leader.done(1, given[1].1, at(1));
     leader.tell(1, attempt(0), parent, next(parent, 0, 1));
     let mut leader = leader.succeed();
-    let RangeEnd::Blocked { on, .. } = next(parent, 0, 1) else { panic!() };
-    let blocked = vec![Blocked { index: 0, on, since_us: 0 }];
-    let waits = Held { blocked, ..held(attempt(0), parent.batch, &[range(0, 1)], &[]) };
+    let RangeEnd::Blocked { on: awaited, .. } = next(parent, 0, 1) else { panic!() };
+    let blocked = vec![Blocked { index: 0, awaited, waited_us: 0 }];
+    let waits = InventoryEntry { blocked, ..held(attempt(0), parent.batch, &[range(0, 1)], &[]) };
     let other = held(given[0].1, at(0).batch, &[range(0, 1)], &[]);
     let resources = allhands_common::resources::Resources::cpus(4);
     assert_eq!(gives(&leader.register(1, resources, vec![waits, other])), []);

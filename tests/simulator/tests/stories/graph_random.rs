@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{Held, RangeEnd, Run};
+use allhands_common::wire::worker::{InventoryEntry, RangeEnd, Run};
 use allhands_scheduler::Action;
 use proptest::prelude::*;
 
@@ -43,11 +43,11 @@ fn step(tasks: u32) -> impl Strategy<Value = Step> {
 }
 
 /// Who names whom, and for what.
-type Names = Vec<(u32, u32, Need)>;
+type Names = Vec<(u32, u32, DependencyKind)>;
 
 fn story() -> impl Strategy<Value = (u32, Names, Vec<Step>)> {
     (2u32..7).prop_flat_map(|tasks| {
-        let needs = prop::sample::select(vec![Need::Value, Need::Returned, Need::End]);
+        let needs = prop::sample::select(vec![DependencyKind::Value, DependencyKind::Returned, DependencyKind::End]);
         let names = prop::collection::vec((0..tasks, 0..tasks, needs), 0..6);
         (Just(tasks), names, prop::collection::vec(step(tasks), 0..14))
     })
@@ -71,7 +71,7 @@ struct World {
 
 impl World {
     /// What a worker has, as it says it.
-    fn held(&self, worker: u64) -> Vec<Held> {
+    fn held(&self, worker: u64) -> Vec<InventoryEntry> {
         let theirs = self.begun.iter().filter(|(_, begun)| begun.worker == worker);
         let held = theirs.map(|(index, begun)| {
             let on = begun.waits.iter().flat_map(|(on, _)| on).map(|on| task(0, *on));
@@ -82,7 +82,7 @@ impl World {
                 false => held_blocked(begun.attempt, task(0, *index), &on),
             }
         });
-        let mut held: Vec<Held> = held.collect();
+        let mut held: Vec<InventoryEntry> = held.collect();
         held.sort_unstable_by_key(|held| held.attempt);
         held
     }

@@ -52,8 +52,8 @@ fn bereaved() -> Leader {
     let mut leader = Leader::with_workers(1, 4);
     let (session, request) = (SessionId([8; 16]), RequestId(0));
     let mut other = |message| leader.step(Event::Client { session, owner: "ann".into(), message });
-    other(FromClient::Attach { session, low: request, batches: Vec::new() });
-    other(FromClient::OpenJob { request, program: program(), name: "j".into(), detached: None });
+    other(FromClient::Attach { session, low_water_mark: request, batches: Vec::new() });
+    other(FromClient::OpenJob { request, program: program(), name: "j".into(), detached_retention_ms: None });
     other(FromClient::OpenBatch {
         batch: batch(9),
         sequence: 0,
@@ -64,7 +64,7 @@ fn bereaved() -> Leader {
         tasks: 1,
         segment: arguments(range(0, 1)).into(),
         sealed: true,
-        kept: true,
+        keeps_outcomes: true,
         dependencies: Vec::new(),
     });
     leader.done(1, attempt(0), task(9, 0));

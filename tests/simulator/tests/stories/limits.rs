@@ -230,7 +230,7 @@ fn deadline_stops_remaining_tasks_exactly_on_time() {
     let cancels = orders(&actions).into_iter().filter(|(_, o)| matches!(o, Order::Cancel { .. }));
     assert_eq!(cancels.count(), 2);
     let end = told(&actions).pop().unwrap();
-    let ToClient::Ended { rest: Some(rest), .. } = end else { panic!("{end:?}") };
+    let ToClient::Ended { remaining_failure: Some(rest), .. } = end else { panic!("{end:?}") };
     assert_eq!(rest.cause, Cause::DeadlinePassed { limit_ms: 1000 });
 }
 
@@ -342,7 +342,7 @@ fn cancelling_a_batch_stops_its_tasks_on_workers_and_notifies_the_client() {
     let called: Vec<_> = orders(&actions).into_iter().map(|(_, order)| order).collect();
     let cancel = |number| Order::Cancel { attempt: attempt(number) };
     assert_eq!(called, [cancel(0), cancel(1)]);
-    assert!(matches!(told(&actions)[0], ToClient::Ended { rest: Some(_), .. }));
+    assert!(matches!(told(&actions)[0], ToClient::Ended { remaining_failure: Some(_), .. }));
     // Its outcome is not wanted any more; the worker need not keep it.
     leader.finish(1, attempt(0), 0, range(0, 1));
     let committed = Order::Committed { attempt: attempt(0), range: range(0, 1) };
@@ -411,11 +411,11 @@ fn worker_is_told_the_earliest_deadline_of_the_tasks_it_is_assigned() {
     let policy = Policy { deadline_ms: Some(5000), batch_size: Some(2), ..Policy::default() };
     leader.now = leader.now + Duration::from_millis(100);
     let given = full_runs(&leader.submit(0, 2, policy.clone()));
-    assert_eq!(given[0].1.ends, [(0, 5001)]);
+    assert_eq!(given[0].1.deadlines, [(0, 5001)]);
     leader.finish(1, attempt(0), 0, range(0, 2));
     let own = Policy { task_deadline_ms: Some(1000), ..policy };
-    assert_eq!(full_runs(&leader.submit(1, 2, own))[0].1.ends, [(0, 1001)], "the first of both");
+    assert_eq!(full_runs(&leader.submit(1, 2, own))[0].1.deadlines, [(0, 1001)], "the first of both");
     leader.finish(1, attempt(1), 1, range(0, 2));
     let given = full_runs(&leader.submit(2, 2, Policy::default()));
-    assert!(given[0].1.ends.is_empty());
+    assert!(given[0].1.deadlines.is_empty());
 }

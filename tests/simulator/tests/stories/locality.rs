@@ -10,7 +10,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart, Needs, Run};
+use allhands_common::wire::needs::{BlobPart, SegmentNeeds, Run};
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event};
 
@@ -22,29 +22,29 @@ const BLOB: BlobId = BlobId([5; 32]);
 const SLICE: u32 = 8;
 
 /// Each task maps its own slice of one blob.
-fn slices_of(slices: impl Iterator<Item = u32>) -> Needs {
+fn slices_of(slices: impl Iterator<Item = u32>) -> SegmentNeeds {
     let run = |slice| {
         let chunks = ChunkRange::new(slice * SLICE, (slice + 1) * SLICE);
         Run { tasks: 1, parts: vec![BlobPart { blob: 0, chunks }] }
     };
-    Needs { blobs: vec![BLOB], runs: slices.map(run).collect() }
+    SegmentNeeds { blobs: vec![BLOB], runs: slices.map(run).collect() }
 }
 
-fn slices(tasks: u32) -> Needs {
+fn slices(tasks: u32) -> SegmentNeeds {
     slices_of(0..tasks)
 }
 
 /// All of `tasks` tasks map the same `chunks` chunks.
-fn whole(tasks: u32, chunks: u32) -> Needs {
+fn whole(tasks: u32, chunks: u32) -> SegmentNeeds {
     let parts = vec![BlobPart { blob: 0, chunks: ChunkRange::new(0, chunks) }];
-    Needs { blobs: vec![BLOB], runs: vec![Run { tasks, parts }] }
+    SegmentNeeds { blobs: vec![BLOB], runs: vec![Run { tasks, parts }] }
 }
 
-fn say(leader: &mut Leader, sequence: u32, needs: Needs) -> Vec<Action> {
+fn say(leader: &mut Leader, sequence: u32, needs: SegmentNeeds) -> Vec<Action> {
     leader.client(FromClient::Needs { batch: batch(sequence), first: 0, needs })
 }
 
-fn submit(leader: &mut Leader, sequence: u32, tasks: u32, needs: Needs) -> Vec<Action> {
+fn submit(leader: &mut Leader, sequence: u32, tasks: u32, needs: SegmentNeeds) -> Vec<Action> {
     assert_eq!(say(leader, sequence, needs), []);
     leader.submit(sequence, tasks, Policy::default())
 }
@@ -54,8 +54,8 @@ const fn reference(id: BlobId) -> BlobRef {
 }
 
 fn have(leader: &mut Leader, worker: u64, whole: bool) {
-    let come = vec![(reference(BLOB), whole)];
-    leader.worker(worker, FromWorker::HaveBlobs { come, gone: Vec::new() });
+    let added = vec![(reference(BLOB), whole)];
+    leader.worker(worker, FromWorker::HaveBlobs { added, removed: Vec::new() });
 }
 
 /// The tasks of `range` ran for so many milliseconds each.
@@ -150,7 +150,7 @@ fn tasks_run_on_the_worker_that_holds_their_data() {
 #[test]
 fn tasks_of_one_batch_are_split_between_the_workers_that_have_their_data() {
     let mut leader = Leader::with_workers(2, 1);
-    let needs = || Needs {
+    let needs = || SegmentNeeds {
         blobs: vec![BLOB, BlobId([6; 32])],
         runs: [(0, 40), (1, 60)]
             .map(|(blob, tasks)| {
@@ -160,8 +160,8 @@ fn tasks_of_one_batch_are_split_between_the_workers_that_have_their_data() {
             .into(),
     };
     let come = |blob| {
-        let come = vec![(reference(BlobId([blob; 32])), true)];
-        FromWorker::HaveBlobs { come, gone: Vec::new() }
+        let added = vec![(reference(BlobId([blob; 32])), true)];
+        FromWorker::HaveBlobs { added, removed: Vec::new() }
     };
     leader.worker(1, come(6));
     leader.worker(2, come(5));
@@ -335,12 +335,12 @@ fn new_leader_learns_data_locations_from_workers() {
 #[test]
 fn data_locality_hints_of_a_client_are_bounded_and_removed_with_its_session() {
     let mut leader = Leader::with_workers(1, 1);
-    let wrong = |part| Needs { blobs: vec![BLOB], runs: vec![Run { tasks: 1, parts: vec![part] }] };
+    let wrong = |part| SegmentNeeds { blobs: vec![BLOB], runs: vec![Run { tasks: 1, parts: vec![part] }] };
     let nothing = BlobPart { blob: 0, chunks: ChunkRange::new(3, 3) };
     say(&mut leader, 0, wrong(nothing));
     say(&mut leader, 0, wrong(BlobPart { blob: 7, chunks: ChunkRange::new(3, 4) }));
     let far = Run { tasks: u32::MAX, ..whole(1, 1).runs[0].clone() };
-    say(&mut leader, 0, Needs { blobs: vec![BLOB], runs: vec![far.clone(), far] });
+    say(&mut leader, 0, SegmentNeeds { blobs: vec![BLOB], runs: vec![far.clone(), far] });
     // Each twice: over another connection it is said again.
     let events = (0..3000).flat_map(|sequence| [sequence, sequence]).map(|sequence| {
         let message = FromClient::Needs { batch: batch(sequence), first: 0, needs: slices(64) };

@@ -52,7 +52,7 @@ fn stored_notes(leader: &Leader) -> (Vec<String>, u64, Vec<(TaskId, u64, u64)>) 
         TaskMessage::Line(line) => line.text,
         other => panic!("{other:?}"),
     });
-    (lines.collect(), notes.forgotten, notes.progress)
+    (lines.collect(), notes.dropped_lines, notes.progress)
 }
 
 #[test]

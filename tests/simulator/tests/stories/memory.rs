@@ -47,7 +47,7 @@ fn non_idempotent_task_that_runs_out_of_memory_is_not_retried_on_a_larger_worker
 fn later_tasks_go_to_workers_with_enough_memory_for_their_measured_use() {
     let mut leader = leader(1);
     leader.submit(0, 20, singly());
-    let needs = [Measurement::Needs(vec![(attempt(0), 90)])].into_iter().collect();
+    let needs = [Measurement::MemoryNeeds(vec![(attempt(0), 90)])].into_iter().collect();
     leader.worker(1, FromWorker::Measured(needs));
     let mut joins = |worker, bytes| {
         runs(&leader.register(worker, Resources::cpus(4).memory(bytes), Vec::new())).len()

@@ -6,7 +6,7 @@ use allhands_common::id::{ExecutorId, JobId, Term};
 use allhands_common::options::Isolation;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, WorkerBatch, ToWorker};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -29,14 +29,14 @@ impl Host {
         let mut host = Self { worker: TestWorker::new(4), now: Instant(0), attempts: 0 };
         host.step(AgentEvent::Connected { term: TERM });
         host.step(AgentEvent::Leader(ToWorker::Registered { term: TERM }));
-        let shared = Shared {
+        let shared = WorkerBatch {
             batch: batch(0),
             job: JobId(0),
             owner: "ann".into(),
             program: program(),
             spec: spec.into(),
             context: Bytes::new().into(),
-            kept: false,
+            keeps_outcomes: false,
         };
         host.order(1, Order::Batch(shared.into()));
         host
@@ -61,12 +61,12 @@ impl Host {
             range,
             segments: vec![arguments(range).into()],
             threads: 1,
-            alone: false,
+            is_isolated: false,
             chained: false,
             task_ns: None,
-            given: Vec::new(),
-            earlier: Vec::new(),
-            ends: Vec::new(),
+            input_outcomes: Vec::new(),
+            previous_tries: Vec::new(),
+            deadlines: Vec::new(),
         };
         self.attempts += 1;
         self.order(self.attempts + 1, Order::Run(run));

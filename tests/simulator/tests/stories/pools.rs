@@ -50,7 +50,7 @@ fn task_that_no_worker_can_run_waits_while_an_autoscaler_could_start_one_for_it(
     let (mut leader, gpu) = (Leader::with_workers(1, 1), Resources::cpus(1).with("gpu", 1));
     leader.submit(0, 1, needing(gpu.clone()));
     let ten_seconds = |leader: &mut Leader| {
-        leader.client(FromClient::Alive);
+        leader.client(FromClient::Heartbeat);
         delivered(&leader.live(&[1], 10_000))
     };
     for _ in 0..5 {
@@ -66,7 +66,7 @@ fn program_waits_for_a_pool_with_its_processor_and_starts_no_other() {
     let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
     let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
     let (request, name) = (RequestId(1), "job".into());
-    leader.client(FromClient::OpenJob { request, program: foreign, name, detached: None });
+    leader.client(FromClient::OpenJob { request, program: foreign, name, detached_retention_ms: None });
     leader.submit_in(JobId(1), 0, 1, Policy::default());
     let workers = ["x86_64", "aarch64"].map(|arch| {
         leader.dispatcher.demand(leader.now, &leader.state, &Resources::cpus(1), Some(arch)).workers

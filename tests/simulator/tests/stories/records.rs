@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::{BatchId, JobId, TaskId, WorkerId};
 use allhands_common::policy::{Backoff, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::record::{End, Moment, PAUSES_MAX, Page, STRETCH_EDGES_MAX, Stretch};
-use allhands_common::wire::worker::{Held, RangeEnd};
+use allhands_common::wire::record::{EndReason, Moment, PAUSES_MAX, Page, STRETCH_EDGES_MAX, Stretch};
+use allhands_common::wire::worker::{InventoryEntry, RangeEnd};
 
 use crate::support::*;
 
@@ -39,7 +39,7 @@ const fn at(ms: u64) -> Option<Moment> {
     Some(Moment(ms * 1000))
 }
 
-fn ranges(stretches: &[Stretch]) -> Vec<(BatchId, TaskRange, Option<End>)> {
+fn ranges(stretches: &[Stretch]) -> Vec<(BatchId, TaskRange, Option<EndReason>)> {
     stretches.iter().map(|one| (one.batch, one.range, one.end)).collect()
 }
 
@@ -62,14 +62,14 @@ fn timeline_has_a_timestamp_for_each_phase_of_a_task() {
 
     let page = record(&leader);
     assert_eq!(
-        (page.now, page.forgotten, page.workers),
+        (page.now, page.dropped_stretches, page.workers),
         (Moment(27_000), 0, vec![(WorkerId(1), "host1".into())])
     );
     let [first, second, third] = &page.stretches[..] else { panic!("{:?}", page.stretches) };
     assert_eq!((first.attempt, first.range), (Some((attempt(0), WorkerId(1))), range(0, 4)));
     assert_eq!((Some(first.submitted), first.ready, first.assigned), (at(5), None, at(5)));
     assert_eq!((first.started, first.finished, first.committed), (at(10), at(25), at(27)));
-    assert_eq!((first.end, first.failed, first.run_us), (Some(End::Ran), 0, 15_000));
+    assert_eq!((first.end, first.failed, first.run_us), (Some(EndReason::Ran), 0, 15_000));
     assert_eq!((second.range, second.assigned, second.end), (range(4, 8), at(5), None));
     assert_eq!((third.batch, third.assigned), (batch(1), at(25)), "there was no room before");
     assert_eq!(page.batches[0].function, "f");
@@ -127,10 +127,10 @@ fn blocked_periods_of_a_task_are_recorded() {
         all.find(|one| one.batch == of.batch && one.range.contains(of.index)).unwrap()
     };
     let waited = find(parent);
-    let pauses: Vec<_> = waited.pauses.iter().map(|p| (&p.on[..], p.since, p.until)).collect();
+    let pauses: Vec<_> = waited.pauses.iter().map(|p| (&p.awaited[..], p.since, p.until)).collect();
     assert_eq!(pauses, [(&[on][..], Moment(10_000), at(40))]);
     assert_eq!((waited.range, waited.started, waited.finished), (range(1, 2), at(2), at(45)));
-    assert_eq!(find(task(0, 2)).end, Some(End::Returned), "the first attempt at it");
+    assert_eq!(find(task(0, 2)).end, Some(EndReason::Returned), "the first attempt at it");
     let again = page.stretches.iter().rfind(|one| one.range == range(2, 3)).unwrap();
     assert_eq!((again.attempt.unwrap().0 > attempt(0), again.ready), (true, at(10)));
     let called = page.batches.iter().find(|one| one.batch == on.batch).unwrap();
@@ -141,7 +141,7 @@ fn blocked_periods_of_a_task_are_recorded() {
 fn timeline_shows_dependencies_and_when_they_were_ready() {
     let mut leader = Leader::with_workers(1, 1);
     leader.kept(0, 1, &[]);
-    let named = [value(0, task(0, 0)), names(1, task(0, 0), Need::Handle)];
+    let named = [value(0, task(0, 0)), names(1, task(0, 0), DependencyKind::Handle)];
     leader.keep(1, 2, true, &named, Policy { batch_size: Some(1), ..Policy::default() });
     later(&mut leader, 7);
     let page = record(&leader);
@@ -152,7 +152,7 @@ fn timeline_shows_dependencies_and_when_they_were_ready() {
     );
     leader.done(1, attempt(0), task(0, 0));
     let page = record(&leader);
-    assert_eq!((&page.waiting[..], page.more_waiting), (&[][..], 0));
+    assert_eq!((&page.waiting[..], page.omitted_waiting), (&[][..], 0));
     let released = page.stretches.iter().find(|one| one.edges == named[..1]).unwrap();
     assert_eq!((released.ready, released.assigned), (at(7), at(7)));
     let early = page.stretches.iter().find(|one| one.edges == named[1..]).unwrap();
@@ -169,7 +169,7 @@ fn each_retry_has_its_own_timeline_entry() {
     leader.live(&[1], 300);
     let given = record(&leader).stretches;
     let [first, second] = &given[..] else { panic!("{given:?}") };
-    assert_eq!((first.end, first.failed, first.committed), (Some(End::Ran), 1, None));
+    assert_eq!((first.end, first.failed, first.committed), (Some(EndReason::Ran), 1, None));
     let ready = at(3 + backoff.spread(1, task(0, 0)));
     assert_eq!((second.ready, second.attempt.unwrap().0), (ready, attempt(1)));
     leader.end(1, attempt(1), 0, range(0, 1), ran(error(panic()), range(0, 1)));
@@ -193,9 +193,9 @@ fn timeline_shows_why_a_task_never_ran() {
     assert_eq!(
         ranges(&without),
         [
-            (batch(2), range(2, 5), Some(End::NotRun)),
-            (batch(3), range(0, 100), Some(End::NotRun)),
-            (batch(1), range(0, 1), Some(End::Hopeless)),
+            (batch(2), range(2, 5), Some(EndReason::NotRun)),
+            (batch(3), range(0, 100), Some(EndReason::NotRun)),
+            (batch(1), range(0, 1), Some(EndReason::DependencyFailed)),
         ]
     );
     assert_eq!(without[2].edges, [value(0, task(0, 0))]);
@@ -208,15 +208,15 @@ fn timeline_shows_attempts_lost_with_a_worker_or_inherited_from_an_old_leader() 
     later(&mut leader, 1);
     for _ in 0..10 {
         leader.live(&[2], 2000);
-        leader.client(FromClient::Alive);
+        leader.client(FromClient::Heartbeat);
     }
     let page = record(&leader);
     let [lost, again] = page.stretches.try_into().unwrap();
-    assert_eq!((lost.end, again.attempt.unwrap().1), (Some(End::GivenUp), WorkerId(2)));
+    assert_eq!((lost.end, again.attempt.unwrap().1), (Some(EndReason::GivenUp), WorkerId(2)));
 
     let mut next = leader.succeed();
-    let mut held: Held = held_blocked(attempt(1), task(0, 0), &[task(9, 0)]);
-    (held.since_us, held.blocked[0].since_us) = (900_000, 400_000);
+    let mut held: InventoryEntry = held_blocked(attempt(1), task(0, 0), &[task(9, 0)]);
+    (held.age_us, held.blocked[0].waited_us) = (900_000, 400_000);
     next.register(2, Resources::cpus(1), vec![held]);
     let page = record(&next);
     let [adopted] = &page.stretches[..] else { panic!("{:?}", page.stretches) };
@@ -260,7 +260,7 @@ fn timeline_has_tasks_that_are_cancelled_in_the_entry_that_ends_their_batch() {
     leader.commit();
     assert_eq!(
         ranges(&record(&leader).stretches),
-        [(batch(0), range(0, 1), Some(End::Ran)), (batch(0), range(1, 2), Some(End::NotRun))]
+        [(batch(0), range(0, 1), Some(EndReason::Ran)), (batch(0), range(1, 2), Some(EndReason::NotRun))]
     );
 }
 
@@ -284,7 +284,7 @@ fn timeline_outlives_its_job_and_is_bounded() {
     leader.report(1, single.collect());
     let page = record(&leader);
     let first = page.stretches.first().unwrap().range;
-    assert_eq!((page.forgotten, page.stretches.len()), (904, 4096));
+    assert_eq!((page.dropped_stretches, page.stretches.len()), (904, 4096));
     assert_eq!((first, page.stretches.last().unwrap().range), (range(904, 905), range(4999, 5000)));
     assert!(
         leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap().next.is_some()
@@ -329,7 +329,7 @@ fn page_of_a_timeline_fits_in_one_reply() {
         leader.keep(sequence, 2, true, &named, policy());
     }
     let page = record(&leader);
-    assert!(page.waiting.len() > 1 && page.more_waiting > 10, "{}", page.more_waiting);
+    assert!(page.waiting.len() > 1 && page.omitted_waiting > 10, "{}", page.omitted_waiting);
     let mut bytes = Vec::new();
     allhands_common::codec::encode(&page, &mut bytes).unwrap();
     assert!(bytes.len() < 600 << 10, "{}", bytes.len());
@@ -340,7 +340,7 @@ fn timeline_lists_a_limited_number_of_waits_and_dependencies_per_task() {
     let mut leader = Leader::with_workers(1, 8);
     let many = STRETCH_EDGES_MAX as u32 + 10;
     leader.keep(0, many, true, &[], Policy { n_jobs: 1, ..Policy::default() });
-    let named: Vec<_> = (0..many).map(|n| names(0, task(0, n), Need::Handle)).collect();
+    let named: Vec<_> = (0..many).map(|n| names(0, task(0, n), DependencyKind::Handle)).collect();
     let given =
         given_out(&leader.keep(1, 1, true, &named, Policy { priority: 1, ..Policy::default() }));
     let [(_, _, id)] = given[..] else { panic!("{given:?}") };
@@ -351,7 +351,7 @@ fn timeline_lists_a_limited_number_of_waits_and_dependencies_per_task() {
     }
     let page = record(&leader);
     let waits = page.stretches.iter().find(|one| one.batch == batch(1)).unwrap();
-    assert_eq!((waits.edges.len(), waits.more_edges), (STRETCH_EDGES_MAX, 10));
+    assert_eq!((waits.edges.len(), waits.omitted_edges), (STRETCH_EDGES_MAX, 10));
     assert_eq!(
         (waits.pauses.len(), waits.pauses.last().unwrap().until),
         (PAUSES_MAX, Some(page.now))

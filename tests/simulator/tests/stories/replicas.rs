@@ -1,6 +1,6 @@
 //! Properties of the replicated state: whatever the log says.
 
-use allhands_common::execution::Need;
+use allhands_common::execution::DependencyKind;
 use allhands_common::id::{AttemptId, JobId, LogIndex, RequestId, Term, WorkerId};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
@@ -30,7 +30,7 @@ fn command() -> impl Strategy<Value = Command> {
             1 => child(task(1, first), 0),
             _ => task(u32::from(detail % 3), u32::from(detail) % 6),
         };
-        let need = [Need::Value, Need::End, Need::Handle][usize::from(detail % 3)];
+        let need = [DependencyKind::Value, DependencyKind::End, DependencyKind::Handle][usize::from(detail % 3)];
         let named = |from: u32| {
             let some = if detail > 100 { vec![names(from, on, need)] } else { Vec::new() };
             some.into_iter().filter(|_| kept).collect::<Vec<_>>()

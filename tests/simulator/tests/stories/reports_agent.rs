@@ -5,7 +5,7 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::policy::Policy;
 use allhands_common::wire::history::Observation;
-use allhands_common::wire::worker::{FromWorker, Order, Run, Shared};
+use allhands_common::wire::worker::{FromWorker, Order, Run, WorkerBatch};
 use bytes::Bytes;
 
 use crate::starts_agent::{Did, Machine};
@@ -21,15 +21,15 @@ fn reported(did: Did) -> Vec<(u32, u32)> {
 }
 
 /// Runs a range of six tasks, of which the fourth panics, with a heartbeat after the second. Returns the reports of each step.
-fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
-    let shared = Shared {
+fn reports(task_ms: u64, keeps_outcomes: bool) -> Vec<Vec<(u32, u32)>> {
+    let shared = WorkerBatch {
         batch: batch(0),
         job: JobId(0),
         owner: "ann".into(),
         program: program(),
         spec: spec_with(Policy::default(), |it| it.env.push(("JOB".into(), "0".into()))).into(),
         context: Bytes::new().into(),
-        kept,
+        keeps_outcomes,
     };
     let run = Run {
         attempt: attempt(0),
@@ -37,12 +37,12 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
         range: range(0, 6),
         segments: vec![arguments(range(0, 6)).into()],
         threads: 1,
-        alone: false,
+        is_isolated: false,
         chained: false,
         task_ns: Some(task_ms * 1_000_000),
-        given: Vec::new(),
-        earlier: Vec::new(),
-        ends: Vec::new(),
+        input_outcomes: Vec::new(),
+        previous_tries: Vec::new(),
+        deadlines: Vec::new(),
     };
     let mut machine = Machine::new(1);
     let executor = machine.order(vec![Order::Batch(shared.into()), Order::Run(run)]).spawned[0];

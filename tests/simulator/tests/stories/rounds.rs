@@ -5,8 +5,8 @@ use allhands_common::function::FunctionName;
 use allhands_common::id::JobId;
 use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
-use allhands_common::segment::{AGAIN, ERROR_FOR_GOOD, FAILED_FOR_GOOD, SegmentBuilder};
-use allhands_common::wire::record::End;
+use allhands_common::segment::{RUN_AGAIN, ERROR_NO_RETRY, FAILED_NO_RETRY, SegmentBuilder};
+use allhands_common::wire::record::EndReason;
 use allhands_common::wire::worker::{Order, RangeEnd};
 
 use crate::support::*;
@@ -24,7 +24,7 @@ fn tagged(tag: u16, string: &[u8]) -> RangeEnd {
 }
 
 fn again() -> RangeEnd {
-    tagged(AGAIN, &[])
+    tagged(RUN_AGAIN, &[])
 }
 
 /// A leader whose one worker runs the first round of the only task of kept batch 0.
@@ -36,7 +36,7 @@ fn in_its_first_round(policy: Policy) -> Leader {
 }
 
 fn rounds(actions: &[allhands_scheduler::Action]) -> Vec<(u32, u32)> {
-    let earlier = full_runs(actions).into_iter().flat_map(|(_, run)| run.earlier);
+    let earlier = full_runs(actions).into_iter().flat_map(|(_, run)| run.previous_tries);
     earlier.map(|earlier| (earlier.index, earlier.round)).collect()
 }
 
@@ -64,7 +64,7 @@ fn recurring_task_that_asks_to_run_again_is_not_recorded_as_failed() {
     leader.tell(1, attempt(0), task(0, 0), again());
     let page = leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap();
     let [round] = page.stretches.as_slice() else { panic!("{page:?}") };
-    assert_eq!((round.end, round.rounds, round.failed), (Some(End::Ran), 1, 0));
+    assert_eq!((round.end, round.rounds, round.failed), (Some(EndReason::Ran), 1, 0));
 }
 
 #[test]
@@ -163,12 +163,12 @@ fn permanent_failure_is_not_retried() {
     let policy = || Policy { retries: 3, batch_size: Some(1), ..Policy::default() };
     let mut leader = Leader::with_workers(1, 1);
     leader.keep(0, 2, true, &[], policy());
-    let actions = leader.tell(1, attempt(0), task(0, 0), tagged(FAILED_FOR_GOOD, b"err"));
+    let actions = leader.tell(1, attempt(0), task(0, 0), tagged(FAILED_NO_RETRY, b"err"));
     assert_eq!(delivered(&actions), [(0, range(0, 1))]);
     assert_eq!(leader.cause(task(0, 0)), None, "it is a plain `Err` from now on");
     let mut text = Vec::new();
     allhands_common::codec::encode(&failed(panic()), &mut text).unwrap();
-    let actions = leader.tell(1, attempt(1), task(0, 1), tagged(ERROR_FOR_GOOD, &text));
+    let actions = leader.tell(1, attempt(1), task(0, 1), tagged(ERROR_NO_RETRY, &text));
     assert_eq!(delivered(&actions), [(1, range(1, 2))]);
     assert!(matches!(leader.failure(0, 1).cause, Cause::Panicked { .. }));
 }
@@ -179,7 +179,7 @@ fn only_the_retryable_tasks_of_an_assignment_are_retried() {
     let policy = Policy { retries: 1, batch_size: Some(4), ..Policy::default() };
     leader.keep(0, 4, true, &[], policy);
     let mut segment = SegmentBuilder::new(0);
-    for tag in [FAILED_FOR_GOOD, AGAIN, allhands_common::segment::FAILED, 0] {
+    for tag in [FAILED_NO_RETRY, RUN_AGAIN, allhands_common::segment::FAILED, 0] {
         segment.push(tag, [&b"it"[..]].into_iter());
     }
     let how = ran(segment.finish(), range(0, 4));

@@ -1,7 +1,7 @@
 //! A batch runs.
 
 use allhands_agent::AgentEvent;
-use allhands_common::bulk::Carries as _;
+use allhands_common::bulk::HasBulk as _;
 use allhands_common::frame::{Header, Message as _};
 use allhands_common::id::{BatchId, JobId, Term};
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -66,7 +66,7 @@ fn submission_of_one_task_takes_one_message_and_one_raft_proposal() {
         tasks: 1,
         segment: arguments(range(0, 1)).into(),
         sealed: true,
-        kept: false,
+        keeps_outcomes: false,
         dependencies: Vec::new(),
     });
     assert_eq!((open, leader.proposed.len()), (Vec::new(), 1));
@@ -246,7 +246,7 @@ fn batches_with_large_shared_data_fit_the_message_limit() {
             tasks: 1,
             segment: segment.finish().into(),
             sealed: true,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         });
     }

@@ -15,10 +15,10 @@ fn singly() -> Policy {
 }
 
 fn bob_submits(leader: &mut Leader, job: JobId) -> Vec<Action> {
-    let (session, low, name) = (SessionId([99; 16]), RequestId(0), "short".into());
+    let (session, low_water_mark, name) = (SessionId([99; 16]), RequestId(0), "short".into());
     let messages = [
-        FromClient::Attach { session, low, batches: Vec::new() },
-        FromClient::OpenJob { request: low, program: program(), name, detached: None },
+        FromClient::Attach { session, low_water_mark, batches: Vec::new() },
+        FromClient::OpenJob { request: low_water_mark, program: program(), name, detached_retention_ms: None },
         FromClient::OpenBatch {
             batch: OF_BOB,
             sequence: 0,
@@ -29,7 +29,7 @@ fn bob_submits(leader: &mut Leader, job: JobId) -> Vec<Action> {
             tasks: 10,
             segment: arguments(range(0, 10)).into(),
             sealed: true,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         },
     ];

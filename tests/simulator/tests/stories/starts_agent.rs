@@ -9,7 +9,7 @@ use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::Measurement;
-use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, WorkerBatch, ToWorker};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -85,14 +85,14 @@ impl Machine {
     /// The leader sends so many attempts of one task, each of which needs `cpus`.
     fn run(&mut self, job: u32, attempts: u64, cpus: u32) -> Did {
         let policy = Policy { resources: Resources::cpus(cpus), ..Policy::default() };
-        let shared = Shared {
+        let shared = WorkerBatch {
             batch: batch(job),
             job: JobId(job.into()),
             owner: if job == OF_BOB { "bob" } else { "ann" }.into(),
             program: program(),
             spec: spec_with(policy, |it| it.env.push(("JOB".into(), job.to_string()))).into(),
             context: Bytes::new().into(),
-            kept: false,
+            keeps_outcomes: false,
         };
         let runs = (self.attempts..self.attempts + attempts).map(|number| {
             let range = range(number as u32, number as u32 + 1);
@@ -102,12 +102,12 @@ impl Machine {
                 range,
                 segments: vec![arguments(range).into()],
                 threads: 1,
-                alone: false,
+                is_isolated: false,
                 chained: false,
                 task_ns: None,
-                given: Vec::new(),
-                earlier: Vec::new(),
-                ends: Vec::new(),
+                input_outcomes: Vec::new(),
+                previous_tries: Vec::new(),
+                deadlines: Vec::new(),
             })
         });
         self.attempts += attempts;

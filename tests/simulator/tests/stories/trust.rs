@@ -3,7 +3,7 @@
 use allhands_common::id::{LogIndex, TokenId};
 use allhands_common::role::Role;
 use allhands_common::time::ClusterTime;
-use allhands_common::trust::{Change, Issued, Serial, Token, TrustError, UnixSeconds};
+use allhands_common::trust::{TrustChange, IssuedIdentity, Serial, Token, TrustError, UnixSeconds};
 use allhands_scheduler::{Command, Effect, Entry, State};
 
 use crate::support::SESSION;
@@ -23,7 +23,7 @@ impl Log {
         effects
     }
 
-    fn change(&mut self, change: Change) -> Result<(), TrustError> {
+    fn change(&mut self, change: TrustChange) -> Result<(), TrustError> {
         match self.commit(Command::Trust(change.clone())).pop() {
             Some(Effect::Trust { change: made, refused }) if made == change => {
                 refused.map_or(Ok(()), Err)
@@ -33,14 +33,14 @@ impl Log {
     }
 
     fn add(&mut self, role: Role, uses: u32, at: u64) {
-        let (name, until) = (None, UnixSeconds(at + 100));
-        let token = Token { role, name, uses, until, days: 1 };
-        self.change(Change::AddToken { id: ID, token, at: UnixSeconds(at) }).unwrap();
+        let (name, expires_at) = (None, UnixSeconds(at + 100));
+        let token = Token { role, name, uses, expires_at, validity_days: 1 };
+        self.change(TrustChange::AddToken { id: ID, token, at: UnixSeconds(at) }).unwrap();
     }
 
     fn issue(&mut self, name: &str, serial: &str, role: Role, at: u64) -> Result<(), TrustError> {
-        let issued = Issued { role, serial: Serial(serial.into()), until: UnixSeconds(at + 1_000) };
-        self.change(Change::Issue { id: ID, name: name.into(), issued, at: UnixSeconds(at) })
+        let issued = IssuedIdentity { role, serial: Serial(serial.into()), expires_at: UnixSeconds(at + 1_000) };
+        self.change(TrustChange::Issue { id: ID, name: name.into(), issued, at: UnixSeconds(at) })
     }
 
     /// Whether a certificate is believed.
@@ -58,7 +58,7 @@ fn join_token_has_a_use_limit_that_retried_requests_do_not_count_toward() {
     // The response was lost.
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
     log.issue("b", "2", Role::Worker, NOW.0).unwrap();
-    assert_eq!(log.issue("c", "3", Role::Worker, NOW.0), Err(TrustError::Used));
+    assert_eq!(log.issue("c", "3", Role::Worker, NOW.0), Err(TrustError::NoUsesLeft));
     log.issue("b", "2", Role::Worker, NOW.0).unwrap();
 }
 
@@ -66,12 +66,12 @@ fn join_token_has_a_use_limit_that_retried_requests_do_not_count_toward() {
 fn invalid_token_error_gives_the_reason() {
     let mut log = Log::default();
     assert_eq!(log.issue("a", "1", Role::Worker, NOW.0), Err(TrustError::UnknownToken));
-    assert_eq!(log.change(Change::RemoveToken { id: ID }), Err(TrustError::UnknownToken));
+    assert_eq!(log.change(TrustChange::RemoveToken { id: ID }), Err(TrustError::UnknownToken));
     log.add(Role::Worker, 1, NOW.0);
     let (theirs, ours) = (Role::Worker, Role::Client);
-    assert_eq!(log.issue("a", "1", ours, NOW.0), Err(TrustError::OtherRole { theirs, ours }));
+    assert_eq!(log.issue("a", "1", ours, NOW.0), Err(TrustError::WrongRole { theirs, ours }));
     assert_eq!(log.issue("a", "1", Role::Worker, NOW.0 + 100), Err(TrustError::Expired));
-    log.change(Change::RemoveToken { id: ID }).unwrap();
+    log.change(TrustChange::RemoveToken { id: ID }).unwrap();
     assert_eq!(log.issue("a", "1", Role::Worker, NOW.0), Err(TrustError::UnknownToken));
 }
 
@@ -81,15 +81,15 @@ fn only_a_worker_can_get_a_second_certificate_under_the_same_name() {
     log.add(Role::Worker, 9, NOW.0);
     log.issue("a", "1", Role::Worker, NOW.0).unwrap();
     log.issue("a", "2", Role::Worker, NOW.0).unwrap();
-    log.change(Change::RemoveToken { id: ID }).unwrap();
+    log.change(TrustChange::RemoveToken { id: ID }).unwrap();
     log.add(Role::Client, 9, NOW.0);
-    let taken = |role| Err(TrustError::Taken { name: "a".into(), role });
+    let taken = |role| Err(TrustError::NameTaken { name: "a".into(), role });
     assert_eq!(log.issue("a", "3", Role::Client, NOW.0), taken(Role::Worker));
-    log.change(Change::Revoke { name: "a".into() }).unwrap();
+    log.change(TrustChange::Revoke { name: "a".into() }).unwrap();
     log.issue("a", "3", Role::Client, NOW.0).unwrap();
     assert_eq!(log.issue("a", "4", Role::Client, NOW.0), taken(Role::Client));
     // It is out of date.
-    log.change(Change::RemoveToken { id: ID }).unwrap();
+    log.change(TrustChange::RemoveToken { id: ID }).unwrap();
     log.add(Role::Client, 9, NOW.0 + 1_000);
     log.issue("a", "4", Role::Client, NOW.0 + 1_000).unwrap();
 }
@@ -100,11 +100,11 @@ fn revoked_user_can_be_issued_a_new_valid_certificate() {
     log.add(Role::Client, 9, NOW.0);
     log.issue("a", "1", Role::Client, NOW.0).unwrap();
     assert!(log.believes("a", "1") && log.believes("a", "made by init"));
-    log.change(Change::Revoke { name: "a".into() }).unwrap();
+    log.change(TrustChange::Revoke { name: "a".into() }).unwrap();
     assert!(!log.believes("a", "1") && !log.believes("a", "made by init"));
     log.issue("a", "2", Role::Client, NOW.0).unwrap();
     assert!(!log.believes("a", "1") && log.believes("a", "2"));
-    log.change(Change::Revoke { name: "a".into() }).unwrap();
+    log.change(TrustChange::Revoke { name: "a".into() }).unwrap();
     assert!(!log.believes("a", "2"));
 }
 
@@ -112,9 +112,9 @@ fn revoked_user_can_be_issued_a_new_valid_certificate() {
 fn revoking_a_user_ends_their_sessions() {
     let mut log = Log::default();
     log.commit(Command::OpenSession { session: SESSION, owner: "ann".into() });
-    log.change(Change::Revoke { name: "bob".into() }).unwrap();
+    log.change(TrustChange::Revoke { name: "bob".into() }).unwrap();
     assert!(log.0.sessions.contains_key(&SESSION));
-    let effects = log.commit(Command::Trust(Change::Revoke { name: "ann".into() }));
+    let effects = log.commit(Command::Trust(TrustChange::Revoke { name: "ann".into() }));
     assert!(matches!(effects[..], [Effect::SessionClosed { .. }, Effect::Trust { .. }]));
     assert!(log.0.sessions.is_empty());
 }

@@ -43,7 +43,7 @@ fn program_for_another_platform_fails_soon() {
     let platform = Platform { arch: "aarch64".into(), os: "linux".into(), glibc: None };
     let foreign = Program { id: ProgramId([8; 32]), platform, ..program() };
     let (request, name) = (RequestId(1), "job".into());
-    leader.client(FromClient::OpenJob { request, program: foreign, name, detached: None });
+    leader.client(FromClient::OpenJob { request, program: foreign, name, detached_retention_ms: None });
     leader.submit_in(JobId(1), 0, 1, Policy::default());
     leader.live(&[1], 5100);
     assert!(lacks(&leader, 0).contains("built for aarch64-linux"), "{}", lacks(&leader, 0));
@@ -64,7 +64,7 @@ fn task_waits_when_the_cluster_has_no_workers() {
     let mut leader = Leader::with_workers(0, 0);
     leader.submit(0, 1, needs_a_gpu());
     assert_eq!(delivered(&leader.wait(14_000)), []);
-    leader.client(FromClient::Alive);
+    leader.client(FromClient::Heartbeat);
     leader.register(1, Resources::cpus(1), Vec::new());
     assert_eq!(delivered(&leader.live(&[1], 4900)), [], "the grace begins with a worker");
     assert_eq!(delivered(&leader.live(&[1], 200)), [(0, range(0, 1))]);

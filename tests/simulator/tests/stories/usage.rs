@@ -55,8 +55,8 @@ fn running_task_is_listed_and_flagged_as_a_straggler() {
 #[test]
 fn stack_traces_are_taken_only_of_the_requested_job() {
     let mut host = host();
-    host.step(AgentEvent::Leader(ToWorker::TakeStacks(JobId(1))));
-    host.step(AgentEvent::Leader(ToWorker::TakeStacks(JobId(0))));
+    host.step(AgentEvent::Leader(ToWorker::CaptureStacks(JobId(1))));
+    host.step(AgentEvent::Leader(ToWorker::CaptureStacks(JobId(0))));
     assert_eq!(host.worker.other, [AgentAction::TakeStacks { executor: EXECUTOR }]);
     host.step(stack());
     host.now.0 += 250_000;

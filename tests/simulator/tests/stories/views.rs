@@ -75,14 +75,14 @@ fn view_of_a_job_lists_a_limited_number_of_batches_but_counts_all_in_its_totals(
     let view = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
     assert_eq!(view.summary.batches, u64::from(OPENED));
     assert_eq!(view.summary.tasks, u64::from(OPENED - over) * 2);
-    assert_eq!((view.batches.len(), view.more), (BATCHES_SHOWN_MAX, u64::from(OPENED) - 1000));
+    assert_eq!((view.batches.len(), view.omitted), (BATCHES_SHOWN_MAX, u64::from(OPENED) - 1000));
     // What is not over comes first, in the order of coming.
     let sequence = |at: usize| leader.state.batches[&view.batches[at].batch].sequence;
     assert_eq!((sequence(0), sequence(BATCHES_SHOWN_MAX - 1)), (over, over + 999));
     fits(&AdminResponse::Job(view));
 
     let jobs = leader.dispatcher.jobs(&leader.state, None);
-    assert_eq!((jobs.jobs.len(), jobs.more), (1, 0));
+    assert_eq!((jobs.jobs.len(), jobs.omitted), (1, 0));
     assert_eq!(jobs.jobs[0].batches, u64::from(OPENED));
     fits(&AdminResponse::Jobs(jobs));
 }
@@ -97,7 +97,7 @@ fn job_list_shows_the_latest_jobs() {
         leader.apply(vec![open(session, number, 0, 3)]);
     }
     let jobs = leader.dispatcher.jobs(&leader.state, None);
-    assert_eq!((jobs.jobs.len(), jobs.more), (JOBS_SHOWN_MAX, 500));
+    assert_eq!((jobs.jobs.len(), jobs.omitted), (JOBS_SHOWN_MAX, 500));
     let ids: Vec<u64> = jobs.jobs.iter().map(|job| job.job.0).collect();
     assert_eq!(ids, (500..all).collect::<Vec<_>>());
     assert!(jobs.jobs.iter().all(|job| (job.batches, job.tasks) == (1, 3)));

@@ -12,7 +12,7 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::violation::Violation;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
-use allhands_common::wire::worker::{Ended, FromWorker};
+use allhands_common::wire::worker::{RangeReport, FromWorker};
 
 use super::gathered::Gathered;
 use crate::AgentAction;
@@ -25,7 +25,7 @@ const REPORT_ENDS_MAX: usize = 200;
 /// What the worker has yet to tell the leader, or may have to tell the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    unsent: Vec<Ended>,
+    unsent: Vec<RangeReport>,
     /// Outcomes that wait to be joined before they are reported.
     gathered: SortedMap<AttemptId, Gathered>,
     /// Outcomes that were reported, by attempt and first task.
@@ -38,7 +38,7 @@ pub(crate) struct Reports {
 
 impl Reports {
     /// Queues a report that is sent at most once. If it is lost, the inventory makes up for it.
-    pub(crate) fn push(&mut self, report: Ended) {
+    pub(crate) fn push(&mut self, report: RangeReport) {
         self.unsent.push(report);
     }
 

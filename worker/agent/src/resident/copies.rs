@@ -8,7 +8,7 @@ use core::time::Duration;
 
 use allhands_common::id::{AttemptId, BootId, JobId, TaskId, WorkerId};
 use allhands_common::limit::DIRECT_BYTES_MIN;
-use allhands_common::resident::fetch::{Reach, Request};
+use allhands_common::resident::fetch::{Reachability, FetchAction};
 use allhands_common::resident::{Replica, Resident, ValueId, rewrite};
 use allhands_common::segment::{DONE, RESIDENT, Segment};
 use allhands_common::sorted::SortedMap;
@@ -111,7 +111,7 @@ impl Agent {
     /// Queues outcomes that have values to copy, or that must not overtake such. Returns any others.
     pub(crate) fn copy_first(&mut self, attempt: AttemptId, outcomes: UnacknowledgedOutcomes) -> Option<UnacknowledgedOutcomes> {
         let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.shared);
-        let Some(shared) = shared.filter(|it| it.kept && it.spec.policy.may_bypass_log()) else {
+        let Some(shared) = shared.filter(|it| it.keeps_outcomes && it.spec.policy.may_bypass_log()) else {
             return Some(outcomes);
         };
         let may_copy = self.residents.is_allowed && outcomes.segment.len() >= DIRECT_BYTES_MIN;
@@ -130,7 +130,7 @@ impl Agent {
     pub(super) fn flush_copies(
         &mut self,
         now: Instant,
-        requests: &mut Vec<Request>,
+        requests: &mut Vec<FetchAction>,
         out: &mut Vec<AgentAction>,
     ) {
         let mut all = core::mem::take(&mut self.residents.copies);
@@ -143,14 +143,14 @@ impl Agent {
                 let reach = match one.sent_to {
                     Some(worker) if self.residents.fetcher.is_up(worker) => continue,
                     None if has_room => self.reach_partner(now, of.job, partner, requests, out),
-                    Some(_) | None => Reach::No,
+                    Some(_) | None => Reachability::Unreachable,
                 };
                 match (reach, *partner) {
-                    (Reach::Now, Partner::Is(worker)) => {
+                    (Reachability::Connected, Partner::Is(worker)) => {
                         self.send_copies(now, worker, &of.owner, one, out)
                     }
-                    (Reach::No, _) => one.unanswered = 0,
-                    (Reach::Now | Reach::Soon, _) => {}
+                    (Reachability::Unreachable, _) => one.unanswered = 0,
+                    (Reachability::Connected | Reachability::Connecting, _) => {}
                 }
             }
             while let Some(one) = waiting.pop_front_if(|one| one.unanswered == 0) {
@@ -165,24 +165,24 @@ impl Agent {
         now: Instant,
         job: JobId,
         partner: &mut Partner,
-        requests: &mut Vec<Request>,
+        requests: &mut Vec<FetchAction>,
         out: &mut Vec<AgentAction>,
-    ) -> Reach {
+    ) -> Reachability {
         match *partner {
             Partner::Is(worker) => {
-                let reach = self.residents.fetcher.reach(now, worker, requests);
-                if reach == Reach::No {
+                let reach = self.residents.fetcher.ensure_link(now, worker, requests);
+                if reach == Reachability::Unreachable {
                     *partner = Partner::NoneUntil(now + ASK_EVERY);
                 }
                 reach
             }
-            Partner::NoneUntil(until) if now < until => Reach::No,
-            _ if !self.may_ask_leader() => Reach::No,
-            Partner::Asked => Reach::Soon,
+            Partner::NoneUntil(until) if now < until => Reachability::Unreachable,
+            _ if !self.may_ask_leader() => Reachability::Unreachable,
+            Partner::Asked => Reachability::Connecting,
             Partner::Unknown | Partner::NoneUntil(_) => {
                 *partner = Partner::Asked;
                 out.push(AgentAction::Send(FromWorker::WantPartner(job)));
-                Reach::Soon
+                Reachability::Connecting
             }
         }
     }

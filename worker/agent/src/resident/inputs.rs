@@ -4,9 +4,9 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::{AttemptId, WorkerId};
-use allhands_common::resident::{Resident, ValueId, complete};
+use allhands_common::resident::{Resident, ValueId, inline_values};
 use allhands_common::wire::resident::Value;
 use bytes::Bytes;
 
@@ -30,7 +30,7 @@ enum Receiver {
 
 #[derive(Debug)]
 struct Incomplete {
-    given: Vec<Given>,
+    given: Vec<OutcomeReply>,
     found: BTreeMap<ValueId, Bytes>,
     missing: usize,
 }
@@ -46,7 +46,7 @@ impl Agent {
     pub(crate) fn supply_attempt(
         &mut self,
         attempt: AttemptId,
-        given: Vec<Given>,
+        given: Vec<OutcomeReply>,
         out: &mut Vec<AgentAction>,
     ) {
         self.supply(Receiver::Attempt(attempt), given, out);
@@ -56,14 +56,14 @@ impl Agent {
     pub(crate) fn supply_requesters(
         &mut self,
         owner: Option<String>,
-        given: Given,
+        given: OutcomeReply,
         out: &mut Vec<AgentAction>,
     ) {
-        self.supply(Receiver::Requesters(given.of, owner), alloc::vec![given], out);
+        self.supply(Receiver::Requesters(given.awaited, owner), alloc::vec![given], out);
     }
 
-    fn supply(&mut self, receiver: Receiver, given: Vec<Given>, out: &mut Vec<AgentAction>) {
-        let all = given.iter().flat_map(|given| Resident::all(&given.outcome.bytes));
+    fn supply(&mut self, receiver: Receiver, given: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
+        let all = given.iter().flat_map(|given| Resident::all_in(&given.outcome.bytes));
         let residents: Vec<Resident> = all.collect();
         if residents.is_empty() {
             return self.hand_over(receiver, given, out);
@@ -119,13 +119,13 @@ impl Agent {
             return;
         }
         let Incomplete { mut given, found, .. } = incomplete;
-        for Given { outcome, .. } in &mut given {
-            *outcome = complete(&outcome.bytes, |id| found.get(id).cloned()).into();
+        for OutcomeReply { outcome, .. } in &mut given {
+            *outcome = inline_values(&outcome.bytes, |id| found.get(id).cloned()).into();
         }
         self.hand_over(receiver, given, out);
     }
 
-    fn hand_over(&mut self, receiver: Receiver, given: Vec<Given>, out: &mut Vec<AgentAction>) {
+    fn hand_over(&mut self, receiver: Receiver, given: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
         match receiver {
             Receiver::Attempt(id) => {
                 if let Some(attempt) = self.attempts.get_mut(&id) {

@@ -16,8 +16,8 @@ use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, DEPENDENCY_BYTES};
 use allhands_common::codec;
-use allhands_common::batch_end::End;
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::batch_end::BatchEnd;
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy};
@@ -103,7 +103,7 @@ impl Children {
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
-    fn call(&self, outbox: &Outbox, mut cut: Cut) -> Result<(), End> {
+    fn call(&self, outbox: &Outbox, mut cut: Cut) -> Result<(), BatchEnd> {
         let tasks = cut.tasks;
         let part = outbox.part;
         let state = self.state();
@@ -119,14 +119,14 @@ impl Children {
         let named_bytes = cut.dependencies.len() * DEPENDENCY_BYTES + arrays.len() * ARRAY_BYTES;
         let bytes = context.len() + cut.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
-            return Err(End::Refused(format!(
+            return Err(BatchEnd::Refused(format!(
                 "cannot submit calls from inside a task ({tasks} at once): their arguments and any \
                  `map_with` context take {bytes} bytes, more than the {CALL_BYTES_MAX} that can be \
                  sent at once: store large values with `allhands::put`"
             )));
         }
         let called = Called { call, spec, context, cut, arrays };
-        let (batch, call) = tasks::submit(called).map_err(|why| End::InTask(why.to_string()))?;
+        let (batch, call) = tasks::submit(called).map_err(|why| BatchEnd::InTask(why.to_string()))?;
         let mut state = self.state();
         state.call = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
@@ -155,7 +155,7 @@ impl Children {
         }
         for of in new {
             let children = Arc::downgrade(self);
-            let receive = move |given: &Given| {
+            let receive = move |given: &OutcomeReply| {
                 if let Some(children) = children.upgrade() {
                     children.receive(given);
                 }
@@ -166,11 +166,11 @@ impl Children {
     }
 
     /// Handles a segment of outcomes, or the reason why a batch will have no more.
-    fn receive(&self, given: &Given) {
+    fn receive(&self, given: &OutcomeReply) {
         let Ok(outcomes) = Segment::parse(given.outcome.bytes.clone()) else { return };
         let mut state = self.state();
         let State { parts, open, .. } = &mut *state;
-        let batch = given.of.task.batch;
+        let batch = given.awaited.task.batch;
         let Some(child) = open.get_mut(&batch) else { return };
         let (part, first) = (child.part, child.range.start + given.first.min(child.range.len()));
         let Some(calls) = parts.get_mut(&part) else { return };
@@ -192,7 +192,7 @@ impl Children {
             self.inbox.deliver(part, range, Outcomes::plain(outcomes));
         }
         if is_over || stops {
-            self.inbox.end(part, End::Complete { rest: rest.flatten() });
+            self.inbox.end(part, BatchEnd::Complete { rest: rest.flatten() });
         }
         // Wake last: a waker registered before this point may have seen nothing new.
         let waker = self.state().waker.take();
@@ -217,7 +217,7 @@ impl Children {
                 further.flatten().filter(|on| !on.is_empty())
             };
             if let Err(error) = tasks::block_while(on, Box::new(move || wakes.give()), wait) {
-                self.inbox.end(0, End::InTask(error.to_string()));
+                self.inbox.end(0, BatchEnd::InTask(error.to_string()));
             }
         });
     }
@@ -256,7 +256,7 @@ impl Carrier for Children {
         let is_over = calls.is_over();
         drop(state);
         if is_over {
-            self.inbox.end(part, End::Complete { rest: None });
+            self.inbox.end(part, BatchEnd::Complete { rest: None });
         }
     }
 
@@ -275,7 +275,7 @@ impl Carrier for Children {
             match tasks::is_polled() {
                 Ok(true) => return true,
                 Ok(false) => self.wait_for(wanted, None),
-                Err(error) => inbox.end(0, End::InTask(error.to_string())),
+                Err(error) => inbox.end(0, BatchEnd::InTask(error.to_string())),
             }
         }
         false

@@ -12,7 +12,7 @@ use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Home, FetchedValue, Promise, Reference, Settled, outcome_of};
 
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
 
@@ -44,7 +44,7 @@ impl Home for Worker {
         // The worker puts resident values into the outcomes that it gives.
         let reference = match reference {
             Reference::Blob(blob) => blob,
-            Reference::Resident(resident) => return promise.put_large(Err(resident.lost())),
+            Reference::Resident(resident) => return promise.put_large(Err(resident.lost_message())),
         };
         let lent = mapping::lend(reference).map(FetchedValue::Lent);
         promise.put_large(lent.map_err(|cause| cause.to_string()));
@@ -58,7 +58,7 @@ fn ask(promise: &Arc<Promise>) {
         return promise.settle(Settled::Outcome(outcome));
     }
     let promise: Weak<Promise> = Arc::downgrade(promise);
-    let told = move |given: &Given| {
+    let told = move |given: &OutcomeReply| {
         let outcome = outcome_of(&given.outcome.bytes);
         if let (Some(promise), Some(outcome)) = (promise.upgrade(), outcome) {
             promise.settle(Settled::Outcome(outcome));

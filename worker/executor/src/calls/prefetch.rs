@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use allhands_calls::promise::Promise;
 use allhands_common::execution::Awaited;
-use allhands_common::wire::executor::Begun;
+use allhands_common::wire::executor::StartedTaskRef;
 
 use crate::tasks;
 
@@ -20,7 +20,7 @@ const CALLED_MAX: usize = 1 << 12;
 /// The calls of this thread's task.
 #[derive(Default)]
 struct Calls {
-    by: Option<Begun>,
+    by: Option<StartedTaskRef>,
     /// In call order, starting at the first call that still has a handle and no outcome.
     open: VecDeque<Weak<Promise>>,
 }

@@ -11,13 +11,13 @@ use allhands_common::codec::{self, EncodeError};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::limit::SEGMENT_BYTES_MAX;
-use allhands_common::result_refs::{NAMES_MAX, Names};
+use allhands_common::result_refs::{RESULT_REFS_MAX, ResultRefs};
 use allhands_common::outputs::Outputs;
 use allhands_common::segment::{
-    AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, STORED,
+    RUN_AGAIN, ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, STORED,
     Segment, split_argument_tag,
 };
-use allhands_common::wire::executor::Common;
+use allhands_common::wire::executor::BatchData;
 
 use super::stand_ins::{Filled, GivenOutcomes};
 use super::tasks;
@@ -52,7 +52,7 @@ pub(super) struct Functions {
 }
 
 impl Functions {
-    pub(super) fn find(common: &Common) -> Self {
+    pub(super) fn find(common: &BatchData) -> Self {
         let find = |name, label: &str| {
             program::find(name).map_err(|why| Cause::Program {
                 message: format!("cannot find the code of {label}: {why}"),
@@ -260,7 +260,7 @@ pub(super) fn conclude(
     let tag = match result {
         Ok(CallStatus::Again) => {
             out.clear();
-            AGAIN
+            RUN_AGAIN
         }
         Ok(CallStatus::Done) if out.len() > RESULT_BYTES_SENT => store_result(identity, out, names),
         Ok(CallStatus::Done) => DONE,
@@ -273,8 +273,8 @@ pub(super) fn conclude(
         other => write_failure(other, identity, out),
     };
     let tag = match tag {
-        FAILED if for_good => FAILED_FOR_GOOD,
-        ERROR if for_good => ERROR_FOR_GOOD,
+        FAILED if for_good => FAILED_NO_RETRY,
+        ERROR if for_good => ERROR_NO_RETRY,
         tag => tag,
     };
     Completion { tag, named: named.iter().map(|named| named.promise.of().task).collect() }
@@ -293,9 +293,9 @@ fn write_arrays(
         return Ok(status);
     }
     let bad = |message| Cause::BadResult { message };
-    if named.len() > NAMES_MAX {
+    if named.len() > RESULT_REFS_MAX {
         return Err(bad(format!(
-            "the task's result refers to {} shared arrays, more than the {NAMES_MAX} allowed in \
+            "the task's result refers to {} shared arrays, more than the {RESULT_REFS_MAX} allowed in \
              one result: combine them",
             named.len()
         )));
@@ -312,13 +312,13 @@ fn write_names(
     names: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     let (worker, has_called) = (Some(identity.worker), tasks::has_called());
-    codec::encode(&Names { worker, contents, has_called }, names)
+    codec::encode(&ResultRefs { worker, contents, has_called }, names)
 }
 
 /// Adds a task's outputs to the `names` of its outcome.
 #[cold]
 pub(super) fn add_outputs(identity: Identity, collected: &Collected, names: &mut Vec<u8>) {
-    let mut contents = Names::read(names).map(|names| names.contents).unwrap_or_default();
+    let mut contents = ResultRefs::read(names).map(|names| names.contents).unwrap_or_default();
     let outputs = match collected {
         Collected::Inline(archive) => Outputs::Inline(archive),
         Collected::Stored(blob) => {

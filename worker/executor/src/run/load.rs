@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::context;
 use allhands_common::caching::{CacheKey, key_of};
-use allhands_common::execution::Earlier;
+use allhands_common::execution::EarlierTries;
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
-    AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, Segment,
+    RUN_AGAIN, ARITY_MAX, DONE, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, FORWARDED, Segment,
     is_value,
 };
-use allhands_common::wire::executor::{self, Begun, FromExecutor};
+use allhands_common::wire::executor::{self, StartedTaskRef, FromExecutor};
 use allhands_common::wire::note::{NOTES_MAX, TaskMessage};
 use allhands_store::spool;
 use bytes::Bytes;
@@ -58,8 +58,8 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(common: executor::Common) -> Self {
-        let cache = std::env::var_os(spool::CACHE_VARIABLE).filter(|_| !common.kept);
+    pub(super) fn new(common: executor::BatchData) -> Self {
+        let cache = std::env::var_os(spool::CACHE_VARIABLE).filter(|_| !common.keeps_outcomes);
         let spool = cache.and_then(|cache| spool::Writer::of(cache.as_ref(), common.batch));
         Self {
             spool: spool.map(Mutex::new),
@@ -69,7 +69,7 @@ impl Batch {
             job: common.job,
             timeout_ms: common.timeout_ms,
             idempotent: common.idempotent,
-            kept: common.kept,
+            kept: common.keeps_outcomes,
             recorded: common.recorded,
             env: common.env,
         }
@@ -98,7 +98,7 @@ pub(super) struct Load {
     segments: Vec<(TaskRange, Segment)>,
     given: GivenOutcomes,
     /// Information about earlier tries of its tasks.
-    earlier: Vec<Earlier>,
+    earlier: Vec<EarlierTries>,
     /// Deadlines, in task order. Each applies from the given task index on.
     ends: Vec<(u32, Option<Instant>)>,
     /// How many of its tasks have ended without a value.
@@ -159,9 +159,9 @@ impl Load {
             identity: Identity { worker, attempt: load.attempt },
             batch: Arc::clone(batch),
             segments,
-            given: GivenOutcomes::new(load.given),
-            earlier: load.earlier,
-            ends: load.ends.into_iter().map(|(from, ms)| (from, after(ms))).collect(),
+            given: GivenOutcomes::new(load.input_outcomes),
+            earlier: load.previous_tries,
+            ends: load.deadlines.into_iter().map(|(from, ms)| (from, after(ms))).collect(),
             errors: AtomicU32::new(0),
         })
     }
@@ -172,7 +172,7 @@ impl Load {
     }
 
     /// Information about earlier tries of the task at `place`; usually `None`.
-    pub(super) fn earlier(&self, place: u32) -> Option<&Earlier> {
+    pub(super) fn earlier(&self, place: u32) -> Option<&EarlierTries> {
         let index = self.range.start + place;
         self.earlier.iter().find(|earlier| earlier.index == index)
     }
@@ -217,8 +217,8 @@ impl Load {
     /// The readable description of a task that ended with `tag`: see [`Segment::description`].
     fn description(&self, place: u32, tag: u16) -> String {
         let error = match tag {
-            FAILED | FAILED_FOR_GOOD => Some(last_error::take()),
-            ERROR | ERROR_FOR_GOOD => None,
+            FAILED | FAILED_NO_RETRY => Some(last_error::take()),
+            ERROR | ERROR_NO_RETRY => None,
             _ => return String::new(),
         };
         let segment = self.segments.iter().find(|(tasks, _)| tasks.contains(place));
@@ -242,10 +242,10 @@ impl Load {
 
     /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is reached.
     #[cold]
-    fn describe(&self, task: Begun, segment: &Segment, row: u32, executor: &Executor) -> bool {
+    fn describe(&self, task: StartedTaskRef, segment: &Segment, row: u32, executor: &Executor) -> bool {
         let may = executor.rate_limit.take(Instant::now());
         if may && let Some(text) = self.batch.functions.text(segment, row, DESCRIBED_BYTES_MAX) {
-            executor.outcomes.say(FromExecutor::Begins { task, text });
+            executor.outcomes.say(FromExecutor::TaskStarted { task, text });
         }
         may
     }
@@ -386,7 +386,7 @@ impl Load {
         executor: &Executor,
     ) {
         let (task, tag, is_native) = (current.begun(), ended.tag, executor.is_native);
-        let (has_value, recurs, forwards) = (is_value(tag), tag == AGAIN, tag == FORWARDED);
+        let (has_value, recurs, forwards) = (is_value(tag), tag == RUN_AGAIN, tag == FORWARDED);
         let end =
             TaskEnd { task, has_value, recurs, forwards, named: &ended.named, is_last, is_native };
         if workspace.is_due() {
@@ -451,7 +451,7 @@ impl Load {
         if watch::is_worker_alive()
             && is_plain
             && !executor.waiters.is_cancelled(task)
-            && let Some(key) = self.key(task.place)
+            && let Some(key) = self.key(task.position)
         {
             // After a failure the result only takes the usual way.
             _ = spool.lock().unwrap_or_else(PoisonError::into_inner).append(&key, codec, value);
@@ -480,9 +480,9 @@ impl Load {
         let (task, Completion { tag, named }) = (current.begun(), ended);
         executor.waiters.forget(task);
         executor.notes.end(executor, task);
-        let description = self.description(task.place, tag);
+        let description = self.description(task.position, tag);
         let outcome = Outcome { tag, string: out, names, description: &description };
-        executor.outcomes.late(task, self.task(task.place).index, codec, outcome, named);
+        executor.outcomes.late(task, self.task(task.position).index, codec, outcome, named);
         call::shrink(out);
     }
 

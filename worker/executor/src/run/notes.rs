@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use allhands_common::wire::executor::{Begun, FromExecutor};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
 use allhands_common::wire::note::{Line, NOTES_MAX, TaskMessage};
 
 use super::threads::Executor;
@@ -40,10 +40,10 @@ pub(super) struct Notes {
 
 #[derive(Default)]
 struct State {
-    lines: Vec<(Begun, Line)>,
-    progress: BTreeMap<Begun, (u64, u64)>,
+    lines: Vec<(StartedTaskRef, Line)>,
+    progress: BTreeMap<StartedTaskRef, (u64, u64)>,
     /// The last task that lost a line, and the number of dropped lines.
-    dropped: Option<(Begun, u32)>,
+    dropped: Option<(StartedTaskRef, u32)>,
     /// The start of the current one-second window, and the lines in it.
     second: Option<(Instant, u32)>,
     sender: Option<Thread>,
@@ -51,7 +51,7 @@ struct State {
 
 impl Notes {
     /// Buffers a log line.
-    pub(super) fn line(&self, executor: &Arc<Executor>, task: Begun, line: Line) {
+    pub(super) fn line(&self, executor: &Arc<Executor>, task: StartedTaskRef, line: Line) {
         let mut state = self.state();
         if state.lines.len() >= LINES_WAITING_MAX || !state.may_say() {
             let before = state.dropped.map_or(0, |(_, lines)| lines);
@@ -63,7 +63,7 @@ impl Notes {
     }
 
     /// Records a task's progress.
-    pub(super) fn progress(&self, executor: &Arc<Executor>, task: Begun, done: u64, total: u64) {
+    pub(super) fn progress(&self, executor: &Arc<Executor>, task: StartedTaskRef, done: u64, total: u64) {
         let mut state = self.state();
         if state.progress.len() < PROGRESS_WAITING_MAX || state.progress.contains_key(&task) {
             state.progress.insert(task, (done, total));
@@ -73,14 +73,14 @@ impl Notes {
 
     /// Flushes the lines of an ending task, so that they precede its outcome.
     #[inline]
-    pub(super) fn end(&self, executor: &Executor, task: Begun) {
+    pub(super) fn end(&self, executor: &Executor, task: StartedTaskRef) {
         if self.any.load(Ordering::Relaxed) {
             self.flush_of(executor, task);
         }
     }
 
     #[cold]
-    fn flush_of(&self, executor: &Executor, task: Begun) {
+    fn flush_of(&self, executor: &Executor, task: StartedTaskRef) {
         let mut state = self.state();
         state.progress.remove(&task);
         let says_nothing = state.lines.is_empty() && state.dropped.is_none();
@@ -147,7 +147,7 @@ impl State {
     }
 
     /// Takes everything buffered, in order.
-    fn take(&mut self) -> Vec<(Begun, TaskMessage)> {
+    fn take(&mut self) -> Vec<(StartedTaskRef, TaskMessage)> {
         let lines = std::mem::take(&mut self.lines).into_iter();
         let lines = lines.map(|(task, line)| (task, TaskMessage::Line(line)));
         let dropped = self.dropped.take().map(|(task, lines)| (task, TaskMessage::Dropped(lines)));
@@ -179,8 +179,8 @@ mod tests {
 
     use super::*;
 
-    const fn begun(place: u32) -> Begun {
-        Begun { sequence: 0, place }
+    const fn begun(position: u32) -> StartedTaskRef {
+        StartedTaskRef { sequence: 0, position }
     }
 
     #[test]

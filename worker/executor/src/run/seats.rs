@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
-use allhands_common::wire::executor::{Begun, FromExecutor};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
 use allhands_os::blocked::Asleep;
 use allhands_os::cell::{Running, SLOTS, monotonic_us};
 use allhands_os::own_threads;
@@ -261,11 +261,11 @@ impl Seat {
     fn held<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
-        place: u32,
+        position: u32,
         state: MutexGuard<'a, State>,
     ) -> Held<'a> {
         self.is_used.store(true, Ordering::SeqCst);
-        let task = Begun { sequence: self.active.load.sequence, place };
+        let task = StartedTaskRef { sequence: self.active.load.sequence, position };
         Held { seat: self, executor, task, state }
     }
 }
@@ -274,13 +274,13 @@ impl Seat {
 pub(super) struct Held<'a> {
     pub(super) seat: &'a Arc<Seat>,
     pub(super) executor: &'a Arc<Executor>,
-    pub(super) task: Begun,
+    pub(super) task: StartedTaskRef,
     pub(super) state: MutexGuard<'a, State>,
 }
 
 impl Held<'_> {
     fn check(self) -> Option<Self> {
-        (self.seat.running.load(Ordering::SeqCst) == self.task.place + 1).then_some(self)
+        (self.seat.running.load(Ordering::SeqCst) == self.task.position + 1).then_some(self)
     }
 
     #[cold]
@@ -318,7 +318,7 @@ impl Held<'_> {
     pub(super) fn watch(&mut self, mut of: Vec<Awaited>) {
         of.retain(|of| self.state.watched.insert(*of));
         for of in of.chunks(WATCHED_MAX) {
-            self.executor.outcomes.say(FromExecutor::Watch { task: self.task, of: of.to_vec() });
+            self.executor.outcomes.say(FromExecutor::Watch { task: self.task, awaited: of.to_vec() });
         }
     }
 
@@ -514,7 +514,7 @@ impl Held<'_> {
         };
         (self.state.lane, self.state.in_vain) = (lane, None);
         self.be_present();
-        let Begun { sequence, place: index } = self.task;
+        let StartedTaskRef { sequence, position: index } = self.task;
         crate::stacks::enter(cell, lane, || self.state.thread);
         cell.go_on(lane, Running { sequence, index, started_us });
         outcomes.say(FromExecutor::Resumed { task: self.task });

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use allhands_common::wire::executor::Begun;
+use allhands_common::wire::executor::StartedTaskRef;
 use allhands_os::blocked::{self, Asleep};
 use allhands_os::own_threads;
 
@@ -65,7 +65,7 @@ impl Stalls {
 #[derive(Default)]
 struct Seen {
     /// Tasks that seem stuck for the first time.
-    suspects: BTreeMap<Begun, Asleep>,
+    suspects: BTreeMap<StartedTaskRef, Asleep>,
     has_freed: bool,
     /// Tasks that count as stuck.
     stuck: Vec<(Arc<Seat>, u32)>,
@@ -102,7 +102,7 @@ fn watch(executor: &Arc<Executor>) {
 }
 
 /// Blocks the `suspects` that are still asleep.
-fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<Begun, Asleep>) -> Seen {
+fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, Asleep>) -> Seen {
     let (mut seen, mut are_all_asleep) = (Seen::default(), None);
     for (seat, place) in executor.seats.running(usize::MAX) {
         let Some(mut held) = seat.try_hold(executor, place) else {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Filling, Given, StandIn};
+use allhands_common::execution::{Awaited, Filling, OutcomeReply, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
@@ -40,10 +40,10 @@ enum Filler {
 }
 
 impl GivenOutcomes {
-    pub(super) fn new(given: Vec<Given>) -> Self {
+    pub(super) fn new(given: Vec<OutcomeReply>) -> Self {
         let parsed = given.into_iter().filter_map(|given| {
             let segment = Segment::parse(given.outcome.bytes).ok()?;
-            Some((given.of, segment)).filter(|(_, segment)| segment.tasks() == 1)
+            Some((given.awaited, segment)).filter(|(_, segment)| segment.tasks() == 1)
         });
         Self { given: parsed.collect(), last: Mutex::default() }
     }
@@ -162,10 +162,10 @@ fn fill(
     outcomes: &GivenOutcomes,
     position: usize,
 ) -> Result<Filler, Cause> {
-    let mut strings: Vec<Vec<u8>> = Vec::with_capacity(filling.of.len());
-    for task in &filling.of {
+    let mut strings: Vec<Vec<u8>> = Vec::with_capacity(filling.tasks.len());
+    for task in &filling.tasks {
         let (tag, theirs, bytes) = outcomes.get(*task)?;
-        let plain = filling.plain && theirs == codec && filling.of.len() == 1;
+        let plain = filling.is_passthrough && theirs == codec && filling.tasks.len() == 1;
         let blob = match tag {
             STORED => Some(mapping::lend_string(&bytes)?),
             _ => None,
@@ -179,7 +179,7 @@ fn fill(
     }
     let position = u8::try_from(position).unwrap_or(u8::MAX);
     let refused = |message: String| Cause::BadArgument { position, message };
-    let made_by = program::find(filling.made_by).map_err(refused)?;
+    let made_by = program::find(filling.builder).map_err(refused)?;
     let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
     let mut made = Vec::new();
     match made_by.call()(codec, &strings, &mut made) {

@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::range::TaskRange;
-use allhands_common::wire::executor::{Begun, FromExecutor};
-use allhands_common::wire::note::{Level, Line, PRINTED};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
+use allhands_common::wire::note::{Level, Line, PRINTED_FIELD};
 use allhands_os::cell::{Running, monotonic_us};
 use allhands_os::own_threads;
 use bytes::Bytes;
@@ -123,8 +123,8 @@ impl Current {
         self.lane.get()
     }
 
-    pub(super) fn begun(&self) -> Begun {
-        Begun { sequence: self.active().load.sequence, place: self.place.get() }
+    pub(super) fn begun(&self) -> StartedTaskRef {
+        StartedTaskRef { sequence: self.active().load.sequence, position: self.place.get() }
     }
 
     /// The load that the task belongs to.
@@ -172,7 +172,7 @@ impl Current {
         has_returned();
         let done = work();
         let held = self.lock(executor);
-        let Begun { sequence, place: index } = held.task;
+        let StartedTaskRef { sequence, position: index } = held.task;
         let running = Running { sequence, index, started_us: monotonic_us() };
         held.lane().into_iter().for_each(|lane| executor.cell.go_on(lane, running));
         done
@@ -288,7 +288,7 @@ pub fn is_polled() -> Result<bool, TaskCallError> {
 ///
 /// # Errors
 /// It is not known, or has ended.
-pub fn owner() -> Result<Begun, TaskCallError> {
+pub fn owner() -> Result<StartedTaskRef, TaskCallError> {
     with_task(|held| held.task)
 }
 
@@ -298,7 +298,7 @@ pub fn job() -> Option<JobId> {
 }
 
 /// Whether a cancellation of `task` has been received.
-fn was_cancelled(task: Begun) -> bool {
+fn was_cancelled(task: StartedTaskRef) -> bool {
     EXECUTOR.get().is_some_and(|executor| executor.waiters.was_cancelled(task))
 }
 
@@ -380,11 +380,11 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn poll_outcome(of: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
+pub fn poll_outcome(awaited: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
     with_task(|Held { executor, .. }| {
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
-        executor.waiters.add_poll(of, not_yet);
-        executor.outcomes.say(FromExecutor::Poll { of });
+        executor.waiters.add_poll(awaited, not_yet);
+        executor.outcomes.say(FromExecutor::Poll { awaited });
         Ok(())
     })?
 }
@@ -421,7 +421,7 @@ pub fn this() -> Option<Token> {
     let handle = Handle::named()?;
     let load = &handle.seat.active.load;
     Some(Token {
-        begun: Begun { sequence: load.sequence, place: handle.place },
+        begun: StartedTaskRef { sequence: load.sequence, position: handle.place },
         task: load.task(handle.place),
         attempt: load.attempt(),
         job: load.job(),
@@ -432,14 +432,14 @@ pub fn this() -> Option<Token> {
 
 /// Prints a notice on the standard error of the program whose task this thread acts for.
 pub fn notice(text: &str) {
-    let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED, &"stderr")]);
+    let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
     if let (Ok(task), Some(executor)) = (owner(), EXECUTOR.get()) {
         executor.notes.line(executor, task, line);
     }
 }
 
 /// Which task of this process runs on this thread.
-pub fn number() -> Option<Begun> {
+pub fn number() -> Option<StartedTaskRef> {
     CURRENT.with_borrow(|current| current.as_ref().map(|current| current.begun()))
 }
 
@@ -451,7 +451,7 @@ pub(super) fn has_called() -> bool {
 /// A handle on a running task of this process.
 #[derive(Debug, Clone)]
 pub struct Token {
-    pub begun: Begun,
+    pub begun: StartedTaskRef,
     pub task: TaskId,
     pub attempt: AttemptId,
     pub job: JobId,

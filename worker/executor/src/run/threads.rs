@@ -14,7 +14,7 @@ use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
-use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor, ToExecutor};
 use allhands_os::cell::Cell;
 use allhands_os::{futexes, own_threads};
 use rustix::process::Pid;
@@ -275,7 +275,7 @@ impl Executor {
             Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
             Err(error) => {
-                exit_with(crate::BROKEN, &format!("cannot take tasks from the worker: {error}"))
+                exit_with(crate::EXIT_LINK_FAILED, &format!("cannot take tasks from the worker: {error}"))
             }
         };
         let started = own_threads::spawn(thread::Builder::new().name("allhands-read".into()), read);
@@ -288,7 +288,7 @@ impl Executor {
             return;
         }
         match self.start_reader() {
-            Ok(()) => self.outcomes.say(FromExecutor::Hears),
+            Ok(()) => self.outcomes.say(FromExecutor::Listening),
             Err(error) => {
                 tracing::warn!(%error, "cannot start the thread that reads the worker's messages");
             }
@@ -331,9 +331,9 @@ impl Executor {
                 input.batches.remove(&batch);
                 program::forget_arguments(batch);
             }
-            ToExecutor::Give(given) => self.waiters.give(&given),
-            ToExecutor::NotYet { of } => self.waiters.not_yet(of),
-            ToExecutor::Opened { batches } => self.waiters.commit(batches),
+            ToExecutor::AwaitedOutcome(given) => self.waiters.give(&given),
+            ToExecutor::NotReady { awaited } => self.waiters.not_yet(awaited),
+            ToExecutor::BatchesCommitted { batches } => self.waiters.commit(batches),
             ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
                 return Err(io::Error::other(
@@ -351,7 +351,7 @@ impl Executor {
         active: &Arc<ActiveLoad>,
         lane: u32,
         had_left: bool,
-        task: Begun,
+        task: StartedTaskRef,
         on: Vec<Awaited>,
     ) -> io::Result<()> {
         self.start_reader()?;
@@ -371,7 +371,7 @@ impl Executor {
         active: &Arc<ActiveLoad>,
         lane: u32,
         had_left: bool,
-        task: Begun,
+        task: StartedTaskRef,
         on: Vec<Awaited>,
     ) -> io::Result<()> {
         self.start_reader()?;
@@ -389,7 +389,7 @@ impl Executor {
         }
     }
 
-    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, task: Begun, on: Vec<Awaited>) {
+    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, task: StartedTaskRef, on: Vec<Awaited>) {
         if had_left {
             self.outcomes.say(FromExecutor::Blocked { task, on, run_us: None });
             return;

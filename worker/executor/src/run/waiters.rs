@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-use allhands_common::execution::{Awaited, Given};
+use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
-use allhands_common::wire::executor::Begun;
+use allhands_common::wire::executor::StartedTaskRef;
 
 use crate::workspace;
 
@@ -19,7 +19,7 @@ const CALLS_MAX: usize = 1024;
 const CALLED_BYTES_MAX: usize = SUBMIT_BYTES_MAX;
 
 /// Called when an outcome arrives.
-pub(super) type OnOutcome = Box<dyn FnOnce(&Given) + Send>;
+pub(super) type OnOutcome = Box<dyn FnOnce(&OutcomeReply) + Send>;
 
 /// Identifies a waiter. Unique among the waiters for one outcome.
 pub(super) type WaiterId = usize;
@@ -54,18 +54,18 @@ struct State {
     calls: VecDeque<usize>,
     called_bytes: usize,
     /// Tasks that have begun and were cancelled.
-    cancelled: BTreeSet<Begun>,
+    cancelled: BTreeSet<StartedTaskRef>,
     /// Blocked tasks, to be woken if they are cancelled.
-    parked: BTreeMap<(Begun, WaitId), Wake>,
+    parked: BTreeMap<(StartedTaskRef, WaitId), Wake>,
     /// Wakers of futures that await their task's cancellation.
-    wakers: BTreeMap<Begun, Vec<Waker>>,
+    wakers: BTreeMap<StartedTaskRef, Vec<Waker>>,
     /// Callbacks to run when a task ends.
-    at_end: BTreeMap<Begun, Vec<AtEnd>>,
+    at_end: BTreeMap<StartedTaskRef, Vec<AtEnd>>,
 }
 
 impl State {
     /// Ends all waits of a task.
-    fn wake(&mut self, task: Begun) {
+    fn wake(&mut self, task: StartedTaskRef) {
         let theirs = self.parked.extract_if((task, 0)..=(task, WaitId::MAX), |_, _| true);
         theirs.for_each(|(_, wake)| wake());
     }
@@ -133,10 +133,10 @@ impl Waiters {
     }
 
     /// Passes an outcome to its waiters.
-    pub(super) fn give(&self, given: &Given) {
+    pub(super) fn give(&self, given: &OutcomeReply) {
         let mut state = self.state();
-        let told = state.outcomes.remove(&given.of);
-        state.polls.remove(&given.of);
+        let told = state.outcomes.remove(&given.awaited);
+        state.polls.remove(&given.awaited);
         drop(state);
         // If nobody waits, the task that has asked may have ended, and its call's files must not become the next one's.
         let received = told.as_ref().and_then(|_| workspace::own()?.receive(given));
@@ -163,12 +163,12 @@ impl Waiters {
     }
 
     /// Whether a cancellation of `task` has been received.
-    pub(super) fn was_cancelled(&self, task: Begun) -> bool {
+    pub(super) fn was_cancelled(&self, task: StartedTaskRef) -> bool {
         self.marked.load(Ordering::Relaxed) > 0 && self.state().cancelled.contains(&task)
     }
 
     /// Like [`Self::was_cancelled`]. If `false`, `waker` is woken on cancellation.
-    pub(super) fn wake_when_cancelled(&self, task: Begun, waker: &Waker) -> bool {
+    pub(super) fn wake_when_cancelled(&self, task: StartedTaskRef, waker: &Waker) -> bool {
         let mut state = self.state();
         if state.cancelled.contains(&task) {
             return true;
@@ -182,7 +182,7 @@ impl Waiters {
     }
 
     /// Registers `wake` for the cancellation of a task that is about to block. Returns `false` if it is already cancelled.
-    pub(super) fn park(&self, task: Begun, wait: WaitId, wake: Wake) -> bool {
+    pub(super) fn park(&self, task: StartedTaskRef, wait: WaitId, wake: Wake) -> bool {
         let mut state = self.state();
         let may = !state.cancelled.contains(&task);
         if may {
@@ -192,23 +192,23 @@ impl Waiters {
     }
 
     /// Undoes [`Self::park`]. Returns `false` if the task was cancelled.
-    pub(super) fn unpark(&self, task: Begun, wait: WaitId) -> bool {
+    pub(super) fn unpark(&self, task: StartedTaskRef, wait: WaitId) -> bool {
         let mut state = self.state();
         state.parked.remove(&(task, wait));
         !state.cancelled.contains(&task)
     }
 
     /// Ends the waits of a task that has ended.
-    pub(super) fn wake(&self, task: Begun) {
+    pub(super) fn wake(&self, task: StartedTaskRef) {
         self.state().wake(task);
     }
 
-    pub(super) fn is_cancelled(&self, task: Begun) -> bool {
+    pub(super) fn is_cancelled(&self, task: StartedTaskRef) -> bool {
         self.state().cancelled.contains(&task)
     }
 
     /// Marks a task as cancelled, and wakes it.
-    pub(super) fn cancel(&self, task: Begun) {
+    pub(super) fn cancel(&self, task: StartedTaskRef) {
         let mut state = self.state();
         state.cancelled.insert(task);
         self.count(&state);
@@ -219,7 +219,7 @@ impl Waiters {
     }
 
     /// Registers `call` to run when the running `task` ends.
-    pub(super) fn at_end(&self, task: Begun, call: AtEnd) {
+    pub(super) fn at_end(&self, task: StartedTaskRef, call: AtEnd) {
         let mut state = self.state();
         state.at_end.entry(task).or_default().push(call);
         self.count(&state);
@@ -227,7 +227,7 @@ impl Waiters {
 
     /// Forgets a task that has ended, and runs its `at_end` callbacks.
     #[inline]
-    pub(super) fn forget(&self, task: Begun) {
+    pub(super) fn forget(&self, task: StartedTaskRef) {
         if self.marked.load(Ordering::Relaxed) > 0 {
             let mut state = self.state();
             state.cancelled.remove(&task);
@@ -278,20 +278,20 @@ mod tests {
     #[test]
     fn result_still_reaches_one_waiting_task_after_another_stops_waiting() {
         let (waiters, told) = (Waiters::default(), Arc::new(AtomicUsize::new(0)));
-        let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: true };
+        let awaited = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: true };
         let ask = |by| {
             let told = Arc::clone(&told);
-            let told = move |_: &Given| _ = told.fetch_add(1, Ordering::Relaxed);
-            waiters.ask(by, of, Box::new(told));
+            let told = move |_: &OutcomeReply| _ = told.fetch_add(1, Ordering::Relaxed);
+            waiters.ask(by, awaited, Box::new(told));
         };
         [1, 2].into_iter().for_each(ask);
-        waiters.unask(1, of);
+        waiters.unask(1, awaited);
         // Again: its outcome may have been on its way.
-        waiters.unask(1, of);
-        waiters.give(&Given { of, first: 0, outcome: Bulk::default() });
+        waiters.unask(1, awaited);
+        waiters.give(&OutcomeReply { awaited, first: 0, outcome: Bulk::default() });
         assert_eq!(told.load(Ordering::Relaxed), 1);
         ask(3);
-        waiters.unask(3, of);
+        waiters.unask(3, awaited);
         assert!(waiters.state().outcomes.is_empty());
     }
 }

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Instant;
 
 use allhands_calls::lookups::Lookup;
-use allhands_common::wire::executor::{Begun, FromExecutor};
+use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
 use allhands_common::wire::note::{
     LINE_BYTES_MAX, LOOKUPS_FIELD, Level, Line, NOTES_MAX, TaskMessage,
 };
@@ -18,7 +18,7 @@ pub(crate) struct LookupLists {
     sender: u64,
     sent: u64,
     /// Each list with the first of its tasks.
-    unsent: Vec<(Begun, String)>,
+    unsent: Vec<(StartedTaskRef, String)>,
 }
 
 impl LookupLists {
@@ -28,7 +28,7 @@ impl LookupLists {
         Self { sender, sent: 0, unsent: Vec::new() }
     }
 
-    pub(crate) fn add(&mut self, task: Begun, lookups: &[Lookup]) {
+    pub(crate) fn add(&mut self, task: StartedTaskRef, lookups: &[Lookup]) {
         for text in lookups.iter().map(Lookup::encode).filter(|it| it.len() <= LIST_BYTES_MAX) {
             let open = self.unsent.last_mut().filter(|(first, list)| {
                 first.sequence == task.sequence && list.len() + text.len() < LIST_BYTES_MAX

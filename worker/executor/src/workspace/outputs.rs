@@ -12,7 +12,7 @@ use allhands_calls::arrays::mapping;
 use allhands_calls::outputs::Receiver;
 use allhands_calls::outputs::archive::Planned;
 use allhands_common::blob::BlobRef;
-use allhands_common::execution::Given;
+use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::options::variables::{FILES_TREE, copy_variable};
@@ -75,12 +75,12 @@ impl Outputs {
         self.unread.extend(is_single.then_some(batch));
     }
 
-    pub(super) fn receive(&mut self, given: &Given) -> Option<Given> {
-        let first = TaskId { index: given.first, ..given.of.task };
+    pub(super) fn receive(&mut self, given: &OutcomeReply) -> Option<OutcomeReply> {
+        let first = TaskId { index: given.first, ..given.awaited.task };
         self.unread.remove(&first.batch);
         let outcomes = Segment::parse(given.outcome.bytes.clone()).ok()?;
         let outcomes = self.receiver.receive(first, outcomes, mapping::lend).ok()?;
-        Some(Given { outcome: outcomes.bytes().clone().into(), ..given.clone() })
+        Some(OutcomeReply { outcome: outcomes.bytes().clone().into(), ..given.clone() })
     }
 
     pub(super) fn collect(

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use allhands_common::codec;
 use allhands_common::id::{ClusterId, Term};
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
 use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_add_seals, memfd_create};
@@ -193,7 +193,7 @@ fn streamed_array_is_refused_as_soon_as_the_store_is_full() {
 fn outcome(large: Option<BlobRef>, arrays: &[BlobRef]) -> Segment {
     let contents = arrays.iter().map(|blob| (blob.content(), true)).collect();
     let mut names = Vec::new();
-    codec::encode(&Names { worker: None, contents, has_called: true }, &mut names).unwrap();
+    codec::encode(&ResultRefs { worker: None, contents, has_called: true }, &mut names).unwrap();
     let (tag, value) = match large {
         Some(long) => (STORED, long.to_bytes().to_vec()),
         None => (DONE, b"value".to_vec()),

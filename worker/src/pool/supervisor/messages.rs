@@ -10,9 +10,9 @@ use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
 use allhands_common::wire::executor::{
-    Begun, FromExecutor, OLDEST_VERSION, Outcomes, Part, Submitted,
+    StartedTaskRef, FromExecutor, OLDEST_VERSION, Outcomes, OutcomePart, SubmittedBatch,
 };
-use allhands_common::wire::history::{Observation, kept};
+use allhands_common::wire::history::{Observation, truncate_text};
 use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
 use allhands_common::wire::worker::ChildCall;
 
@@ -68,7 +68,7 @@ impl Supervisor {
                 // The resumed task may have a timeout.
                 self.handle.changed.notify_one();
             }
-            FromExecutor::Late { task, part } => {
+            FromExecutor::LateOutcome { task, part } => {
                 self.flush_output().await;
                 let StartedTask { attempt, task: TaskId { batch, index }, .. } =
                     self.begun(task)?;
@@ -95,24 +95,24 @@ impl Supervisor {
                 send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
                     .await;
             }
-            FromExecutor::Watch { task, of } => {
-                if of.len() > WATCHED_MAX {
+            FromExecutor::Watch { task, awaited } => {
+                if awaited.len() > WATCHED_MAX {
                     return Err(format!(
                         "the executor asked for {} results in one message, over the limit of \
                          {WATCHED_MAX}; this is a bug in allhands",
-                        of.len()
+                        awaited.len()
                     ));
                 }
                 // The watch of a task that has ended is ignored.
                 if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
                     self.handle.find(task)
                 {
-                    self.emit(ExecutorEvent::Watches { attempt, index, of }).await;
+                    self.emit(ExecutorEvent::Watches { attempt, index, of: awaited }).await;
                 }
             }
-            FromExecutor::Begins { task, text } => {
+            FromExecutor::TaskStarted { task, text } => {
                 if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
-                    let call = Observation::Call { task, text: kept(&text) };
+                    let call = Observation::Call { task, text: truncate_text(&text) };
                     self.emit(ExecutorEvent::Observed(attempt, call)).await;
                 }
             }
@@ -122,8 +122,8 @@ impl Supervisor {
                         .await;
                 }
             }
-            FromExecutor::Hears => self.emit(ExecutorEvent::Hears).await,
-            FromExecutor::Poll { of } => self.emit(ExecutorEvent::Polls { of }).await,
+            FromExecutor::Listening => self.emit(ExecutorEvent::Hears).await,
+            FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { of: awaited }).await,
             FromExecutor::CancelJob { by, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
                 if let Some(StartedTask { attempt, .. }) = self.handle.find(by) {
@@ -134,7 +134,7 @@ impl Supervisor {
                 self.emit(ExecutorEvent::Cancels { batch, tasks }).await;
             }
             FromExecutor::Submit(submitted) => {
-                let Submitted {
+                let SubmittedBatch {
                     parent,
                     batch,
                     call,
@@ -180,7 +180,7 @@ impl Supervisor {
     /// Moves a blocked task out of its load. No more tasks of that load start.
     fn block(
         &self,
-        task: Begun,
+        task: StartedTaskRef,
         on: Vec<Awaited>,
         run_us: Option<u64>,
     ) -> Result<ExecutorEvent, String> {
@@ -195,7 +195,7 @@ impl Supervisor {
             format!(
                 "the executor reported on task {}, which it is not running; this is a bug in \
                  allhands",
-                task.place
+                task.position
             )
         };
         let running = self.handle.find(task).ok_or_else(why)?;
@@ -215,13 +215,13 @@ impl Supervisor {
     }
 
     /// Looks up an unfinished task that has blocked before.
-    fn begun(&self, task: Begun) -> Result<StartedTask, String> {
+    fn begun(&self, task: StartedTaskRef) -> Result<StartedTask, String> {
         let running = self.handle.begun.borrow().get(&task).copied();
         running.ok_or_else(|| {
             format!(
                 "the executor process refers to task {} as having waited for other tasks, but the \
                  worker has no record of that; this is a bug in allhands",
-                task.place
+                task.position
             )
         })
     }
@@ -231,7 +231,7 @@ impl Supervisor {
     fn record_outcomes(
         &self,
         sequence: u32,
-        parts: &[Part],
+        parts: &[OutcomePart],
         finished: bool,
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
         let mut loads = self.handle.loads.borrow_mut();
@@ -242,7 +242,7 @@ impl Supervisor {
             )
         })?;
         let load = &mut loads[at];
-        for Part { range, segment, .. } in parts {
+        for OutcomePart { range, segment, .. } in parts {
             let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
             let fresh = load.ended.intersection(*range).next().is_none();
             if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
@@ -271,8 +271,8 @@ impl Supervisor {
     }
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
-    fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: Part) -> ExecutorEvent {
-        let Part { range, segment, run_us, dependencies } = part;
+    fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: OutcomePart) -> ExecutorEvent {
+        let OutcomePart { range, segment, run_us, dependencies } = part;
         let segment = segment.bytes;
         if let Ok(outcomes) = Segment::parse(segment.clone()) {
             let first = TaskId { batch, index: range.start };

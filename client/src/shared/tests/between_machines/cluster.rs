@@ -17,7 +17,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::local;
-use allhands_common::net::host_port::Place;
+use allhands_common::net::host_port::HostPort;
 use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminResponse, Blobs, AdminRequest};
@@ -50,7 +50,7 @@ const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
 pub(super) struct TestCluster {
     authority: Authority,
     pub(super) dir: TempDir,
-    places: Vec<Place>,
+    places: Vec<HostPort>,
     coordinators: Vec<(Coordinator, Runtime)>,
 }
 
@@ -99,7 +99,7 @@ impl TestCluster {
     fn start_at(addresses: &[SocketAddr]) -> Option<Self> {
         let (authority, dir) = (Authority::create(CLUSTER).unwrap(), tempfile::tempdir().unwrap());
         let ids = (1..).map(CoordinatorId);
-        let places = addresses.iter().map(|address| Place::new(&address.to_string()).unwrap());
+        let places = addresses.iter().map(|address| HostPort::new(&address.to_string()).unwrap());
         let members: Vec<_> = ids.zip(places).collect();
         let running = members.iter().zip(addresses).map(|((id, _), listen)| {
             let name = format!("coordinator-{id}");
@@ -185,15 +185,15 @@ impl TestCluster {
     async fn ask(&self, request: AdminRequest) -> Option<AdminResponse> {
         let identity = identity(&self.authority, Role::Admin, "admin");
         let endpoint = Endpoint::bind_to_dial(identity, &self.places).unwrap();
-        for place in self.places.clone() {
+        for address in self.places.clone() {
             let (endpoint, purpose) = (endpoint.clone(), Purpose::Admin);
-            let dialler = Dialler { endpoint, place, purpose, build: "test" };
+            let dialler = Dialler { endpoint, address, purpose, build: "test" };
             let dialled: Result<(Link<AdminRequest, AdminResponse>, _), _> = dialler.dial().await;
             let Ok((link, _connection)) = dialled else { continue };
             let (mut sender, mut receiver) = link.split();
-            sender.say(request.clone()).await.unwrap();
+            sender.feed_message(request.clone()).await.unwrap();
             sender.flush().await.unwrap();
-            match receiver.hear().await {
+            match receiver.recv_message().await {
                 Ok(Some(AdminResponse::NotLeader { .. })) | Ok(None) | Err(_) => {}
                 Ok(Some(response)) => return Some(response),
             }
@@ -303,7 +303,7 @@ fn config(
             helper: "/proc/self/exe".into(),
             users: allhands_worker::users::Users::One(None),
             variables: Vec::new(),
-            paths: allhands_common::wire::measurement::Paths::Same,
+            paths: allhands_common::wire::measurement::PathMode::Same,
         }),
         scratch: dir.join("scratch").join("x"),
         output: tokio::sync::mpsc::channel(1).0,

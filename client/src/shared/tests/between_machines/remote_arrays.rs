@@ -8,7 +8,7 @@ use allhands_calls::arrays::transport::BlobPinner;
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, WorkerId};
-use allhands_common::wire::client::Keep;
+use allhands_common::wire::client::KeepRequest;
 use allhands_session::remote::{Producer, RemoteArray};
 use allhands_store::blobs::{BlobInfo, PutError};
 use allhands_test_support::eventually;
@@ -27,7 +27,7 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 /// A handle on it, as an outcome that names it gives one.
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
     let data_plane = client.data().data_plane().unwrap();
-    assert!(data_plane.session().keep(Keep { blob, replicas, at: None, again: false }));
+    assert!(data_plane.session().keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false }));
     let maker = Producer { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
     let mapping =
         Mapping::remote(Box::new(RemoteArray::new(blob, maker, None, Arc::clone(data_plane))));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_common::blob::BlobId;
-use allhands_common::wire::data::{DataResponse, Ask, FAILED_MAX};
+use allhands_common::wire::data::{DataResponse, DataRequest, FAILED_HOLDERS_MAX};
 use tokio::sync::mpsc;
 
 use super::super::holder_link::{self, ASKS_MAX, Route};
@@ -26,7 +26,7 @@ impl Shell {
                 self.requests.insert(request, Pending { peer, blob, part });
                 self.ask_or_fail(
                     peer,
-                    Ask::Manifest { request: request.0, blob, first: 0 },
+                    DataRequest::Manifest { request: request.0, blob, first: 0 },
                     failed,
                 );
             }
@@ -42,20 +42,20 @@ impl Shell {
                 let part = Expecting::Chunk { chunk, id: *id };
                 self.requests.insert(request, Pending { peer, blob, part });
                 let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
-                let others = tried.take(FAILED_MAX).cloned().collect();
-                let ask = Ask::Chunk { request: request.0, blob, chunk, failed: others };
+                let others = tried.take(FAILED_HOLDERS_MAX).cloned().collect();
+                let ask = DataRequest::Chunk { request: request.0, blob, chunk, failed: others };
                 self.ask_or_fail(peer, ask, failed);
             }
             Action::Cancel { peer, request } => {
                 self.requests.cancel(request);
                 if self.asking.contains_key(&peer) {
-                    self.ask(peer, Ask::Cancel { request: request.0 });
+                    self.ask(peer, DataRequest::Cancel { request: request.0 });
                 }
             }
-            Action::Follow { peer, blob } => _ = self.ask(peer, Ask::Follow { blob }),
+            Action::Follow { peer, blob } => _ = self.ask(peer, DataRequest::Follow { blob }),
             Action::Unfollow { peer, blob } => {
                 if self.asking.contains_key(&peer) {
-                    self.ask(peer, Ask::Unfollow { blob });
+                    self.ask(peer, DataRequest::Unfollow { blob });
                 }
             }
             Action::GiveUp { peer } => {
@@ -145,7 +145,7 @@ impl Shell {
     }
 
     /// Like [`Self::ask`], but adds an event to `failed` if `peer` is unreachable.
-    fn ask_or_fail(&mut self, peer: Peer, ask: Ask, failed: &mut Vec<Event>) {
+    fn ask_or_fail(&mut self, peer: Peer, ask: DataRequest, failed: &mut Vec<Event>) {
         if !self.ask(peer, ask) {
             self.requests.gone(peer);
             failed.push(Event::HolderGone { peer });
@@ -153,7 +153,7 @@ impl Shell {
     }
 
     /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if `peer` is a client that is gone.
-    pub(super) fn ask(&mut self, peer: Peer, ask: Ask) -> bool {
+    pub(super) fn ask(&mut self, peer: Peer, ask: DataRequest) -> bool {
         if !self.asking.contains_key(&peer) {
             let Some((node, addresses, connection)) = self.peers.route_to(peer) else {
                 return false;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use allhands_common::blob::BlobId;
 use allhands_common::chain::chain;
 use allhands_common::net::handshake::Refusal;
-use allhands_common::wire::data::{DataResponse, Ask, FAILED_MAX, HAVE_OTHERS_MAX, Holder};
+use allhands_common::wire::data::{DataResponse, DataRequest, FAILED_HOLDERS_MAX, HAVE_OTHERS_MAX, Holder};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
@@ -299,7 +299,7 @@ impl Shell {
                     Paged::Wrong => self.tell(Event::Wrong { request: Request(request) }),
                     Paged::More(first) => {
                         self.requests.insert(Request(request), pending);
-                        self.ask(peer, Ask::Manifest { request, blob, first });
+                        self.ask(peer, DataRequest::Manifest { request, blob, first });
                         self.tell(Event::Coming { peer });
                     }
                     Paged::Whole(bytes, ids) => {
@@ -347,8 +347,8 @@ impl Shell {
         }
     }
 
-    fn asked(&mut self, peer: Peer, ask: Ask, responses: &mpsc::Sender<Outgoing>) {
-        if let Ask::Here { addresses } = ask {
+    fn asked(&mut self, peer: Peer, ask: DataRequest, responses: &mpsc::Sender<Outgoing>) {
+        if let DataRequest::Hello { addresses } = ask {
             let reachable = !addresses.is_empty();
             self.peers.may_be_dialled(peer, &addresses);
             self.requesters.insert(peer, responses.clone());
@@ -359,8 +359,8 @@ impl Shell {
             return;
         }
         match ask {
-            Ask::Here { .. } => {}
-            Ask::Manifest { request, blob, first } => {
+            DataRequest::Hello { .. } => {}
+            DataRequest::Manifest { request, blob, first } => {
                 if self.manifests_read >= MANIFESTS_READ_MAX {
                     let response = DataResponse::Busy { request };
                     return self.respond(peer, Outgoing { response, settles: None });
@@ -374,17 +374,17 @@ impl Shell {
                     let _ = inputs.send(Input::ManifestRead { ticket, link, first, page }).await;
                 });
             }
-            Ask::Chunk { request, blob, chunk, failed } => {
-                let failed = failed.into_iter().take(FAILED_MAX);
+            DataRequest::Chunk { request, blob, chunk, failed } => {
+                let failed = failed.into_iter().take(FAILED_HOLDERS_MAX);
                 let failed = failed.filter_map(|node| self.peers.numbered(&node)).collect();
                 let ticket = Ticket { peer, request };
                 self.tell(Event::Asked { ticket, blob, chunk, failed });
             }
-            Ask::Cancel { request } => {
+            DataRequest::Cancel { request } => {
                 self.tell(Event::Withdrawn { ticket: Ticket { peer, request } });
             }
-            Ask::Follow { blob } => self.tell(Event::Followed { peer, blob }),
-            Ask::Unfollow { blob } => self.tell(Event::Unfollowed { peer, blob }),
+            DataRequest::Follow { blob } => self.tell(Event::Followed { peer, blob }),
+            DataRequest::Unfollow { blob } => self.tell(Event::Unfollowed { peer, blob }),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use allhands_common::net::access::Role;
-use allhands_common::net::endpoint::Expected;
+use allhands_common::net::endpoint::ExpectedPeer;
 use tokio::runtime::{Builder, Runtime};
 
 use super::MIB;
@@ -55,7 +55,7 @@ fn outgoing_connections_are_spread_over_as_many_sockets_as_there_are_threads() {
             let [from, to] = ["from", "to"].map(|name| cluster.endpoint(Role::Worker, name));
             let (address, mut ports) = (to.local_address().unwrap(), BTreeSet::new());
             for _ in 0..8 {
-                let expected = Expected { role: Role::Worker, name: Some("to") };
+                let expected = ExpectedPeer { role: Role::Worker, name: Some("to") };
                 let accept = async { to.accept().await.unwrap().establish().await.unwrap() };
                 let (dialled, accepted) =
                     tokio::join!(from.connect(address, expected, DEADLINE), accept);

@@ -20,7 +20,7 @@ use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::open_link;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::{LinkReceiver, LinkSender};
-use allhands_common::wire::data::{DataResponse, Ask, ChunkSet, Holder, Node};
+use allhands_common::wire::data::{DataResponse, DataRequest, ChunkSet, Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
@@ -279,14 +279,14 @@ impl TestNode {
 }
 
 /// One who asks, on a link of its own.
-pub(crate) async fn asking(connection: &Connection) -> (LinkSender<Ask>, LinkReceiver<DataResponse>) {
+pub(crate) async fn asking(connection: &Connection) -> (LinkSender<DataRequest>, LinkReceiver<DataResponse>) {
     let (link, _) = open_link(connection, Purpose::Chunks, "test").await.unwrap();
     let (mut asks, responses) = link.split();
-    say(&mut asks, Ask::Here { addresses: Vec::new() }).await;
+    say(&mut asks, DataRequest::Hello { addresses: Vec::new() }).await;
     (asks, responses)
 }
 
-pub(crate) async fn say(asks: &mut LinkSender<Ask>, ask: Ask) {
-    asks.say(ask).await.unwrap();
+pub(crate) async fn say(asks: &mut LinkSender<DataRequest>, ask: DataRequest) {
+    asks.feed_message(ask).await.unwrap();
     asks.flush().await.unwrap();
 }

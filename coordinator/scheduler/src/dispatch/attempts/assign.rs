@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use allhands_common::execution::{Awaited, Earlier, Need};
+use allhands_common::execution::{Awaited, EarlierTries, DependencyKind};
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::limit::{BUNDLE_BYTES_MAX, DIRECT_BYTES_MIN, SEGMENT_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -11,7 +11,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::ClusterTime;
-use allhands_common::wire::worker::{Order, Run, Shared};
+use allhands_common::wire::worker::{Order, Run, WorkerBatch};
 use bytes::Bytes;
 
 use super::report::Origin;
@@ -168,14 +168,14 @@ impl AttemptHandler<'_> {
             return;
         }
         if self.workers.note_batch_sent(to, id) {
-            let shared = Shared {
+            let shared = WorkerBatch {
                 batch: id,
                 job: batch.job,
                 owner: job.owner.clone(),
                 program: job.program.clone(),
                 spec: batch.spec.clone(),
                 context: Bytes::new().into(),
-                kept: batch.kept,
+                keeps_outcomes: batch.kept,
             };
             let context = batch.progress().is_some_and(|progress| progress.context.is_some());
             let bytes = 4 * head_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
@@ -191,8 +191,8 @@ impl AttemptHandler<'_> {
         let given: SortedSet<Awaited> = given.collect();
         bytes +=
             given.iter().map(|of| GIVEN_BYTES + outcome_bytes(self.state, of.task)).sum::<usize>();
-        let earlier = earlier_of(self.state, batch, range);
-        bytes += 4 * earlier.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
+        let previous_tries = earlier_of(self.state, batch, range);
+        bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
         let run = Run {
             attempt,
             batch: id,
@@ -200,12 +200,12 @@ impl AttemptHandler<'_> {
             // The shell puts them in.
             segments: Vec::new(),
             threads,
-            alone: batch.exception(range.start).suspect,
+            is_isolated: batch.exception(range.start).suspect,
             chained,
             task_ns,
-            given: given.into_iter().map(unfilled).collect(),
-            earlier,
-            ends: ends_in(batch, range, ClusterTime(self.records.now.0 / 1000)),
+            input_outcomes: given.into_iter().map(unfilled).collect(),
+            previous_tries,
+            deadlines: ends_in(batch, range, ClusterTime(self.records.now.0 / 1000)),
         };
         self.workers.order_sized(to, Order::Run(run), bytes);
         let number = self.workers.get(&to).map(Worker::open_message);
@@ -250,7 +250,7 @@ fn calls_of(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, Batch
 }
 
 /// What the tasks `range` have to know of their earlier tries.
-fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
+fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierTries> {
     let Some(progress) = batch.progress() else { return Vec::new() };
 
     let mut earlier = SortedMap::<u32, (u32, Vec<BatchId>)>::new();
@@ -270,7 +270,7 @@ fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     }
     let retried = earlier.into_iter().map(|(index, (round, mut failed))| {
         failed.sort_unstable();
-        Earlier { index, round, failed }
+        EarlierTries { index, round, failed }
     });
     retried.collect()
 }
@@ -287,11 +287,11 @@ fn given_to<'a>(
     named.flat_map(move |(_, named)| {
         let mut bytes = 0;
         named.iter().filter_map(move |&(task, need)| {
-            let is_ahead = need == Need::End && state.task_status(task) == TaskStatus::Value && {
+            let is_ahead = need == DependencyKind::End && state.task_status(task) == TaskStatus::Value && {
                 bytes += GIVEN_BYTES + outcome_bytes(state, task);
                 bytes <= GIVEN_BYTES_MAX
             };
-            (need.takes() || is_ahead).then_some(Awaited { task, follow: need.takes() })
+            (need.takes_value() || is_ahead).then_some(Awaited { task, follow: need.takes_value() })
         })
     })
 }
@@ -373,7 +373,7 @@ fn cut(
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
         // There is a thread for each task, so none must queue behind others, which may wait for it.
-        None if idle_threads > 0 && unfinished() <= policy.cap(slots) => idle_threads,
+        None if idle_threads > 0 && unfinished() <= policy.concurrency_limit(slots) => idle_threads,
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
         // Workers do not split such ranges, and each task may take seconds.

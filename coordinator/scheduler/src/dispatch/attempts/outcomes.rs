@@ -8,7 +8,7 @@ use allhands_common::id::{BlobId, TaskId};
 use allhands_common::limit::SYSTEM_RETRIES;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{
-    AGAIN, ARITY_MAX, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment, SegmentBuilder,
+    RUN_AGAIN, ARITY_MAX, ERROR, ERROR_NO_RETRY, FAILED, FAILED_NO_RETRY, Segment, SegmentBuilder,
     is_value,
 };
 use allhands_common::wire::worker::Order;
@@ -80,7 +80,7 @@ impl AttemptHandler<'_> {
         self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
-            *(if tag == AGAIN { &mut rounds } else { &mut failed }) += rows.len();
+            *(if tag == RUN_AGAIN { &mut rounds } else { &mut failed }) += rows.len();
         }
         if failed + rounds > 0 {
             self.records.without_value(origin.attempt, range, failed, rounds);
@@ -218,7 +218,7 @@ fn with_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segm
 fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut for_good = RangeSet::new();
     for (tag, rows) in segment.runs() {
-        if tag == FAILED_FOR_GOOD || tag == ERROR_FOR_GOOD {
+        if tag == FAILED_NO_RETRY || tag == ERROR_NO_RETRY {
             for_good.insert(TaskRange::new(range.start + rows.start, range.start + rows.end));
         }
     }
@@ -230,8 +230,8 @@ fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet
         let mut strings = [&[][..]; ARITY_MAX];
         let Some((tag, arity)) = segment.row(row, &mut strings) else { continue };
         let tag = match tag {
-            FAILED_FOR_GOOD => FAILED,
-            ERROR_FOR_GOOD => ERROR,
+            FAILED_NO_RETRY => FAILED,
+            ERROR_NO_RETRY => ERROR,
             other => other,
         };
         builder.push(tag, strings[..arity].iter().copied());
@@ -264,7 +264,7 @@ fn to_try_again(
     for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
         let is_tried =
             policy.idempotent && (tag != FAILED || policy.retries > 0 || spoiled.is_some());
-        if (tag != AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
+        if (tag != RUN_AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
             continue;
         }
         // Many tasks may have the same error, which is decoded only once.
@@ -272,7 +272,7 @@ fn to_try_again(
         for row in rows.start..rows.end {
             let index = range.start + row;
             let (retries, reason) = match (tag, segment.value(row)) {
-                (AGAIN, _) => (u32::MAX, RetryReason::Round),
+                (RUN_AGAIN, _) => (u32::MAX, RetryReason::Round),
                 _ if for_good.contains(index) => (0, RetryReason::Failed),
                 (FAILED, _) => (policy.retries, RetryReason::Failed),
                 (ERROR, Some((_, text))) => {

@@ -10,8 +10,8 @@ use allhands_common::hash_map::HashMap;
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::wire::history::QueuedFor;
-use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
+use allhands_common::wire::history::QueueReason;
+use allhands_common::wire::worker::{ALL_TASKS, Blocked, InventoryEntry, Order};
 
 use super::assign::occupied;
 use super::report::Origin;
@@ -26,7 +26,7 @@ impl AttemptHandler<'_> {
         &mut self,
         id: WorkerId,
         processed: Option<u64>,
-        inventory: &[Held],
+        inventory: &[InventoryEntry],
         out: &mut Vec<Action>,
     ) {
         self.reconcile_originals(id, inventory);
@@ -84,7 +84,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Takes an attempt's set of blocked tasks from the inventory.
-    fn take_blocked(&mut self, worker: WorkerId, held: &Held) {
+    fn take_blocked(&mut self, worker: WorkerId, held: &InventoryEntry) {
         let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
         let mut blocked = RangeSet::new();
         for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
@@ -99,12 +99,12 @@ impl AttemptHandler<'_> {
         attempt.blocked = blocked;
         gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
         self.occupy(held.attempt);
-        for Blocked { index, on, .. } in &held.blocked {
+        for Blocked { index, awaited, .. } in &held.blocked {
             let there =
                 self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
             if there && !crate::planted("give_not_repeated") {
                 let task = TaskId { batch: held.batch, index: *index };
-                self.task_handler().block(worker, task, on.clone());
+                self.task_handler().block(worker, task, awaited.clone());
             }
         }
     }
@@ -134,7 +134,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already reported and decided, unless the worker has `just_registered`, in which case the report follows.
-    fn disown(&mut self, worker: WorkerId, held: &Held, just_come: bool) {
+    fn disown(&mut self, worker: WorkerId, held: &InventoryEntry, just_come: bool) {
         if !held.open.is_empty() {
             self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
@@ -151,7 +151,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
-    pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[Held]) {
+    pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let Some(total) = self.workers.get(&worker).map(|worker_state| worker_state.total.clone())
         else {
             return;
@@ -159,7 +159,7 @@ impl AttemptHandler<'_> {
         let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
         // A worker that was given up may hold an unnoticed range and a later one that needs the same GPU. The running one
         // stays, unless the other is not idempotent.
-        let mut inventory: Vec<&Held> = inventory.iter().collect();
+        let mut inventory: Vec<&InventoryEntry> = inventory.iter().collect();
         inventory.sort_by_key(|held| {
             let batch = self.state.batches.get(&held.batch);
             (batch.is_none_or(|batch| batch.spec.policy.idempotent), !held.running)
@@ -238,14 +238,14 @@ impl AttemptHandler<'_> {
                 width: 1,
                 need,
             };
-            let placement = SpanPlacement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };
+            let placement = SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.need.cpus };
             let parts = attempt.open.iter().chain(attempt.unreported.iter());
             for range in parts {
                 let origin = Origin { batch: held.batch, attempt: held.attempt, worker };
-                self.records.assigned(origin, batch, range, placement, held.since_us);
+                self.records.assigned(origin, batch, range, placement, held.age_us);
             }
-            for Blocked { index, on, since_us } in &held.blocked {
-                self.records.blocked(held.attempt, *index, on, *since_us, None);
+            for Blocked { index, awaited, waited_us } in &held.blocked {
+                self.records.blocked(held.attempt, *index, awaited, *waited_us, None);
             }
             self.attempts.by_id.insert(held.attempt, attempt.into());
             if behind {
@@ -292,7 +292,7 @@ fn threads(policy: &Policy, workers: u32) -> u16 {
 }
 
 /// Everything that an inventory lists, by attempt.
-fn list(inventory: &[Held]) -> HashMap<AttemptId, RangeSet> {
+fn list(inventory: &[InventoryEntry]) -> HashMap<AttemptId, RangeSet> {
     let mut listed: HashMap<AttemptId, RangeSet> = HashMap::default();
     listed.reserve(inventory.len());
     for held in inventory {

@@ -15,9 +15,9 @@ use allhands_common::options::CacheStep;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
-use allhands_common::wire::history::kept;
-use allhands_common::wire::record::End;
-use allhands_common::wire::worker::{Ended, Order, RangeEnd};
+use allhands_common::wire::history::truncate_text;
+use allhands_common::wire::record::EndReason;
+use allhands_common::wire::worker::{RangeReport, Order, RangeEnd};
 use bytes::Bytes;
 
 use super::Attempt;
@@ -52,10 +52,10 @@ impl AttemptHandler<'_> {
     pub(in crate::dispatch) fn report(
         &mut self,
         worker: WorkerId,
-        ended: Ended,
+        ended: RangeReport,
         out: &mut Vec<Action>,
     ) {
-        let Ended { attempt, batch, range, how } = ended;
+        let RangeReport { attempt, batch, range, how } = ended;
         let origin = Origin { batch, attempt, worker };
         if self.attempts.get(&attempt).is_some_and(|it| it.worker == worker) {
             self.forget_originals(attempt, range);
@@ -180,7 +180,7 @@ impl AttemptHandler<'_> {
                     self.note_failures(
                         batch_state,
                         origin,
-                        (task, kept(&cause.to_string())),
+                        (task, truncate_text(&cause.to_string())),
                         range.len(),
                     );
                 }
@@ -219,12 +219,12 @@ impl AttemptHandler<'_> {
     /// Adds the end of tasks to the record.
     fn note_end(&mut self, id: AttemptId, range: TaskRange, how: &RangeEnd) {
         let (end, run_us) = match how {
-            RangeEnd::Ran { run_us, .. } => (End::Ran, *run_us),
-            RangeEnd::Returned => (End::Returned, 0),
-            RangeEnd::Cancelled => (End::Cancelled, 0),
-            RangeEnd::Killed { .. } => (End::Killed, 0),
-            RangeEnd::Bystander | RangeEnd::Interrupted => (End::Bystander, 0),
-            RangeEnd::Refused { .. } => (End::Refused, 0),
+            RangeEnd::Ran { run_us, .. } => (EndReason::Ran, *run_us),
+            RangeEnd::Returned => (EndReason::Returned, 0),
+            RangeEnd::Cancelled => (EndReason::Cancelled, 0),
+            RangeEnd::Killed { .. } => (EndReason::Killed, 0),
+            RangeEnd::Bystander | RangeEnd::Interrupted => (EndReason::Bystander, 0),
+            RangeEnd::Refused { .. } => (EndReason::Refused, 0),
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => return,
         };
         let lanes =

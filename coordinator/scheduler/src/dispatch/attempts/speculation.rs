@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
-use allhands_common::wire::admin::shown;
-use allhands_common::wire::worker::{ALL_TASKS, Held};
+use allhands_common::wire::admin::truncate_name;
+use allhands_common::wire::worker::{ALL_TASKS, InventoryEntry};
 
 use super::Attempt;
 use super::report::Origin;
@@ -96,7 +96,7 @@ impl Dispatcher {
             return;
         }
         self.usages.note_advised(job);
-        let (name, call) = (state.worker_name(worker), shown(call));
+        let (name, call) = (state.worker_name(worker), truncate_name(call));
         let (age_s, peers_s) = (age_ms / 1000, peers_us as f64 / 1e6);
         let text = format!(
             "the job waits only for slow calls: {call} has run for {age_s} s on worker {name}, where \
@@ -154,7 +154,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Likewise for those that a worker's inventory does not show as running.
-    pub(super) fn reconcile_originals(&mut self, worker: WorkerId, inventory: &[Held]) {
+    pub(super) fn reconcile_originals(&mut self, worker: WorkerId, inventory: &[InventoryEntry]) {
         let attempts = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let originals =
             attempts.filter_map(|id| Some((*id, self.attempts.get(id)?))).flat_map(|(id, it)| {

@@ -75,7 +75,7 @@ impl Backlog {
         if policy.n_jobs == -1 {
             return false;
         }
-        let cap = policy.cap(slots);
+        let cap = policy.concurrency_limit(slots);
         let CallUsage { ranges, lanes } = self.call_usage(attempts, batch);
         // Processes cannot outnumber the slots, so their ranges may queue at workers. Threads can.
         let binds = cap < slots || !lanes.is_empty();
@@ -128,7 +128,7 @@ impl TaskHandler<'_> {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
         let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
-        let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.workers.slots()));
+        let (call, cap) = (call_of(batch), batch.spec.policy.concurrency_limit(self.workers.slots()));
         let capped =
             self.backlog.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(id) };

@@ -46,7 +46,7 @@ impl Dispatcher {
             let class =
                 state.job_of(batch).and_then(|job| self.workers.known_class(&job.program, need));
             let Some(class) = class.and_then(|id| self.workers.class(id)) else { continue };
-            if arch.is_some_and(|arch| !class.program.platform.suits(arch)) {
+            if arch.is_some_and(|arch| !class.program.platform.runs_on(arch)) {
                 continue;
             }
             if !need.fits(offer) {

@@ -5,7 +5,7 @@ use alloc::format;
 use allhands_common::id::BatchId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 
 use super::Backlog;
 use crate::State;
@@ -27,17 +27,17 @@ impl Backlog {
             {
                 if set.intersection(range).next().is_some() {
                     let what = format!("{range} of {}, also in attempt {id}", attempt.batch);
-                    return broken("a task is with one attempt", what);
+                    return violated("a task is with one attempt", what);
                 }
                 set.insert(range);
             }
         }
         for (id, active) in self.iter() {
             let Some(batch) = state.batches.get(id) else {
-                return broken("only known batches are active", format!("{id}"));
+                return violated("only known batches are active", format!("{id}"));
             };
             if self.is_capped(*id, batch) != (batch.spec.policy.n_jobs != -1) {
-                return broken("a batch with a cap is among the capped", format!("{id}"));
+                return violated("a batch with a cap is among the capped", format!("{id}"));
             }
             let whole = TaskRange::new(0, batch.tasks);
             if batch.stopped().is_some() {
@@ -59,17 +59,17 @@ impl Backlog {
                     let what = format!(
                         "task {id}:{task} (pending, delayed, waiting, deciding, asked, held): {places:?}"
                     );
-                    return broken("an unfinished task is in one place", what);
+                    return violated("an unfinished task is in one place", what);
                 }
                 if with_attempts.contains(task) != active.held.contains(task) {
-                    return broken("held is what attempts have", format!("task {id}:{task}"));
+                    return violated("held is what attempts have", format!("task {id}:{task}"));
                 }
             }
             let ended = batch.progress().map(|progress| &progress.ended);
             if let Some(task) =
                 ended.and_then(|set| active.pending.iter().flat_map(|r| set.intersection(r)).next())
             {
-                return broken("an ended task does not wait", format!("{id}:{}", task.start));
+                return violated("an ended task does not wait", format!("{id}:{}", task.start));
             }
         }
         Ok(())
@@ -86,12 +86,12 @@ impl Backlog {
             let count = ranges.get(id).copied().unwrap_or(0);
             if count != active.ranges {
                 let what = format!("{id}: {count}, books say {}", active.ranges);
-                return broken("a batch's ranges are those of its attempts", what);
+                return violated("a batch's ranges are those of its attempts", what);
             }
         }
         if jobs != *self.queues.running() {
             let what = format!("{jobs:?}, books say {:?}", self.queues.running());
-            return broken("a job's ranges are those of its attempts", what);
+            return violated("a job's ranges are those of its attempts", what);
         }
         Ok(())
     }
@@ -111,18 +111,18 @@ impl Backlog {
                 class.and_then(|class| self.queue_position(workers, attempts, *id, batch, class));
             let there = waiting.remove(id);
             if place.is_none() && there {
-                return broken("a batch that waits has tasks to be given out", format!("{id}"));
+                return violated("a batch that waits has tasks to be given out", format!("{id}"));
             }
             if place.is_some_and(|place| !there || !self.queues.contains(place, *id)) {
-                return broken("a batch that is ready waits", format!("{id} at {place:?}"));
+                return violated("a batch that is ready waits", format!("{id} at {place:?}"));
             }
             if let Some(active) = self.get(id).filter(|active| active.position != place) {
                 let what = format!("{id} at {place:?}, books say {:?}", active.position);
-                return broken("a batch knows where it waits", what);
+                return violated("a batch knows where it waits", what);
             }
         }
         match waiting.pop_first() {
-            Some(id) => broken("only known batches wait", format!("{id}")),
+            Some(id) => violated("only known batches wait", format!("{id}")),
             None => Ok(()),
         }
     }

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
-use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::wire::client::ToClient;
 
 use super::Blobs;
@@ -157,7 +157,7 @@ impl BlobHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Some(session) = holder else { return };
-        for some in blobs.chunks(BLOB_NEWS_MAX) {
+        for some in blobs.chunks(BLOB_UPDATES_MAX) {
             self.clients.tell(session, message(some.to_vec()), out);
         }
     }

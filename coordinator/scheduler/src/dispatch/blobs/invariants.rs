@@ -4,10 +4,10 @@ use alloc::format;
 use alloc::string::String;
 
 use allhands_common::limit::{
-    SESSION_KEEPS_MAX, SESSION_OFFERS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
+    SESSION_PINS_MAX, SESSION_OFFERS_MAX, SESSION_WANTS_MAX, WORKER_BLOBS_MAX, WORKER_WANTS_MAX,
 };
 use allhands_common::sorted::SortedMap;
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 
 use super::Blobs;
 use super::claims::{Claim, Owner};
@@ -30,7 +30,7 @@ impl Blobs {
 
     /// Checks that the indexes by blob, worker and session agree and are bounded.
     fn check_directory(&self, workers: &Workers, clients: &Clients) -> Result<(), Violation> {
-        let wrong = |what: String| broken("the directory of blobs is of one piece", what);
+        let wrong = |what: String| violated("the directory of blobs is of one piece", what);
         if !self.stores.keys().eq(workers.iter().map(|(id, _)| id)) {
             return wrong("its workers are others".into());
         }
@@ -104,7 +104,7 @@ impl Blobs {
 
     /// Checks that the claims by blob, session and worker agree and are bounded.
     fn check_keeps(&self, clients: &Clients) -> Result<(), Violation> {
-        let wrong = |what: String| broken("what is kept for sessions is of one piece", what);
+        let wrong = |what: String| violated("what is kept for sessions is of one piece", what);
         let (mut by, mut at) = (0, 0);
         for (blob, kept) in &self.claimed {
             if kept.claims.is_empty() {
@@ -132,7 +132,7 @@ impl Blobs {
         if counts != (by, at) {
             return wrong(format!("{counts:?} by session and worker, {:?} by blob", (by, at)));
         }
-        if self.session_claims.values().any(|keeps| keeps.len() > SESSION_KEEPS_MAX) {
+        if self.session_claims.values().any(|keeps| keeps.len() > SESSION_PINS_MAX) {
             return wrong("a session has more than its share".into());
         }
         if self.claimed.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
@@ -156,7 +156,7 @@ impl Blobs {
                 let kept = kept.and_then(|kept| kept.claims.get(&Owner::Job(*id)));
                 if kept != Some(&Claim::replicas(wanted.replicas())) {
                     let what = format!("{blob} of job {id}: {kept:?}, not {wanted:?}");
-                    return broken("workers keep what jobs need", what);
+                    return violated("workers keep what jobs need", what);
                 }
                 needed += 1;
             }
@@ -165,7 +165,7 @@ impl Blobs {
         let kept = owners.filter(|owner| matches!(owner, Owner::Job(_))).count();
         match kept == needed {
             true => Ok(()),
-            false => broken("workers keep what jobs need", format!("{kept}, not {needed}")),
+            false => violated("workers keep what jobs need", format!("{kept}, not {needed}")),
         }
     }
 
@@ -184,7 +184,7 @@ impl Blobs {
         let lent: SortedMap<_, u32> = lent.collect();
         match lent == needed {
             true => Ok(()),
-            false => broken("what calls need is kept", format!("{lent:?}, not {needed:?}")),
+            false => violated("what calls need is kept", format!("{lent:?}, not {needed:?}")),
         }
     }
 }

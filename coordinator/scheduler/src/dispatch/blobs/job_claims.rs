@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, JobId, SessionId};
-use allhands_common::limit::BLOB_NEWS_MAX;
+use allhands_common::limit::BLOB_UPDATES_MAX;
 use allhands_common::sorted::SortedMap;
 use allhands_common::wire::client::{Placement, ToClient};
 
@@ -120,7 +120,7 @@ impl BlobHandler<'_> {
             });
         }
         for (session, news) in news {
-            for some in news.chunks(BLOB_NEWS_MAX) {
+            for some in news.chunks(BLOB_UPDATES_MAX) {
                 self.clients.tell(session, ToClient::Placements(some.to_vec()), out);
             }
         }

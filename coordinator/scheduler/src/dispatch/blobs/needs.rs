@@ -12,7 +12,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
 
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
+use allhands_common::wire::needs::{BlobPart as WirePart, SegmentNeeds as WireNeeds};
 
 use super::Blobs;
 use crate::State;

@@ -18,7 +18,7 @@ use crate::dispatch::workers::Workers;
 
 impl Blobs {
     fn add_offer(&mut self, session: SessionId, owner: &str, offer: &Offer) -> bool {
-        let Offer { blob: reference, changed, .. } = offer;
+        let Offer { blob: reference, changed_path, .. } = offer;
         let blob = &reference.id;
         let new = || Offers { owner: owner.into(), blobs: SortedSet::new() };
         let offers = self.offers.entry(session).or_insert_with(new);
@@ -28,7 +28,7 @@ impl Blobs {
         offers.blobs.insert(*blob);
         let entry = self.know(*reference);
         entry.remove_offer(session);
-        match changed {
+        match changed_path {
             None => _ = entry.offered.insert(session),
             Some(path) => {
                 let end = path.floor_char_boundary(CHANGED_PATH_BYTES_MAX);
@@ -91,7 +91,7 @@ impl BlobHandler<'_> {
             if !self.blobs.add_offer(session, owner, offer) {
                 continue;
             }
-            match offer.changed {
+            match offer.changed_path {
                 None => {
                     self.serve_waiting(blob, out);
                     self.source_has_come(blob);

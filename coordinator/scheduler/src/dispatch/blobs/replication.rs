@@ -1,6 +1,6 @@
 //! Chooses the *replicas* of a [claimed](super::claims) blob: the workers that must not evict it.
 //!
-//! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`Keep`], and
+//! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`KeepRequest`], and
 //! repeats that after each attach. The leader tells that worker to keep it, and has others fetch it if more replicas are
 //! wanted. A lost replica is replaced as long as a complete copy exists. A draining or leaving replica is released once another
 //! has the blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
@@ -14,9 +14,9 @@ use alloc::vec::Vec;
 
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId, WorkerId};
-use allhands_common::limit::{BLOB_NEWS_MAX, CACHE_KEEPS_MAX, SESSION_KEEPS_MAX};
+use allhands_common::limit::{BLOB_UPDATES_MAX, CACHE_PINS_MAX, SESSION_PINS_MAX};
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_common::wire::client::{Keep, ToClient};
+use allhands_common::wire::client::{KeepRequest, ToClient};
 use allhands_common::wire::worker::{NeededBy, Order};
 
 use super::claims::{Claim, Owner};
@@ -147,7 +147,7 @@ impl Blobs {
     ) {
         while let Some(blob) = self.missed.pop_first() {
             if let Some(session) = self.makes_again(&blob) {
-                clients.tell(session, ToClient::Lost { blob }, out);
+                clients.tell(session, ToClient::BlobLost { blob }, out);
             }
         }
     }
@@ -175,18 +175,18 @@ impl Blobs {
 
 impl BlobHandler<'_> {
     /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
-    pub(in crate::dispatch) fn keep(&mut self, session: SessionId, blobs: Vec<Keep>, all: bool) {
+    pub(in crate::dispatch) fn keep(&mut self, session: SessionId, blobs: Vec<KeepRequest>, all: bool) {
         let mut orders = KeepOrders::default();
-        for Keep { blob: BlobRef { id, bytes }, replicas, at, again } in blobs {
+        for KeepRequest { blob: BlobRef { id, bytes }, replicas, known_holder, is_recomputable } in blobs {
             let keeps = self.blobs.session_claims.entry(session).or_default();
-            if !keeps.contains_key(&id) && keeps.len() >= SESSION_KEEPS_MAX {
+            if !keeps.contains_key(&id) && keeps.len() >= SESSION_PINS_MAX {
                 continue;
             }
             keeps.insert(id, true);
             let kept = self.blobs.claims_on(BlobRef { id, bytes });
-            let claim = Claim { again, ..Claim::replicas(replicas.max(1)) };
+            let claim = Claim { again: is_recomputable, ..Claim::replicas(replicas.max(1)) };
             kept.claims.insert(Owner::Session(session), claim);
-            if let Some(worker) = at
+            if let Some(worker) = known_holder
                 && !kept.replicas.contains_key(&worker)
             {
                 kept.unable.remove(&worker);
@@ -215,7 +215,7 @@ impl BlobHandler<'_> {
             }
         }
         for blob in blobs {
-            if self.blobs.cached >= CACHE_KEEPS_MAX {
+            if self.blobs.cached >= CACHE_PINS_MAX {
                 break;
             }
             let kept = self.blobs.claims_on(blob);
@@ -430,14 +430,14 @@ impl BlobHandler<'_> {
                 by_need.entry(told).or_default().push(blob);
             }
             for (needed_by, blobs) in by_need {
-                for some in blobs.chunks(BLOB_NEWS_MAX) {
+                for some in blobs.chunks(BLOB_UPDATES_MAX) {
                     let order = Order::Keep { blobs: some.to_vec(), needed_by };
                     self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
                 }
             }
         }
         for (worker, blobs) in orders.release {
-            for some in blobs.chunks(BLOB_NEWS_MAX) {
+            for some in blobs.chunks(BLOB_UPDATES_MAX) {
                 let order = Order::Release { blobs: some.to_vec() };
                 self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
             }

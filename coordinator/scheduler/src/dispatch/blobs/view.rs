@@ -16,8 +16,8 @@ impl Dispatcher {
     /// Blobs that some node has, offers or wants.
     pub fn blobs(&self) -> Blobs {
         let shown = self.blobs.directory.iter().take(BLOBS_SHOWN_MAX);
-        let more = self.blobs.directory.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;
-        Blobs { blobs: shown.map(|(id, entry)| self.blob(*id, entry)).collect(), more }
+        let omitted = self.blobs.directory.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;
+        Blobs { blobs: shown.map(|(id, entry)| self.blob(*id, entry)).collect(), omitted }
     }
 
     fn blob(&self, blob: allhands_common::id::BlobId, entry: &BlobEntry) -> BlobView {

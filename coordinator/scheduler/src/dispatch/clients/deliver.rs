@@ -85,8 +85,8 @@ impl Clients {
         }
         if over && delivery.sent == total && !delivery.end_told {
             delivery.end_told = true;
-            let rest = batch.stopped().map(|stop| stop.rest.clone());
-            let message = ToClient::Ended { batch: id, segments: total, rest };
+            let remaining_failure = batch.stopped().map(|stop| stop.rest.clone());
+            let message = ToClient::Ended { batch: id, segments: total, remaining_failure };
             self.tell(session, message, out);
         }
     }

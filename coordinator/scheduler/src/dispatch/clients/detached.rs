@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, RequestId, SessionId};
-use allhands_common::limit::READING_MAX;
+use allhands_common::limit::READ_BATCHES_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{JobBatch, ToClient};
 
@@ -72,16 +72,16 @@ impl Clients {
             let returns = types.next().filter(|first| types.all(|other| other == *first));
             // A recurring task's outcome is the value inside its return type, so that type is not named.
             let returns = returns.filter(|_| batch.spec.policy.recurs.is_none());
-            let (returns, shape) = returns.unwrap_or_default();
-            let returns = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();
-            JobBatch { batch: *id, name, returns, shape, tasks: batch.tasks }
+            let (returns, shape_hash) = returns.unwrap_or_default();
+            let return_type = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();
+            JobBatch { batch: *id, name, return_type, shape_hash, tasks: batch.tasks }
         };
         let mut parts = roots.chunks(BATCHES_NAMED_MAX).peekable();
         loop {
             let batches = parts.next().into_iter().flatten().map(named).collect();
-            let (name, more) = (job_state.name.clone(), parts.peek().is_some());
-            self.tell(session, ToClient::JobAttached { request, job, name, batches, more }, out);
-            if !more {
+            let (name, has_more) = (job_state.name.clone(), parts.peek().is_some());
+            self.tell(session, ToClient::JobAttached { request, job, name, batches, has_more }, out);
+            if !has_more {
                 break;
             }
         }
@@ -99,7 +99,7 @@ impl Clients {
             let batch = state.batches.get(id).filter(|batch| batch.depth() == 0);
             batch.and_then(|batch| state.job_of(batch)).is_some_and(|job| job.session == session)
         };
-        for (id, from) in batches.into_iter().take(READING_MAX).filter(|(id, _)| theirs(id)) {
+        for (id, from) in batches.into_iter().take(READ_BATCHES_MAX).filter(|(id, _)| theirs(id)) {
             self.redeliver(state, id, from, out);
         }
     }
@@ -117,7 +117,7 @@ impl Dispatcher {
         if state.jobs.get(&id).is_some_and(|job| job.session == session)
             && let Some(view) = self.job(state, id)
         {
-            self.clients.tell(session, ToClient::JobSeen(view.summary), out);
+            self.clients.tell(session, ToClient::JobProgress(view.summary), out);
         }
     }
 }

@@ -35,7 +35,7 @@ impl ActiveBatch {
             let named = links.dependencies.get(index);
             self.waits_for_one(*index)
                 && named
-                    .is_some_and(|all| all.iter().any(|(on, need)| *on == before && need.takes()))
+                    .is_some_and(|all| all.iter().any(|(on, need)| *on == before && need.takes_value()))
         };
         let most = cost.target_tasks().min(CHAIN_TASKS_MAX);
         (next..first.saturating_add(most)).take_while(follows).last().map_or(next, |last| last + 1)

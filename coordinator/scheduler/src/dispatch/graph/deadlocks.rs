@@ -20,7 +20,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::admin::shown;
+use allhands_common::wire::admin::truncate_name;
 
 use crate::dispatch::attempts::Hold;
 use crate::dispatch::handlers::{Placer, TaskHandler, WaitSearch};
@@ -205,7 +205,7 @@ impl WaitSearch<'_> {
                 _ => &spec.name,
             };
             let worker = self.state.worker_name(attempt.worker);
-            Some(format!("{} (execution {task}, on {worker})", shown(function)))
+            Some(format!("{} (execution {task}, on {worker})", truncate_name(function)))
         });
         let mut named: Vec<String> = named.collect();
         if more > 0 {

@@ -4,7 +4,7 @@ use alloc::format;
 
 use allhands_common::id::{SessionId, TaskId};
 use allhands_common::sorted::{SortedMap, SortedSet};
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 
 use super::{Graph, Watcher};
 use crate::State;
@@ -24,7 +24,7 @@ impl Graph {
         state: &State,
     ) -> Result<(), Violation> {
         if !self.hopeless.is_empty() || !self.unheard.is_settled() || !self.given.is_empty() {
-            return broken("a step works off what it has found of the graph", format!("{self:?}"));
+            return violated("a step works off what it has found of the graph", format!("{self:?}"));
         }
         self.check_watchers(backlog, clients, state)?;
         self.check_blocked(attempts, workers, state)
@@ -43,7 +43,7 @@ impl Graph {
             let status = state.task_status(*end);
             if watchers.is_empty() || status.is_final() {
                 let what = format!("{end}, {status:?}: {watchers:?}");
-                return broken("only what has not ended is waited for", what);
+                return violated("only what has not ended is waited for", what);
             }
             for watcher in watchers {
                 match watcher {
@@ -55,10 +55,10 @@ impl Graph {
         }
         if awaited != self.awaited {
             let what = format!("{awaited:?}, books say {:?}", self.awaited);
-            return broken("what clients await is counted", what);
+            return violated("what clients await is counted", what);
         }
         if let Some(session) = awaited.keys().find(|session| !clients.knows(session)) {
-            return broken("only clients that are known await", format!("{session}"));
+            return violated("only clients that are known await", format!("{session}"));
         }
         for (id, active) in backlog.iter() {
             for (index, others) in active.waiting() {
@@ -66,7 +66,7 @@ impl Graph {
                 let there = edges.get(&task).copied().unwrap_or(0);
                 if others == 0 || there != others {
                     let what = format!("{task} waits for {others}, watches {there}");
-                    return broken("a dependant watches all that it waits for", what);
+                    return violated("a dependant watches all that it waits for", what);
                 }
             }
         }
@@ -86,7 +86,7 @@ impl Graph {
                 let task = TaskId { batch: attempt.batch, index };
                 blocked.insert(task);
                 let Some(waits) = self.blocked.get(&task) else {
-                    return broken("it is known for what a blocked task waits", format!("{task}"));
+                    return violated("it is known for what a blocked task waits", format!("{task}"));
                 };
                 let unseen = waits.on.iter().filter(|_| !waits.stuck).find(|awaited| {
                     let end = self.end_of(state, **awaited);
@@ -98,12 +98,12 @@ impl Graph {
                 });
                 if let Some(awaited) = unseen {
                     let what = format!("{task} waits for {awaited:?}");
-                    return broken("what a blocked task waits for is watched", what);
+                    return violated("what a blocked task waits for is watched", what);
                 }
             }
         }
         match self.blocked.keys().find(|task| !blocked.contains(task)) {
-            Some(task) => broken("a blocked task is with an attempt", format!("{task}")),
+            Some(task) => violated("a blocked task is with an attempt", format!("{task}")),
             None => Ok(()),
         }
     }

@@ -42,7 +42,7 @@ impl Placer<'_> {
         }
         let class = self.workers.class(class)?;
         let CallUsage { ranges, lanes } = self.backlog.call_usage(self.attempts, batch);
-        let cap = policy.cap(self.workers.slots()).saturating_sub(ranges);
+        let cap = policy.concurrency_limit(self.workers.slots()).saturating_sub(ranges);
         let out: u32 = lanes.values().sum();
         let others = class.able.len().saturating_sub(lanes.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
@@ -83,7 +83,7 @@ impl Placer<'_> {
         if policy.n_jobs == -1 {
             lanes.extend(self.attempts.lanes(self.backlog.get(&id)?));
         }
-        let cap = policy.cap(self.workers.slots());
+        let cap = policy.concurrency_limit(self.workers.slots());
         if ranges + lanes.values().sum::<u32>() > cap || others_wait && batch.tasks > cap {
             return None;
         }

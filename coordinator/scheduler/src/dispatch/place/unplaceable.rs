@@ -93,7 +93,7 @@ impl TaskHandler<'_> {
 
 /// Why a worker is not given such a task.
 fn obstacle(worker: &Worker, program: &Program, need: &Resources) -> String {
-    if let Some(obstacle) = program.platform.obstacle(&worker.platform) {
+    if let Some(obstacle) = program.platform.incompatibility(&worker.platform) {
         return obstacle;
     }
     match need.missing(&worker.total) {

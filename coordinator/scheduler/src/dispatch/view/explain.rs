@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::{ClusterTime, Instant};
-use allhands_common::wire::record::End;
+use allhands_common::wire::record::EndReason;
 
 use crate::State;
 use crate::dispatch::Dispatcher;
@@ -153,7 +153,7 @@ impl Dispatcher {
         let begun = recorded.filter_map(|(_, stretch)| {
             let theirs = stretch.batch == task.batch && stretch.range.contains(task.index);
             let (_, worker) = stretch.attempt.filter(|_| theirs)?;
-            (!matches!(stretch.end, Some(End::Returned | End::Refused))).then_some(worker)
+            (!matches!(stretch.end, Some(EndReason::Returned | EndReason::Refused))).then_some(worker)
         });
         let (attempts, last) =
             begun.fold((0, None), |(count, _), worker| (count + 1, Some(worker)));
@@ -223,7 +223,7 @@ impl Dispatcher {
             }
         }
         if self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
-            return Explanation::AtCap { cap: policy.cap(self.workers.slots()) };
+            return Explanation::AtCap { cap: policy.concurrency_limit(self.workers.slots()) };
         }
         if let Some(workers) = self.workers.awaited() {
             return Explanation::Resuming { workers };
@@ -278,7 +278,7 @@ impl Dispatcher {
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
         let avoided = named.filter(|(worker, _)| !placer.would_get(candidate, &one, *worker));
         let quarantined = self.workers.iter().filter(|(_, worker)| !worker.usable());
-        let quarantined = quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.what.clone())));
+        let quarantined = quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.description.clone())));
         Some(
             avoided
                 .chain(quarantined)

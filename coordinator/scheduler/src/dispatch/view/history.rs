@@ -11,7 +11,7 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment};
 use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
-use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
+use allhands_common::wire::history::{Details, Error, Event, LiveJob, Observation, QueueReason, truncate_text};
 
 use super::history_buffer::{Observed, SpanPlacement};
 use super::record::Records;
@@ -48,14 +48,14 @@ impl Dispatcher {
             (is_unread || active.unfetched.is_full()).then_some(batch.job)
         });
         for job in unread.collect::<SortedSet<_>>() {
-            self.records.event(job, || Event::Unread);
+            self.records.event(job, || Event::ResultsUnread);
         }
         let observed = self.records.observed.as_mut().map(core::mem::take).unwrap_or_default();
         observed.into_details().map(|details| self.completed(state, details, clock_ms)).collect()
     }
 
     /// A job's open attempts and waiting tasks, as many as one [`Details`] holds.
-    pub fn live(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<Live> {
+    pub fn live(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<LiveJob> {
         let summary = state.summary(job)?;
         let mut open = Observed::default();
         self.records.open_spans(job, &mut open);
@@ -66,27 +66,27 @@ impl Dispatcher {
             let totals = || self.workers.values().map(|worker| &worker.total);
             let total = totals().find(|total| policy.resources.fits(total));
             let queued_for = (total.or_else(|| totals().next()))
-                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.workers.slots()));
+                .map_or(QueueReason::Slot, |total| queued_for(policy, total, self.workers.slots()));
             let placement = SpanPlacement { queued_for, slots: 0 };
             open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
         let mut all = open.into_details();
         let mut details = all.next().unwrap_or_default();
-        details.is_cut = all.next().is_some() || more_waiting > 0;
+        details.is_truncated = all.next().is_some() || more_waiting > 0;
         let now = self.timers.moment(now);
-        Some(Live { summary, now, details: self.completed(state, details, clock_ms) })
+        Some(LiveJob { summary, now, details: self.completed(state, details, clock_ms) })
     }
 
-    fn completed(&self, state: &State, details: Details, clock_ms: u64) -> Details {
+    fn completed(&self, state: &State, details: Details, clock_offset_ms: u64) -> Details {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
         let workers = named.collect::<SortedSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
             let lost =
-                || self.workers.lost().get(&id).map(|lost| (kept(&lost.name), &lost.resources));
+                || self.workers.lost().get(&id).map(|lost| (truncate_text(&lost.name), &lost.resources));
             there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
         });
         let (term, slots) = (self.config.term, self.workers.slots());
-        Details { term, clock_ms, slots, workers: workers.collect(), ..details }
+        Details { term, clock_offset_ms, slots, workers: workers.collect(), ..details }
     }
 }
 
@@ -105,7 +105,7 @@ impl Records {
             return;
         };
         if let Observation::Call { text, .. } = &mut what {
-            *text = kept(text);
+            *text = truncate_text(text);
             self.runs(attempt);
         }
         self.event(attempt_state.job, || Event::Observed { attempt, what });
@@ -126,7 +126,7 @@ impl Records {
             let description =
                 outcomes.description(row).and_then(|description| description.split_once('\n'));
             if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), description) {
-                error.cause = kept(&alloc::format!("{}\n{stack}", error.cause));
+                error.cause = truncate_text(&alloc::format!("{}\n{stack}", error.cause));
             }
             error
         };
@@ -175,7 +175,7 @@ impl Records {
         let Some(observed) = &mut self.observed else { return };
         let Some(batch_state) = state.batches.get(&batch) else { return };
         let (task, call) = (TaskId { batch, index: range.start }, batch_state.spec.label().into());
-        let error = Error { task, call, cause: kept(&cause.to_string()) };
+        let error = Error { task, call, cause: truncate_text(&cause.to_string()) };
         observed.error(batch_state.job, self.now, error, range.len().into());
     }
 
@@ -194,18 +194,18 @@ impl Records {
 }
 
 /// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with `slots`.
-pub(in crate::dispatch) fn queued_for(policy: &Policy, total: &Resources, slots: u32) -> QueuedFor {
+pub(in crate::dispatch) fn queued_for(policy: &Policy, total: &Resources, slots: u32) -> QueueReason {
     let need = &policy.resources;
     let by_slots = u64::from(total.cpus / need.cpus.max(1));
     let is_scarce = |need: u64, has: u64| need.saturating_mul(by_slots) > has;
     let has = |name| total.custom.get(name).copied().unwrap_or(0).into();
-    if policy.cap(slots) < slots {
-        QueuedFor::Cap
+    if policy.concurrency_limit(slots) < slots {
+        QueueReason::ConcurrencyLimit
     } else if is_scarce(need.memory_bytes, total.memory_bytes) {
-        QueuedFor::Memory
+        QueueReason::Memory
     } else if need.custom.iter().any(|(name, need)| is_scarce((*need).into(), has(name))) {
-        QueuedFor::Resource
+        QueueReason::Resource
     } else {
-        QueuedFor::Slot
+        QueueReason::Slot
     }
 }

@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{JobId, TaskId};
-use allhands_common::wire::history::{Details, Error, Event, Observation, QueuedFor, Span};
+use allhands_common::wire::history::{Details, Error, Event, Observation, QueueReason, Span};
 use allhands_common::wire::record::{Moment, Stretch};
 
 use allhands_common::sorted::SortedMap;
@@ -27,7 +27,7 @@ const TASK_BYTES: usize = 32;
 /// What a span's tasks queued for, and how many slots they got.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct SpanPlacement {
-    pub(in crate::dispatch) queued_for: QueuedFor,
+    pub(in crate::dispatch) queued_for: QueueReason,
     pub(in crate::dispatch) slots: u32,
 }
 
@@ -60,7 +60,7 @@ impl Observed {
         parent: Option<TaskId>,
         SpanPlacement { queued_for, slots }: SpanPlacement,
     ) {
-        let on: usize = stretch.pauses.iter().map(|pause| pause.on.len() + 1).sum();
+        let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
         let Some(details) = self.room(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };
         let other = details.functions.iter().rposition(|other| other == function);
         let function = other.unwrap_or_else(|| {
@@ -78,7 +78,7 @@ impl Observed {
             Event::Observed { .. }
             | Event::Returned { .. }
             | Event::WorkerLost { .. }
-            | Event::Unread => 0,
+            | Event::ResultsUnread => 0,
         };
         if let Some(details) = self.room(job, bytes) {
             details.events.push((at, event));
@@ -90,7 +90,7 @@ impl Observed {
         let (observed, kind) = (self.jobs.entry(job).or_default(), error.kind());
         match observed.kinds.get(&kind) {
             Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
-            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.open.is_cut = true,
+            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.open.is_truncated = true,
             Some(_) | None => {
                 observed.kinds.insert(kind, observed.errors.len());
                 observed.errors.push((at, error, count));
@@ -114,7 +114,7 @@ impl Observed {
     fn room(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
         let observed = self.jobs.entry(job).or_default();
         if self.bytes > BYTES_MAX {
-            observed.open.is_cut = true;
+            observed.open.is_truncated = true;
             return None;
         }
         if observed.open_bytes > DETAILS_BYTES_MAX {

@@ -15,7 +15,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{NotesView, PROGRESS_SHOWN_MAX};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{LOOKUPS_FIELD, Level, Line, Note, PRINTED, TaskMessage};
+use allhands_common::wire::note::{LOOKUPS_FIELD, Level, Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -118,7 +118,7 @@ impl TaskMessages {
         attempt: AttemptId,
         text: &str,
     ) {
-        let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED, &"stderr")]);
+        let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
         self.notices.push((job, Note { task, attempt, said: TaskMessage::Line(line) }));
     }
 
@@ -220,7 +220,7 @@ impl Dispatcher {
         Some(NotesView {
             now,
             lines: messages.lines.iter().cloned().collect(),
-            forgotten: messages.forgotten,
+            dropped_lines: messages.forgotten,
             progress: progress.map(|(task, (done, total))| (*task, *done, *total)).collect(),
         })
     }

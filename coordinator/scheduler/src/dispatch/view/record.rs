@@ -17,9 +17,9 @@ use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
-use allhands_common::wire::history::{Event, QueuedFor};
+use allhands_common::wire::history::{Event, QueueReason};
 use allhands_common::wire::record::{
-    End, Moment, PAUSE_ON_MAX, PAUSES_MAX, Pause, STRETCH_EDGES_MAX, Stretch,
+    EndReason, Moment, PAUSE_AWAITED_MAX, PAUSES_MAX, Pause, STRETCH_EDGES_MAX, Stretch,
 };
 use smallvec::SmallVec;
 
@@ -127,8 +127,8 @@ impl Records {
         id: BatchId,
         batch: &Batch,
         range: TaskRange,
-        end: End,
-        queued_for: QueuedFor,
+        end: EndReason,
+        queued_for: QueueReason,
     ) {
         let ready = self.take_ready(id, range);
         if !batch.spec.policy.record {
@@ -193,10 +193,10 @@ impl Records {
             }
             let waits = stretch.pauses.last().is_some_and(|pause| pause.until.is_none());
             if !waits && stretch.pauses.len() < PAUSES_MAX {
-                let more = u32::try_from(on.len().saturating_sub(PAUSE_ON_MAX));
-                let on = on.iter().take(PAUSE_ON_MAX).map(|awaited| awaited.task).collect();
-                let more = more.unwrap_or(u32::MAX);
-                stretch.pauses.push(Pause { on, more, since, until: None });
+                let more = u32::try_from(on.len().saturating_sub(PAUSE_AWAITED_MAX));
+                let on = on.iter().take(PAUSE_AWAITED_MAX).map(|awaited| awaited.task).collect();
+                let omitted = more.unwrap_or(u32::MAX);
+                stretch.pauses.push(Pause { awaited: on, omitted, since, until: None });
             } else if let Some(last) = stretch.pauses.last_mut() {
                 last.until = None;
             }
@@ -218,7 +218,7 @@ impl Records {
         &mut self,
         attempt: AttemptId,
         range: TaskRange,
-        end: End,
+        end: EndReason,
         run_us: u64,
         lanes: u64,
     ) {
@@ -228,19 +228,19 @@ impl Records {
             let (part, whole) = (stretch.range.len().into(), u64::from(range.len()).max(1));
             stretch.run_us = run_us.saturating_mul(part) / whole;
             match end {
-                End::Ran if stretch.pauses.is_empty() => {
+                EndReason::Ran if stretch.pauses.is_empty() => {
                     let began = now.before(stretch.run_us / lanes.max(1));
                     stretch.started = Some(began).max(stretch.assigned);
                     frees_lane = true;
                 }
-                End::Returned | End::Refused => stretch.started = None,
-                End::Ran
-                | End::Cancelled
-                | End::Killed
-                | End::Bystander
-                | End::GivenUp
-                | End::Hopeless
-                | End::NotRun => {}
+                EndReason::Returned | EndReason::Refused => stretch.started = None,
+                EndReason::Ran
+                | EndReason::Cancelled
+                | EndReason::Killed
+                | EndReason::Bystander
+                | EndReason::GivenUp
+                | EndReason::DependencyFailed
+                | EndReason::NotRun => {}
             }
             if let Some(last) = stretch.pauses.last_mut() {
                 last.until.get_or_insert(now);
@@ -248,7 +248,7 @@ impl Records {
             (stretch.finished, stretch.end) = (Some(now), Some(end));
         });
         // The usual attempt ends whole, and has nothing to follow or to join.
-        if end != End::Ran || self.live.get(&attempt).is_none_or(|live| live.numbers.len() == 1) {
+        if end != EndReason::Ran || self.live.get(&attempt).is_none_or(|live| live.numbers.len() == 1) {
             return;
         }
         if frees_lane && lanes <= 1 {
@@ -264,7 +264,7 @@ impl Records {
 
     /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have ended otherwise.
     pub(in crate::dispatch) fn given_up(&mut self, attempt: AttemptId, range: TaskRange) {
-        self.ended(attempt, range, End::GivenUp, 0, 1);
+        self.ended(attempt, range, EndReason::GivenUp, 0, 1);
     }
 
     /// Records how many of the tasks that just ended have failed, and how many need another round.
@@ -346,7 +346,7 @@ impl Records {
             rest.extend(around.into_iter().filter(|one| !one.is_empty()).map(|one| {
                 let edges = stretch.edges.iter().filter(|edge| one.contains(edge.index));
                 let edges = edges.copied().collect();
-                Stretch { range: one, edges, more_edges: 0, ..stretch.clone() }
+                Stretch { range: one, edges, omitted_edges: 0, ..stretch.clone() }
             }));
             stretch.range = part;
             let edges = stretch.edges.len();
@@ -368,7 +368,7 @@ impl Records {
         let Some(live) = self.live.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         for number in &live.numbers {
-            let stretch = record.get_mut(*number).filter(|one| one.end == Some(End::Ran));
+            let stretch = record.get_mut(*number).filter(|one| one.end == Some(EndReason::Ran));
             if let Some(stretch) = stretch.filter(|one| !one.range.intersection(range).is_empty()) {
                 change(stretch);
             }
@@ -382,7 +382,7 @@ impl Records {
         let (mut this, mut before) = (None, None);
         for number in &live.numbers {
             let plain = |one: &&mut Stretch| {
-                one.end == Some(End::Ran) && one.pauses.is_empty() && one.edges.is_empty()
+                one.end == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
             };
             let Some(one) = record.get_mut(*number).filter(plain) else { continue };
             if one.range == range {
@@ -579,8 +579,8 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     let more_edges = all.count();
     let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
     let submitted = Moment(batch.opened.after(argument.into()).0.saturating_mul(1000));
-    let more_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
-    Stretch { edges, more_edges, ..Stretch::new(id, range, submitted) }
+    let omitted_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
+    Stretch { edges, omitted_edges, ..Stretch::new(id, range, submitted) }
 }
 
 /// When a stretch's tasks become ready, if their policy delays them.

@@ -7,8 +7,8 @@ use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
-use allhands_common::wire::admin::shown;
-use allhands_common::wire::record::{PAGE_BYTES_MAX, Page, Recorded, Stretch, WAITING_SHOWN_MAX};
+use allhands_common::wire::admin::truncate_name;
+use allhands_common::wire::record::{PAGE_BYTES_MAX, Page, PageBatch, Stretch, WAITING_SHOWN_MAX};
 
 use crate::State;
 use crate::dispatch::Dispatcher;
@@ -28,8 +28,8 @@ impl Dispatcher {
         if record.is_none() && !state.jobs.contains_key(&job) {
             return None;
         }
-        let forgotten = record.map_or(0, Record::forgotten);
-        let mut page = Page { job, now: self.timers.moment(now), forgotten, ..Page::default() };
+        let dropped_stretches = record.map_or(0, Record::forgotten);
+        let mut page = Page { job, now: self.timers.moment(now), dropped_stretches, ..Page::default() };
         let mut bytes = 0;
         for (number, stretch) in record.into_iter().flat_map(|record| record.from(from)) {
             bytes += bytes_of(stretch);
@@ -40,7 +40,7 @@ impl Dispatcher {
             page.stretches.push(stretch.clone());
         }
         if page.next.is_none() {
-            (page.waiting, page.more_waiting) = self.waiting(state, job, usize::MAX);
+            (page.waiting, page.omitted_waiting) = self.waiting(state, job, usize::MAX);
         }
         let all = || page.stretches.iter().chain(&page.waiting);
         let batches: SortedSet<BatchId> = all().map(|stretch| stretch.batch).collect();
@@ -55,7 +55,7 @@ impl Dispatcher {
                 })
             })
             .collect();
-        page.workers = workers.into_iter().map(|id| (id, shown(&state.worker_name(id)))).collect();
+        page.workers = workers.into_iter().map(|id| (id, truncate_name(&state.worker_name(id)))).collect();
         Some(page)
     }
 
@@ -94,11 +94,11 @@ impl Dispatcher {
     }
 }
 
-fn recorded(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> Recorded {
-    Recorded { batch, function: spec.label().into(), parent }
+fn recorded(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> PageBatch {
+    PageBatch { batch, function: spec.label().into(), parent }
 }
 
 fn bytes_of(stretch: &Stretch) -> usize {
-    let on: usize = stretch.pauses.iter().map(|pause| pause.on.len() + 1).sum();
+    let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
     STRETCH_BYTES + EDGE_BYTES * (stretch.edges.len() + on)
 }

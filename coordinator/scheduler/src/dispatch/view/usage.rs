@@ -8,10 +8,10 @@ use core::time::Duration;
 
 use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::time::Instant;
-use allhands_common::wire::admin::shown;
-use allhands_common::wire::history::kept;
+use allhands_common::wire::admin::truncate_name;
+use allhands_common::wire::history::truncate_text;
 use allhands_common::wire::usage::{
-    Load, Running, RunningTasks, RunningView, TASKS_SHOWN_MAX, Usage, Used,
+    Load, TaskSample, RunningTasks, RunningView, TASKS_SHOWN_MAX, Usage, FunctionUsage,
 };
 
 use crate::State;
@@ -31,7 +31,7 @@ const FUNCTIONS_SHOWN_MAX: usize = 1000;
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Usages {
     workers: BTreeMap<WorkerId, List>,
-    functions: BTreeMap<JobId, BTreeMap<String, Used>>,
+    functions: BTreeMap<JobId, BTreeMap<String, FunctionUsage>>,
     /// The jobs whose programs were told of a straggler.
     advised: BTreeSet<JobId>,
 }
@@ -40,7 +40,7 @@ pub(in crate::dispatch) struct Usages {
 struct List {
     at: Instant,
     load: Load,
-    tasks: Vec<Running>,
+    tasks: Vec<TaskSample>,
 }
 
 impl Usages {
@@ -49,14 +49,14 @@ impl Usages {
         now: Instant,
         worker: WorkerId,
         load: Load,
-        tasks: Vec<Running>,
+        tasks: Vec<TaskSample>,
     ) {
         self.workers.insert(worker, List { at: now, load, tasks });
     }
 
-    pub(in crate::dispatch) fn note_used(&mut self, state: &State, all: &[(JobId, String, Used)]) {
+    pub(in crate::dispatch) fn note_used(&mut self, state: &State, all: &[(JobId, String, FunctionUsage)]) {
         for (job, function, used) in all.iter().filter(|(job, ..)| state.jobs.contains_key(job)) {
-            let (usages, function) = (self.functions.entry(*job).or_default(), shown(function));
+            let (usages, function) = (self.functions.entry(*job).or_default(), truncate_name(function));
             if usages.len() < FUNCTIONS_OF_JOB_MAX || usages.contains_key(&function) {
                 usages.entry(function).or_default().add(*used);
             }
@@ -98,7 +98,7 @@ pub(in crate::dispatch) struct Straggler {
 struct Open<'a> {
     job: JobId,
     worker: WorkerId,
-    running: &'a Running,
+    running: &'a TaskSample,
     /// The age of its list.
     late_ms: u64,
     peers_us: Option<u64>,
@@ -125,7 +125,7 @@ impl Dispatcher {
     }
 
     /// What the functions of a job have used.
-    pub fn used_by(&self, job: JobId) -> Vec<(String, Used)> {
+    pub fn used_by(&self, job: JobId) -> Vec<(String, FunctionUsage)> {
         self.usages.functions.get(&job).cloned().into_iter().flatten().collect()
     }
 
@@ -135,13 +135,13 @@ impl Dispatcher {
             self.open_tasks(now, state).filter(|one| one.job == job).collect();
         all.sort_by_key(|one| Reverse(one.age_ms()));
         let tasks = all.iter().take(TASKS_SHOWN_MAX).map(|one| {
-            let Running { call, stack, .. } = one.running;
+            let TaskSample { call, stack, .. } = one.running;
             let stack =
                 stack.clone().map(|(age_ms, text)| (age_ms.saturating_add(one.late_ms), text));
-            let running = Running { call: kept(call), age_ms: one.age_ms(), stack, ..*one.running };
+            let running = TaskSample { call: truncate_text(call), age_ms: one.age_ms(), stack, ..*one.running };
             RunningView { running, worker: state.worker_name(one.worker), peers_us: one.peers_us }
         });
-        RunningTasks { tasks: tasks.collect(), is_cut: all.len() >= TASKS_SHOWN_MAX }
+        RunningTasks { tasks: tasks.collect(), is_truncated: all.len() >= TASKS_SHOWN_MAX }
     }
 
     /// For each job with a straggler, the age of the oldest in milliseconds.
@@ -163,7 +163,7 @@ impl Dispatcher {
     ) -> impl Iterator<Item = Straggler> {
         let listed = self.usages.workers.get(&worker).into_iter();
         listed.flat_map(move |list| self.open_in(now, state, worker, list)).filter_map(|one| {
-            let Running { task, attempt, age_ms, .. } = *one.running;
+            let TaskSample { task, attempt, age_ms, .. } = *one.running;
             let peers_us = one.peers_us?;
             Some(Straggler {
                 job: one.job,

@@ -3,7 +3,7 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::WORKER_RESULTS_MAX;
 use allhands_common::range::TaskRange;
-use allhands_common::wire::worker::{Held, Order};
+use allhands_common::wire::worker::{InventoryEntry, Order};
 
 use super::Workers;
 use crate::State;
@@ -27,7 +27,7 @@ impl Workers {
         state: &State,
         id: WorkerId,
         results: &[BatchId],
-        held: &[Held],
+        held: &[InventoryEntry],
     ) {
         let all = results.iter().take(WORKER_RESULTS_MAX).chain(held.iter().map(|it| &it.batch));
         for &batch in all {

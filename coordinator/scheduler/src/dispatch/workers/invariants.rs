@@ -5,7 +5,7 @@ use alloc::format;
 use allhands_common::id::WorkerId;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::SortedMap;
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 
 use super::Workers;
 use crate::dispatch::attempts::Attempts;
@@ -17,11 +17,11 @@ impl Workers {
         let mut long: SortedMap<WorkerId, u32> = SortedMap::new();
         for (id, attempt) in attempts.all() {
             if attempt.blocked.iter().any(|range| !attempt.open.covers(range)) {
-                return broken("what is blocked is open", format!("attempt {id}"));
+                return violated("what is blocked is open", format!("attempt {id}"));
             }
             if attempt.hold != attempt.due() {
                 let what = format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.due());
-                return broken("a range occupies a slot unless all of it waits", what);
+                return violated("a range occupies a slot unless all of it waits", what);
             }
             let long = long.entry(attempt.worker).or_insert(0);
             *long += u32::from(attempt.occupies()) * attempt.long();
@@ -30,17 +30,17 @@ impl Workers {
         for (id, worker) in self.iter() {
             if worker.long != long.remove(id).unwrap_or(0) {
                 let what = format!("worker {id}: books say {}", worker.long);
-                return broken("a worker's long ranges are counted", what);
+                return violated("a worker's long ranges are counted", what);
             }
             let sum = sums.remove(id).unwrap_or(Resources::cpus(0));
             if occupied(&sum) != occupied(&worker.held) {
                 let what = format!("worker {id} holds {sum:?}, books say {:?}", worker.held);
-                return broken("a worker's load is the sum of its ranges", what);
+                return violated("a worker's load is the sum of its ranges", what);
             }
             let custom = Resources { custom: sum.custom.clone(), ..Resources::cpus(0) };
             if let Some((name, held, there)) = custom.missing(&worker.total) {
                 let what = format!("worker {id}: {held} {name} of {there}");
-                return broken("a custom resource is not given out twice", what);
+                return violated("a custom resource is not given out twice", what);
             }
             for (number, class) in self.classes() {
                 let listed = class.able.iter().filter(|(_, worker)| worker == id).count();
@@ -51,7 +51,7 @@ impl Workers {
                         "worker {id} in class {number:?}: {listed} times, load {}",
                         worker.load()
                     );
-                    return broken("a worker is listed by its load", what);
+                    return violated("a worker is listed by its load", what);
                 }
             }
         }
@@ -60,11 +60,11 @@ impl Workers {
         if listed != self.values().map(|worker| worker.batches.len()).sum()
             || self.batch_holders.iter().any(|(batch, ids)| !ids.iter().all(|id| holds(batch, id)))
         {
-            return broken("batches and their holders list each other", format!("{listed} listed"));
+            return violated("batches and their holders list each other", format!("{listed} listed"));
         }
         let slots: u32 = self.values().filter(|worker| worker.usable()).map(|w| w.total.cpus).sum();
         if slots != self.slots() {
-            return broken(
+            return violated(
                 "slots are those of usable workers",
                 format!("{slots}, not {}", self.slots()),
             );
@@ -73,7 +73,7 @@ impl Workers {
         let idle: u32 = idle.map(|w| w.total.cpus.saturating_sub(w.held.cpus)).sum();
         if idle != self.idle_slots() {
             let what = format!("{idle}, not {}", self.idle_slots());
-            return broken("idle slots are what nothing occupies of usable workers", what);
+            return violated("idle slots are what nothing occupies of usable workers", what);
         }
         Ok(())
     }

@@ -10,8 +10,8 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
-use allhands_common::wire::admin::Loss;
-use allhands_common::wire::worker::Held;
+use allhands_common::wire::admin::WorkerLoss;
+use allhands_common::wire::worker::InventoryEntry;
 
 use super::Workers;
 use crate::dispatch::attempts::UNSENT;
@@ -35,9 +35,9 @@ pub(in crate::dispatch) struct LostWorker {
 }
 
 impl LostWorker {
-    pub(in crate::dispatch) fn view(&self, now: Instant) -> Loss {
+    pub(in crate::dispatch) fn view(&self, now: Instant) -> WorkerLoss {
         let ago_ms = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
-        Loss { ago_ms, silent: self.silent }
+        WorkerLoss { ago_ms, silent: self.silent }
     }
 }
 
@@ -58,7 +58,7 @@ impl Workers {
 
 impl Dispatcher {
     /// How a worker was lost, if it was and has not come back.
-    pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
+    pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<WorkerLoss> {
         Some(self.workers.lost().get(&id)?.view(now))
     }
 
@@ -121,7 +121,7 @@ impl Dispatcher {
         now: Instant,
         state: &State,
         id: WorkerId,
-        held: &[Held],
+        held: &[InventoryEntry],
         out: &mut Vec<Action>,
     ) {
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
@@ -137,8 +137,8 @@ impl Dispatcher {
         self.workers.orders_due(id);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         // The worker has already reported its unacknowledged outcomes, and will not repeat them.
-        let open: Vec<Held> =
-            held.iter().map(|held| Held { unacknowledged: Vec::new(), ..held.clone() }).collect();
+        let open: Vec<InventoryEntry> =
+            held.iter().map(|held| InventoryEntry { unacknowledged: Vec::new(), ..held.clone() }).collect();
         self.attempt_handler(now, state).adopt(id, &open);
         self.blob_handler().store_is_back(id, out);
         self.clients.announce_slots(self.workers.slots(), out);

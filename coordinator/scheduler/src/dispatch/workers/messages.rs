@@ -7,7 +7,7 @@ use allhands_common::id::WorkerId;
 use allhands_common::time::Instant;
 use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::resident::FromReader;
-use allhands_common::wire::worker::{FromWorker, Held};
+use allhands_common::wire::worker::{FromWorker, InventoryEntry};
 
 use crate::dispatch::attempts::cancel;
 use crate::dispatch::clients::refusal;
@@ -32,7 +32,7 @@ impl Dispatcher {
         match message {
             // The shell joins the parts of inventories, serves programs, and arranges direct links.
             FromWorker::Register(_)
-            | FromWorker::Held(_)
+            | FromWorker::InventoryPart(_)
             | FromWorker::WantProgram { .. }
             | FromWorker::Tree(..)
             | FromWorker::WantLink { .. }
@@ -43,27 +43,27 @@ impl Dispatcher {
                 self.values.want(state, (Requester::Worker(id), None), ids, out)
             }
             FromWorker::Value(value) => self.values.received(id, value, out),
-            FromWorker::Holds(batches) => self.workers.note_brought(state, id, &batches, &[]),
-            FromWorker::WantBlob { blob, pass_on } => {
+            FromWorker::HoldsResults(batches) => self.workers.note_brought(state, id, &batches, &[]),
+            FromWorker::WantBlob { blob, use_relay } => {
                 if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
-                    && !self.blob_handler().try_relay(now, Requester::Worker(id), blob, pass_on, out)
+                    && !self.blob_handler().try_relay(now, Requester::Worker(id), blob, use_relay, out)
                 {
                     self.blob_handler().want_blob(id, blob, out);
                 }
             }
-            FromWorker::SentWrong { node, blob } => self.blobs.distrust(id, node, blob),
-            FromWorker::HaveBlobs { come, gone } => {
-                self.blob_handler().blobs_changed(id, &come, &gone, out)
+            FromWorker::CorruptData { node, blob } => self.blobs.distrust(id, node, blob),
+            FromWorker::HaveBlobs { added, removed } => {
+                self.blob_handler().blobs_changed(id, &added, &removed, out)
             }
-            FromWorker::Heartbeat { number, processed, held } => {
+            FromWorker::Heartbeat { number, processed, inventory } => {
                 if self.take_beat(now, id, number, processed) {
-                    self.take_inventory(now, state, id, processed, &held, out);
+                    self.take_inventory(now, state, id, processed, &inventory, out);
                 }
             }
-            FromWorker::Pulse { .. } if worker.given_up => {
+            FromWorker::ShortHeartbeat { .. } if worker.given_up => {
                 out.push(Action::WantInventory { worker: id })
             }
-            FromWorker::Pulse { number, processed, running } => {
+            FromWorker::ShortHeartbeat { number, processed, running } => {
                 if self.take_beat(now, id, number, processed) {
                     running
                         .into_iter()
@@ -85,7 +85,7 @@ impl Dispatcher {
                             self.workers.change_ability(id, |it| it.total.cpus = slots.max(1));
                             self.clients.announce_slots(self.workers.slots(), out);
                         }
-                        Measurement::Needs(needs) => self.note_needs(now, id, &needs),
+                        Measurement::MemoryNeeds(needs) => self.note_needs(now, id, &needs),
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
                             self.usages.note_running(now, id, load, tasks);
@@ -101,11 +101,11 @@ impl Dispatcher {
                     self.blobs.tell_missed(&mut self.clients, out);
                 }
             }
-            FromWorker::Watch { owner, of } => {
-                self.graph.watch_for(&mut self.workers, state, id, &owner, of)
+            FromWorker::Watch { owner, awaited } => {
+                self.graph.watch_for(&mut self.workers, state, id, &owner, awaited)
             }
-            FromWorker::Poll { owner, of } => {
-                self.graph.poll_outcome(&mut self.workers, state, id, &owner, of)
+            FromWorker::Poll { owner, awaited } => {
+                self.graph.poll_outcome(&mut self.workers, state, id, &owner, awaited)
             }
             FromWorker::Cancel { owner, batch, tasks } => {
                 cancel::cancel_tasks(state, &owner, batch, tasks, out);
@@ -129,7 +129,7 @@ impl Dispatcher {
                     }
                 }
             }
-            FromWorker::CannotKeep { blob, why } => self.blob_handler().cannot_keep(id, blob, why),
+            FromWorker::CannotKeep { blob, reason } => self.blob_handler().cannot_keep(id, blob, reason),
             FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => {
                 self.records.note_observation(&self.attempts, id, attempt, what)
@@ -168,7 +168,7 @@ impl Dispatcher {
         state: &State,
         id: WorkerId,
         processed: u64,
-        held: &[Held],
+        held: &[InventoryEntry],
         out: &mut Vec<Action>,
     ) {
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {

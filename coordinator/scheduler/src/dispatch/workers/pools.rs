@@ -34,8 +34,8 @@ impl Workers {
                 self.values().filter(|worker| worker.usable() && need.fits(&worker.total));
             now < *until
                 && need.fits(offer)
-                && arch.as_ref().is_none_or(|arch| platform.suits(arch))
-                && !able.any(|worker| arch.is_none() || platform.suits(&worker.platform.arch))
+                && arch.as_ref().is_none_or(|arch| platform.runs_on(arch))
+                && !able.any(|worker| arch.is_none() || platform.runs_on(&worker.platform.arch))
         })
     }
 }

@@ -47,12 +47,12 @@ impl Dispatcher {
         let results = core::mem::take(&mut new.store_info.results);
         // Orders to keep blobs come before those that release results.
         self.blob_handler().register_store(id, *new.store_info, out);
-        self.workers.note_brought(state, id, &results, &new.held);
+        self.workers.note_brought(state, id, &results, &new.inventory);
         if let Some(worker) = self.workers.get(&id) {
             self.attempts.registered(worker);
         }
-        self.attempt_handler(now, state).adopt(id, &new.held);
-        self.attempt_handler(now, state).reconcile(id, None, &new.held, out);
+        self.attempt_handler(now, state).adopt(id, &new.inventory);
+        self.attempt_handler(now, state).reconcile(id, None, &new.inventory, out);
         if let Some(awaited) = &mut self.workers.awaited {
             awaited.remove(&id);
             if awaited.is_empty() {

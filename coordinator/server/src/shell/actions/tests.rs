@@ -65,7 +65,7 @@ fn leader_confirms_the_accepted_tasks_of_a_batch_before_it_refuses_oversized_one
     let entry = Entry { at: ClusterTime(1), commands: opened() };
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     rig.shell.act(too_long());
-    let appended = Appended { batch: BATCH, tasks: 1, sealed: false };
+    let appended = CommittedTasks { batch: BATCH, tasks: 1, sealed: false };
     assert_eq!(rig.client.try_recv(), Ok(ToClient::Appended(vec![appended])));
     match rig.client.try_recv() {
         Ok(ToClient::Refused { batch: Some(BATCH), request: None, reason }) => {

@@ -5,12 +5,12 @@
 use std::error::Error;
 use std::time::Duration;
 
-use allhands_common::bulk::Carries;
+use allhands_common::bulk::HasBulk;
 use allhands_common::chain::chain;
 use allhands_common::frame::Message;
 use allhands_common::net::access::Purpose;
 use allhands_common::net::endpoint::HANDSHAKE_DEADLINE;
-use allhands_common::net::handshake::{Applicant, open_link};
+use allhands_common::net::handshake::{IncomingLink, open_link};
 use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
 use allhands_common::role::Role;
 use allhands_common::wire::data::Node;
@@ -42,13 +42,13 @@ pub(super) async fn serve(node: Transfer) {
 
 async fn forward(
     node: &Transfer,
-    applicant: Applicant,
+    applicant: IncomingLink,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let owner = applicant.connection().peer().name.clone();
     let client: Link<WorkerToClient, ClientToWorker> = applicant.welcome(BUILD).await?;
     let (to_client, mut from_client) = client.split();
-    let Some(ClientToWorker::To { worker }) =
-        timeout(HANDSHAKE_DEADLINE, from_client.hear()).await??
+    let Some(ClientToWorker::RelayTo { worker }) =
+        timeout(HANDSHAKE_DEADLINE, from_client.recv_message()).await??
     else {
         return Err("the client did not say which worker to relay to".into());
     };
@@ -64,19 +64,19 @@ async fn forward(
     let connection = timeout(HANDSHAKE_DEADLINE, dialled).await?;
     let (worker, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
     let (mut to_worker, from_worker) = worker.split();
-    to_worker.say(ClientToWorker::From { owner }).await?;
+    to_worker.feed_message(ClientToWorker::RelayedFrom { owner }).await?;
     tokio::select! {
         ended = copy(from_client, to_worker) => Ok(ended?),
         ended = copy::<WorkerToClient>(from_worker, to_client) => Ok(ended?),
     }
 }
 
-async fn copy<T: Message + Carries>(
+async fn copy<T: Message + HasBulk>(
     mut from: LinkReceiver<T>,
     mut to: LinkSender<T>,
 ) -> Result<(), LinkError> {
-    while let Some(message) = from.hear().await? {
-        to.say(message).await?;
+    while let Some(message) = from.recv_message().await? {
+        to.feed_message(message).await?;
         to.flush().await?;
     }
     Ok(())

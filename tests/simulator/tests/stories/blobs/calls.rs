@@ -7,11 +7,11 @@ use super::claims::{drain, words};
 use super::*;
 
 /// A leader with workers of one slot each, the first of which runs the only task of kept batch 0.
-fn with_parent(workers: u64, detached: Option<u64>) -> (Leader, TaskId) {
+fn with_parent(workers: u64, detached_retention_ms: Option<u64>) -> (Leader, TaskId) {
     let mut leader = Leader::new();
     leader.attach(&[]);
     let (request, name) = (RequestId(1), "job".into());
-    leader.client(FromClient::OpenJob { request, program: program(), name, detached });
+    leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     register(&mut leader, 1, &[]);
     assert_eq!(runs(&leader.kept(0, 1, &[])), [(1, attempt(0), range(0, 1))]);
     (2..=workers).for_each(|worker| _ = register(&mut leader, worker, &[]));
@@ -51,7 +51,7 @@ fn worker_retains_a_blob_passed_to_child_tasks_until_the_last_of_them_ends() {
     let orders = orders(&first).into_iter().filter(|(worker, _)| *worker == 1);
     let place = |wanted: fn(&Order) -> bool| orders.clone().position(|(_, order)| wanted(&order));
     let keep = place(|order| matches!(order, Order::Keep { .. }));
-    assert!(keep < place(|order| matches!(order, Order::Opened { .. })), "before its task may end");
+    assert!(keep < place(|order| matches!(order, Order::SubmitAcknowledged { .. })), "before its task may end");
     let second = leader.call(1, vec![given(parent, attempt(0), 1, true)]);
     assert_eq!(words(&second), [], "it knows");
     assert_eq!(words(&leader.done(1, attempt(0), parent)), []);

@@ -5,8 +5,8 @@ use allhands_common::limit::CHANGED_PATH_BYTES_MAX;
 use super::*;
 
 fn change(leader: &mut Leader, path: &str) -> Vec<Action> {
-    let changed = Some(path.to_owned());
-    leader.client(FromClient::Offer { blobs: vec![Offer { changed, ..offer_of(BLOB) }] })
+    let changed_path = Some(path.to_owned());
+    leader.client(FromClient::Offer { blobs: vec![Offer { changed_path, ..offer_of(BLOB) }] })
 }
 
 /// Who is told that the file was changed, and which.

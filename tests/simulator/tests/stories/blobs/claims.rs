@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use allhands_common::id::WorkerId;
-use allhands_common::limit::{BLOB_NEWS_MAX, SESSION_KEEPS_MAX, WORKER_LOST_MS};
-use allhands_common::wire::client::Keep;
+use allhands_common::limit::{BLOB_UPDATES_MAX, SESSION_PINS_MAX, WORKER_LOST_MS};
+use allhands_common::wire::client::KeepRequest;
 use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{NeededBy, Order};
 use proptest::prelude::*;
@@ -32,12 +32,12 @@ pub(super) fn words(actions: &[Action]) -> Vec<(u64, bool)> {
 }
 
 /// A keep of the blob.
-fn keep_of(replicas: u8, at: Option<u64>) -> Keep {
-    Keep { blob: BlobRef { id: BLOB, bytes: BYTES }, replicas, at: at.map(WorkerId), again: false }
+fn keep_of(replicas: u8, at: Option<u64>) -> KeepRequest {
+    KeepRequest { blob: BlobRef { id: BLOB, bytes: BYTES }, replicas, known_holder: at.map(WorkerId), is_recomputable: false }
 }
 
 fn keep(leader: &mut Leader, replicas: u8, at: Option<u64>) -> Vec<(u64, bool)> {
-    words(&leader.client(FromClient::Keep { blobs: vec![keep_of(replicas, at)], all: false }))
+    words(&leader.client(FromClient::Keep { blobs: vec![keep_of(replicas, at)], is_complete: false }))
 }
 
 fn release(leader: &mut Leader) -> Vec<(u64, bool)> {
@@ -69,7 +69,7 @@ fn idle_worker_stays_if_no_other_worker_has_room_for_its_blob() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     leave(&mut leader, 1);
-    let refusal = FromWorker::CannotKeep { blob: BLOB, why: WHY.into() };
+    let refusal = FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() };
     assert_eq!(words(&leader.worker(2, refusal)), []);
     assert_eq!(leave(&mut leader, 1), []);
 }
@@ -136,12 +136,12 @@ fn leader_asks_another_worker_to_store_a_replica_if_the_first_cannot() {
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 2, Some(1)), [(1, true), (2, true)]);
     assert_eq!(
-        words(&leader.worker(2, FromWorker::CannotKeep { blob: BLOB, why: WHY.into() })),
+        words(&leader.worker(2, FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() })),
         [(3, true)],
         "and is not asked again"
     );
     assert_eq!(
-        words(&leader.worker(3, FromWorker::CannotKeep { blob: BLOB, why: WHY.into() })),
+        words(&leader.worker(3, FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() })),
         []
     );
     assert_eq!(words(&register(&mut leader, 2, &[])), [(2, true)], "until it comes anew");
@@ -155,7 +155,7 @@ fn worker_retains_a_blob_that_it_recomputed_after_failing_to_download_it() {
     let mut leader = with_workers(1);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     register(&mut leader, 1, &[]);
-    leader.worker(1, FromWorker::CannotKeep { blob: BLOB, why: "nobody has it".into() });
+    leader.worker(1, FromWorker::CannotKeep { blob: BLOB, reason: "nobody has it".into() });
     assert_eq!(words(&have(&mut leader, 1, true)), [(1, true)]);
 }
 
@@ -203,13 +203,13 @@ fn workers_may_evict_a_blob_that_only_the_result_cache_needs() {
     let mut leader = with_workers(3);
     let cannot = |leader: &mut Leader, worker| {
         let gone = lose(leader, worker);
-        let cannot = FromWorker::CannotKeep { blob: BLOB, why: WHY.into() };
+        let cannot = FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() };
         (words(&gone), words(&leader.worker(worker, cannot)))
     };
     have(&mut leader, 1, true);
     assert_eq!(cached(&cache_needs(&mut leader, true)), [(1, true), (2, true)]);
     have(&mut leader, 2, true);
-    let keep = FromClient::Keep { blobs: vec![keep_of(1, None)], all: false };
+    let keep = FromClient::Keep { blobs: vec![keep_of(1, None)], is_complete: false };
     assert_eq!(cached(&leader.client(keep)), [(1, false), (2, false)], "a session has a handle");
     let release = FromClient::Release { blobs: vec![BLOB] };
     assert_eq!(cached(&leader.client(release)), [(1, true), (2, true)]);
@@ -233,9 +233,9 @@ fn blob_gets_the_highest_replica_count_requested_by_any_session() {
     let say = |leader: &mut Leader, message| {
         words(&leader.step(Event::Client { session: other, owner: "bob".into(), message }))
     };
-    let attach = FromClient::Attach { session: other, low: RequestId(0), batches: Vec::new() };
+    let attach = FromClient::Attach { session: other, low_water_mark: RequestId(0), batches: Vec::new() };
     say(&mut leader, attach);
-    let keep = FromClient::Keep { blobs: vec![keep_of(3, None)], all: true };
+    let keep = FromClient::Keep { blobs: vec![keep_of(3, None)], is_complete: true };
     assert_eq!(say(&mut leader, keep), [(2, true), (3, true)]);
     have(&mut leader, 2, true);
     have(&mut leader, 3, true);
@@ -281,7 +281,7 @@ fn draining_worker_releases_a_blob_once_it_is_replicated() {
     keep(&mut leader, 1, Some(1));
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
     assert_eq!(
-        words(&leader.worker(2, FromWorker::CannotKeep { blob: BLOB, why: WHY.into() })),
+        words(&leader.worker(2, FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() })),
         [(3, true)]
     );
     assert_eq!(words(&have(&mut leader, 3, false)), []);
@@ -296,7 +296,7 @@ fn draining_worker_may_drop_a_blob_if_no_other_worker_can_store_it() {
     let mut leader = with_workers(2);
     keep(&mut leader, 1, Some(1));
     assert_eq!(drain(&mut leader, 1), [(2, true)]);
-    let told = words(&leader.worker(2, FromWorker::CannotKeep { blob: BLOB, why: WHY.into() }));
+    let told = words(&leader.worker(2, FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() }));
     assert_eq!(told, [(1, false)]);
 }
 
@@ -319,10 +319,10 @@ fn blob_that_a_disconnected_client_dropped_is_released_when_it_reconnects() {
     keep(&mut leader, 1, Some(1));
     leader.step(Event::ClientGone { session: SESSION });
     assert_eq!(words(&leader.attach(&[])), []);
-    let again = FromClient::Keep { blobs: vec![keep_of(1, Some(1))], all: true };
+    let again = FromClient::Keep { blobs: vec![keep_of(1, Some(1))], is_complete: true };
     assert_eq!(words(&leader.client(again)), []);
     leader.attach(&[]);
-    let nothing = FromClient::Keep { blobs: Vec::new(), all: true };
+    let nothing = FromClient::Keep { blobs: Vec::new(), is_complete: true };
     assert_eq!(words(&leader.client(nothing)), [(1, false)]);
 }
 
@@ -336,9 +336,9 @@ fn closed_session_releases_its_blobs() {
 #[test]
 fn leader_retains_a_limited_number_of_blobs_per_session() {
     let mut leader = with_workers(1);
-    let one = |number| Keep { blob: BlobRef { id: blob(number), bytes: 1 }, ..keep_of(1, Some(1)) };
-    let all: Vec<Keep> = (0..SESSION_KEEPS_MAX + 9).map(one).collect();
-    let actions = leader.client(FromClient::Keep { blobs: all, all: false });
+    let one = |number| KeepRequest { blob: BlobRef { id: blob(number), bytes: 1 }, ..keep_of(1, Some(1)) };
+    let all: Vec<KeepRequest> = (0..SESSION_PINS_MAX + 9).map(one).collect();
+    let actions = leader.client(FromClient::Keep { blobs: all, is_complete: false });
     let told: Vec<usize> = orders(&actions)
         .into_iter()
         .map(|(_, order)| match order {
@@ -346,8 +346,8 @@ fn leader_retains_a_limited_number_of_blobs_per_session() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(told.iter().sum::<usize>(), SESSION_KEEPS_MAX);
-    assert!(told.iter().all(|some| *some <= BLOB_NEWS_MAX));
+    assert_eq!(told.iter().sum::<usize>(), SESSION_PINS_MAX);
+    assert!(told.iter().all(|some| *some <= BLOB_UPDATES_MAX));
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -412,12 +412,12 @@ proptest! {
                 Step::Have(worker) => have(&mut leader, worker, true),
                 Step::Cannot(worker) => {
                     told(vec![(worker, false)]);
-                    leader.worker(worker, FromWorker::CannotKeep { blob: BLOB, why: WHY.into() })
+                    leader.worker(worker, FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() })
                 }
                 Step::Keep(most, at) => {
                     let at = at.filter(|at| there.contains(at));
                     let blobs = vec![keep_of(most, at)];
-                    leader.client(FromClient::Keep { blobs, all: false })
+                    leader.client(FromClient::Keep { blobs, is_complete: false })
                 }
                 Step::Release => leader.client(FromClient::Release { blobs: vec![BLOB] }),
                 Step::Away => {
@@ -436,7 +436,7 @@ proptest! {
             let actions = register(&mut leader, worker, &[]);
             told(words(&actions));
         }
-        let nothing = FromClient::Keep { blobs: Vec::new(), all: true };
+        let nothing = FromClient::Keep { blobs: Vec::new(), is_complete: true };
         leader.step(Event::ClientGone { session: SESSION });
         leader.attach(&[]);
         let actions = leader.client(nothing);

@@ -3,7 +3,7 @@
 use allhands_common::codec;
 use allhands_common::id::{JobId, WorkerId};
 use allhands_common::limit::JOB_BLOBS_MAX;
-use allhands_common::result_refs::Names;
+use allhands_common::result_refs::ResultRefs;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
 use allhands_common::wire::client::{PersistRequest, Placement};
@@ -20,8 +20,8 @@ const REFERENCE: BlobRef = BlobRef { id: BLOB, bytes: BYTES };
 /// A leader with ann, who has opened a job that goes on without her, and workers that hold nothing.
 fn opened(workers: u64) -> Leader {
     let mut leader = with_workers(workers);
-    let (request, name, detached) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
-    leader.client(FromClient::OpenJob { request, program: program(), name, detached });
+    let (request, name, detached_retention_ms) = (RequestId(1), "nightly".into(), Some(RETENTION_MS));
+    leader.client(FromClient::OpenJob { request, program: program(), name, detached_retention_ms });
     leader
 }
 
@@ -82,7 +82,7 @@ fn client_is_told_why_its_blob_could_not_be_stored_on_any_worker() {
     assert_eq!(placements(&persist(&mut leader, 2)), [Placement::NoWorker]);
     let come = register(&mut leader, 1, &[]);
     assert_eq!((words(&come), placements(&come)), (vec![(1, true)], vec![Placement::Coming]));
-    let cannot = FromWorker::CannotKeep { blob: BLOB, why: WHY.into() };
+    let cannot = FromWorker::CannotKeep { blob: BLOB, reason: WHY.into() };
     assert_eq!(placements(&leader.worker(1, cannot)), [Placement::Refused(WHY.into())]);
     // Of what nobody has, not even its client.
     leader.client(FromClient::Withdraw { blobs: vec![BLOB] });
@@ -175,7 +175,7 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
     let names = |contents: Vec<(BlobRef, bool)>| {
         let contents = contents.into_iter().map(|(blob, made)| (blob.content(), made)).collect();
         let mut string = Vec::new();
-        let names = Names { worker: Some(WorkerId(1)), contents, has_called: false };
+        let names = ResultRefs { worker: Some(WorkerId(1)), contents, has_called: false };
         codec::encode(&names, &mut string).unwrap();
         string
     };
@@ -192,8 +192,8 @@ fn job_results_keep_two_replicas_until_the_job_expires() {
     assert_eq!(needed(&leader).len(), 2);
     assert!(needed(&leader).iter().all(|(_, replicas)| *replicas == 2));
     assert_eq!(kept_by(&leader), 2, "the array is needed as ever");
-    let come = vec![(large, true)];
-    let told = leader.worker(1, FromWorker::HaveBlobs { come, gone: Vec::new() });
+    let added = vec![(large, true)];
+    let told = leader.worker(1, FromWorker::HaveBlobs { added, removed: Vec::new() });
     let keeps =
         |(_, order): &(u64, Order)| matches!(order, Order::Keep { blobs, .. } if *blobs == [large]);
     let keeping = orders(&told).into_iter().filter(keeps).map(|(worker, _)| worker);
@@ -223,7 +223,7 @@ fn job_retains_a_limited_number_of_blobs_and_only_at_the_request_of_its_own_clie
     let say = |leader: &mut Leader, message| {
         leader.step(Event::Client { session, owner: "bob".into(), message })
     };
-    say(&mut leader, FromClient::Attach { session, low: RequestId(0), batches: Vec::new() });
+    say(&mut leader, FromClient::Attach { session, low_water_mark: RequestId(0), batches: Vec::new() });
     let before = needed(&leader).len();
     say(
         &mut leader,

@@ -3,14 +3,14 @@
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::policy::Policy;
-use allhands_common::wire::client::Keep;
+use allhands_common::wire::client::KeepRequest;
 
 use super::*;
 
-fn keep(leader: &mut Leader, again: bool) {
+fn keep(leader: &mut Leader, is_recomputable: bool) {
     let blob = BlobRef { id: BLOB, bytes: BYTES };
-    let keep = Keep { blob, replicas: 1, at: None, again };
-    leader.client(FromClient::Keep { blobs: vec![keep], all: false });
+    let keep = KeepRequest { blob, replicas: 1, known_holder: None, is_recomputable };
+    leader.client(FromClient::Keep { blobs: vec![keep], is_complete: false });
 }
 
 /// The first attempt of the only task ends because nobody has the blob.
@@ -27,7 +27,7 @@ fn with_a_task(policy: Policy) -> Leader {
 }
 
 fn loss_notices(actions: &[Action]) -> usize {
-    told(actions).iter().filter(|message| **message == ToClient::Lost { blob: BLOB }).count()
+    told(actions).iter().filter(|message| **message == ToClient::BlobLost { blob: BLOB }).count()
 }
 
 #[test]

@@ -82,7 +82,7 @@ impl Account {
             if whole || (self.attached && self.offered) {
                 assert!(holders.is_empty() || holders.iter().any(|(_, whole)| *whole));
             }
-            assert!(holders.len() <= HOLDERS_NAMED_MAX);
+            assert!(holders.len() <= HOLDERS_LISTED_MAX);
         }
         let has = |id: &str| {
             let id: u64 = id.strip_prefix("node").unwrap().parse().unwrap();

@@ -9,8 +9,8 @@ use allhands_common::wire::worker::{Order, RangeEnd};
 
 use super::*;
 
-pub(super) fn request(blob: BlobId, pass_on: bool) -> FromClient {
-    FromClient::WantBlob { blob: BlobRef { id: blob, bytes: BYTES }, pass_on }
+pub(super) fn request(blob: BlobId, use_relay: bool) -> FromClient {
+    FromClient::WantBlob { blob: BlobRef { id: blob, bytes: BYTES }, use_relay }
 }
 
 pub(super) fn ask(leader: &mut Leader) -> Vec<Action> {
@@ -95,7 +95,7 @@ fn blob_requests_per_session_are_limited() {
         leader.client(request(blob(number), false));
     }
     let view = leader.dispatcher.blobs();
-    assert_eq!(view.blobs.len() as u64 + view.more, SESSION_WANTS_MAX as u64);
+    assert_eq!(view.blobs.len() as u64 + view.omitted, SESSION_WANTS_MAX as u64);
 }
 
 /// Which batches a worker is told to forget.

@@ -72,7 +72,7 @@ fn cancellation_of_a_child_call_is_sent_only_after_the_call_is_committed() {
     hear(&mut worker, ExecutorEvent::Cancels { batch, tasks });
     let cancel = FromWorker::Cancel { owner: "ann".into(), batch, tasks };
     assert!(!worker.sent.contains(&cancel), "the leader would not know what is meant");
-    let opened = Order::Opened { batch: task.batch, attempt: attempt(0) };
+    let opened = Order::SubmitAcknowledged { batch: task.batch, attempt: attempt(0) };
     order(&mut worker, 1, 2, vec![opened]);
     assert_eq!(worker.sent.pop(), Some(cancel));
 }

@@ -9,7 +9,7 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::{DONE, ERROR, SegmentBuilder};
-use allhands_common::wire::worker::{Ended, Held, RangeEnd, Registration};
+use allhands_common::wire::worker::{RangeReport, InventoryEntry, RangeEnd, Registration};
 use bytes::Bytes;
 
 pub(crate) const SESSION: SessionId = SessionId([9; 16]);
@@ -99,7 +99,7 @@ pub(crate) const fn failed(cause: Cause) -> Failed {
     Failed { cause, worker: None, attempt: None, tries: 1 }
 }
 
-pub(crate) fn registration(worker: u64, resources: Resources, held: Vec<Held>) -> Registration {
+pub(crate) fn registration(worker: u64, resources: Resources, inventory: Vec<InventoryEntry>) -> Registration {
     Registration {
         worker: WorkerId(worker),
         boot: BootId([1; 16]),
@@ -107,7 +107,7 @@ pub(crate) fn registration(worker: u64, resources: Resources, held: Vec<Held>) -
         resources,
         platform: platform(),
         draining: false,
-        held,
+        inventory,
         store_info: Box::default(),
     }
 }
@@ -118,15 +118,15 @@ pub(crate) fn held(
     batch: BatchId,
     open: &[TaskRange],
     unacknowledged: &[TaskRange],
-) -> Held {
-    Held {
+) -> InventoryEntry {
+    InventoryEntry {
         attempt,
         batch,
         open: open.into(),
         running: !open.is_empty(),
         unacknowledged: unacknowledged.into(),
         blocked: Vec::new(),
-        since_us: 0,
+        age_us: 0,
     }
 }
 
@@ -135,8 +135,8 @@ pub(crate) const fn ended(
     batch: BatchId,
     range: TaskRange,
     how: RangeEnd,
-) -> Ended {
-    Ended { attempt, batch, range, how }
+) -> RangeReport {
+    RangeReport { attempt, batch, range, how }
 }
 
 /// The tasks of `range` ran for a microsecond each.

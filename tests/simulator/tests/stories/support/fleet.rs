@@ -9,8 +9,8 @@ use allhands_common::resources::Resources;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::measurement::{DiskFault, Measurement};
 use allhands_common::wire::note::TaskMessage;
-use allhands_common::wire::usage::{Load, Running};
-use allhands_common::wire::worker::{FromWorker, Held, Order, RangeEnd};
+use allhands_common::wire::usage::{Load, TaskSample};
+use allhands_common::wire::worker::{FromWorker, InventoryEntry, Order, RangeEnd};
 use allhands_scheduler::Action;
 
 use super::leader::{Leader, orders, told};
@@ -131,7 +131,7 @@ impl Fleet {
         self.leader.state.batches[&batch(0)].over()
     }
 
-    fn inventory(&self, worker: u64) -> Vec<Held> {
+    fn inventory(&self, worker: u64) -> Vec<InventoryEntry> {
         let Machine { queued, running } = &self.machines[&worker];
         let mut open = BTreeMap::<AttemptId, Vec<TaskRange>>::new();
         for Call { attempt, index } in running.iter().map(|(call, ..)| call).chain(queued) {
@@ -168,7 +168,7 @@ impl Fleet {
             machine.running.push((call, now, (self.behaviour)(worker, call.index, tries.len())));
             tries.push(worker);
         }
-        let listed = machine.running.iter().map(|(call, since, _)| Running {
+        let listed = machine.running.iter().map(|(call, since, _)| TaskSample {
             task: TaskId { batch: batch(0), index: call.index },
             attempt: call.attempt,
             call: format!("f({})", call.index),
@@ -184,9 +184,9 @@ impl Fleet {
         if now % 250 == 0 {
             let mut actions =
                 self.leader.heartbeat(worker, now / 250 + 1, 0, self.inventory(worker));
-            actions.extend(self.leader.client(FromClient::Alive));
+            actions.extend(self.leader.client(FromClient::Heartbeat));
             if let Some(&hangs) = self.bad_disks.get(&worker) {
-                let fault = Measurement::Disk(DiskFault { what: "a bad disk".into(), hangs });
+                let fault = Measurement::Disk(DiskFault { description: "a bad disk".into(), hangs });
                 let measured = FromWorker::Measured([fault].into_iter().collect());
                 actions.extend(self.leader.worker(worker, measured));
             }

@@ -1,14 +1,14 @@
 //! Short words for tasks that name, call and wait for others.
 
 use allhands_common::codec;
-use allhands_common::execution::{Awaited, Dependency, Need};
+use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, Held, Order, RangeEnd};
+use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, InventoryEntry, Order, RangeEnd};
 use allhands_scheduler::{Action, Located};
 use bytes::Bytes;
 
@@ -21,12 +21,12 @@ pub(crate) fn task(sequence: u32, index: u32) -> TaskId {
 }
 
 /// The task at `index` needs `on`.
-pub(crate) const fn names(index: u32, on: TaskId, need: Need) -> Dependency {
+pub(crate) const fn names(index: u32, on: TaskId, need: DependencyKind) -> Dependency {
     Dependency { index, on, need }
 }
 
 pub(crate) const fn value(index: u32, on: TaskId) -> Dependency {
-    names(index, on, Need::Value)
+    names(index, on, DependencyKind::Value)
 }
 
 pub(crate) const fn of(task: TaskId) -> Awaited {
@@ -62,7 +62,7 @@ pub(crate) fn call_many(parent: TaskId, attempt: AttemptId, number: u32, tasks: 
 pub(crate) fn forwarded(index: u32, to: TaskId) -> RangeEnd {
     let mut segment = SegmentBuilder::new(0);
     segment.push(FORWARDED, [&to.to_bytes()[..]].into_iter());
-    let dependencies = vec![names(index, to, Need::Handle)];
+    let dependencies = vec![names(index, to, DependencyKind::Handle)];
     RangeEnd::Ran { segment: segment.finish().into(), run_us: 1, dependencies }
 }
 
@@ -78,17 +78,17 @@ pub(crate) fn blocked(on: &[TaskId]) -> RangeEnd {
 }
 
 /// An entry of an inventory: one task, which waits.
-pub(crate) fn held_blocked(attempt: AttemptId, task: TaskId, on: &[TaskId]) -> Held {
+pub(crate) fn held_blocked(attempt: AttemptId, task: TaskId, on: &[TaskId]) -> InventoryEntry {
     let one = range(task.index, task.index + 1);
-    let on = on.iter().map(|task| of(*task)).collect();
-    let blocked = vec![Blocked { index: task.index, on, since_us: 0 }];
-    Held { blocked, ..held(attempt, task.batch, &[one], &[]) }
+    let awaited = on.iter().map(|task| of(*task)).collect();
+    let blocked = vec![Blocked { index: task.index, awaited, waited_us: 0 }];
+    InventoryEntry { blocked, ..held(attempt, task.batch, &[one], &[]) }
 }
 
 /// Whom `actions` give which outcomes.
 pub(crate) fn gives(actions: &[Action]) -> Vec<(u64, TaskId)> {
     let given = orders(actions).into_iter().filter_map(|(worker, order)| match order {
-        Order::Give { given, .. } => Some((worker, given.of.task)),
+        Order::AwaitedOutcome { given, .. } => Some((worker, given.awaited.task)),
         _ => None,
     });
     given.collect()
@@ -106,7 +106,7 @@ pub(crate) fn given_to_client(actions: &[Action]) -> Vec<TaskId> {
 /// The calls that `actions` respond to.
 pub(crate) fn responded(actions: &[Action]) -> Vec<(u64, BatchId, AttemptId)> {
     let opened = orders(actions).into_iter().filter_map(|(worker, order)| match order {
-        Order::Opened { batch, attempt } => Some((worker, batch, attempt)),
+        Order::SubmitAcknowledged { batch, attempt } => Some((worker, batch, attempt)),
         _ => None,
     });
     opened.collect()
@@ -139,7 +139,7 @@ impl Leader {
             tasks,
             segment: segment.into(),
             sealed,
-            kept: true,
+            keeps_outcomes: true,
             dependencies: dependencies.into(),
         })
     }

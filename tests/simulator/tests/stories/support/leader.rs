@@ -13,7 +13,7 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::worker::{Ended, FromWorker, Held, Order, RangeEnd, Run};
+use allhands_common::wire::worker::{RangeReport, FromWorker, InventoryEntry, Order, RangeEnd, Run};
 use allhands_scheduler::{Action, Command, Config, Dispatcher, Effect, Entry, Event, State};
 use bytes::Bytes;
 
@@ -151,8 +151,8 @@ impl Leader {
 
     /// The client comes, with what it has received of its batches.
     pub(crate) fn attach(&mut self, batches: &[(BatchId, u32)]) -> Vec<Action> {
-        let (low, batches) = (RequestId(0), batches.into());
-        self.client(FromClient::Attach { session: SESSION, low, batches })
+        let (low_water_mark, batches) = (RequestId(0), batches.into());
+        self.client(FromClient::Attach { session: SESSION, low_water_mark, batches })
     }
 
     pub(crate) fn open_job(&mut self, request: u64) -> Vec<Action> {
@@ -161,7 +161,7 @@ impl Leader {
             request,
             program: program(),
             name: "job".into(),
-            detached: None,
+            detached_retention_ms: None,
         })
     }
 
@@ -200,7 +200,7 @@ impl Leader {
             tasks,
             segment: arguments(range(0, tasks)).into(),
             sealed: true,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         })
     }
@@ -228,7 +228,7 @@ impl Leader {
             tasks: 0,
             segment: empty().into(),
             sealed: false,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         })
     }
@@ -260,7 +260,7 @@ impl Leader {
         &mut self,
         worker: u64,
         resources: Resources,
-        held: Vec<Held>,
+        held: Vec<InventoryEntry>,
     ) -> Vec<Action> {
         self.worker(worker, FromWorker::Register(registration(worker, resources, held)))
     }
@@ -270,12 +270,12 @@ impl Leader {
         worker: u64,
         number: u64,
         processed: u64,
-        held: Vec<Held>,
+        inventory: Vec<InventoryEntry>,
     ) -> Vec<Action> {
-        self.worker(worker, FromWorker::Heartbeat { number, processed, held })
+        self.worker(worker, FromWorker::Heartbeat { number, processed, inventory })
     }
 
-    pub(crate) fn report(&mut self, worker: u64, ended: Vec<Ended>) -> Vec<Action> {
+    pub(crate) fn report(&mut self, worker: u64, ended: Vec<RangeReport>) -> Vec<Action> {
         self.worker(worker, FromWorker::Report { processed: 0, ended })
     }
 

@@ -10,7 +10,7 @@ use allhands_common::id::BatchId;
 use allhands_common::limit::BLOCKED_ON_MAX;
 use allhands_common::options::variables::Variables;
 use allhands_common::policy::BatchSpec;
-use allhands_common::wire::executor::{FromExecutor, Submitted};
+use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
 use bytes::Bytes;
 
 use super::{TaskCallError, with_task};
@@ -110,8 +110,8 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
         return Err(TaskCallError::Cancelled);
     }
     // Calls of different rounds get different ids.
-    let earlier = load.earlier(parent.place);
-    let (task, own) = (load.task(parent.place), called.hash(executor.is_native));
+    let earlier = load.earlier(parent.position);
+    let (task, own) = (load.task(parent.position), called.hash(executor.is_native));
     let mut hash = match earlier.map(|earlier| earlier.round).filter(|round| *round > 0) {
         Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
         None => own,
@@ -145,7 +145,7 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
     }
     let (context, segment) = (context.into(), segment.into());
     let submitted =
-        Submitted { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
+        SubmittedBatch { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
     // A call may carry truncated output to other tasks, or into the cache.
     load.die_with_subprocess(executor);
     executor.outcomes.say(FromExecutor::Submit(Box::new(submitted)));

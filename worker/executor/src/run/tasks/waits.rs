@@ -51,7 +51,7 @@ struct Blocked {
 impl Blocked {
     fn begin(on: Vec<Awaited>, wake: Wake) -> Result<Self, TaskCallError> {
         with_task(|held| {
-            let task = Handle { seat: Arc::clone(held.seat), place: held.task.place };
+            let task = Handle { seat: Arc::clone(held.seat), place: held.task.position };
             Ok(Self { task, wait: held.begin_wait(on, wake)? })
         })?
     }

@@ -3,7 +3,7 @@
 use alloc::format;
 
 use allhands_common::sorted::SortedMap;
-use allhands_common::violation::{Violation, broken};
+use allhands_common::violation::{Violation, violated};
 
 use super::{Needs, SESSION_RUNS_MAX};
 use crate::dispatch::clients::Clients;
@@ -11,7 +11,7 @@ use crate::dispatch::clients::Clients;
 impl Needs {
     /// Runs do not overlap, are counted, and belong to sessions that are known.
     pub(in crate::dispatch) fn check(&self, clients: &Clients) -> Result<(), Violation> {
-        let wrong = |what| broken("what tasks map is of one piece", what);
+        let wrong = |what| violated("what tasks map is of one piece", what);
         let mut counts = SortedMap::new();
         for (batch, wanted) in &self.batches {
             if wanted.runs.is_empty() {

@@ -6,7 +6,7 @@ use allhands_common::time::ClusterTime;
 
 use super::*;
 
-const PLACEMENT: SpanPlacement = SpanPlacement { queued_for: QueuedFor::Slot, slots: 1 };
+const PLACEMENT: SpanPlacement = SpanPlacement { queued_for: QueueReason::Slot, slots: 1 };
 const BATCH: BatchId = BatchId([1; 16]);
 
 fn batch(job: u64) -> Batch {
@@ -83,10 +83,10 @@ fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_end
         let short = assign(&mut records, job, TaskRange::new(2, 3), number);
         records.close(short);
     }
-    records.ended(long, TaskRange::new(0, 1), End::Ran, 7, 1);
+    records.ended(long, TaskRange::new(0, 1), EndReason::Ran, 7, 1);
     records.close(long);
     assert!(records.is_counted_right());
     let spans = records.observed.unwrap().into_details().flat_map(|details| details.spans);
     let theirs = spans.map(|span| span.stretch).filter(|one| one.range.start < 2);
-    assert_eq!(theirs.map(|one| one.end.unwrap()).collect::<Vec<_>>(), [End::Ran, End::GivenUp]);
+    assert_eq!(theirs.map(|one| one.end.unwrap()).collect::<Vec<_>>(), [EndReason::Ran, EndReason::GivenUp]);
 }
