@@ -30,7 +30,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::{self, Beginning, Promise, Settled, referenced};
+use allhands_calls::promise::{self, PromiseParams, Promise, Settled, referenced};
 use allhands_common::execution::Awaited;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, FAILED};
@@ -109,7 +109,7 @@ pub(crate) struct UntypedExecution {
 
 impl UntypedExecution {
     pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
-        referenced::begin();
+        referenced::enable();
         Self { original: promise, recheck: None, keep_alive }
     }
 
@@ -124,12 +124,12 @@ impl UntypedExecution {
     }
 
     fn follow(promise: &Arc<Promise>, flattens: bool) -> Self {
-        if promise.of().follow {
+        if promise.awaited().follow {
             return Self::from_promise(promise);
         }
-        let of = Awaited { follow: true, ..promise.of() };
-        Self::from_promise(&Promise::new(Beginning {
-            of,
+        let awaited = Awaited { follow: true, ..promise.awaited() };
+        Self::from_promise(&Promise::new(PromiseParams {
+            awaited,
             cluster: promise.cluster(),
             home: promise.home().clone(),
             function: None,
@@ -137,7 +137,7 @@ impl UntypedExecution {
             origin: Some(Arc::clone(promise)),
             flattens,
             counted: false,
-            comes: false,
+            will_arrive: false,
         }))
     }
 
@@ -171,7 +171,7 @@ impl<R> Execution<R> {
     /// arrays, the original call is submitted instead. That call is recomputed if the cache has
     /// lost its result meanwhile.
     pub fn id(&self) -> TaskId {
-        self.untyped.promise().of().task
+        self.untyped.promise().awaited().task
     }
 
     /// Whether the execution has ended, successfully or not.
@@ -182,7 +182,7 @@ impl<R> Execution<R> {
     /// already arrived.
     pub fn done(&self) -> bool {
         delivery::refresh(self.untyped.promise());
-        self.untyped.promise().ask();
+        self.untyped.promise().request();
         self.untyped.promise().settled().is_some()
     }
 

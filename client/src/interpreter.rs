@@ -222,7 +222,7 @@ pub fn name_files(files: &[PathBuf], outputs: &[PathBuf]) -> Result<Vec<(String,
 /// # Errors
 /// The value cannot be encoded.
 pub fn encode_result(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
-    referenced::during(0, || handles::during(|| payload::encode(Codec::Bincode, value, out)))
+    referenced::recording(0, || handles::recording(|| payload::encode(Codec::Bincode, value, out)))
         .map_err(|error| error.to_string())
 }
 

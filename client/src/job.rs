@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use allhands_calls::promise::{Beginning, Outcome, Promise, Returned, Settled};
+use allhands_calls::promise::{PromiseParams, Outcome, Promise, ReturnType, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, MERGED};
@@ -132,7 +132,7 @@ pub struct Job {
     cluster: Cluster,
     job: AttachedJob,
     /// The return type of each batch's function.
-    returns: HashMap<BatchId, Returned>,
+    returns: HashMap<BatchId, ReturnType>,
     attached: Instant,
 }
 
@@ -232,8 +232,8 @@ impl Job {
     }
 
     fn handle<R>(&self, task: TaskId, follow: bool, settled: Option<Settled>) -> Execution<R> {
-        let promise = Promise::new(Beginning {
-            of: Awaited { task, follow },
+        let promise = Promise::new(PromiseParams {
+            awaited: Awaited { task, follow },
             cluster: self.cluster.data().cluster(),
             home: Arc::clone(self.cluster.session()) as _,
             function: None,
@@ -241,7 +241,7 @@ impl Job {
             origin: None,
             flattens: false,
             counted: false,
-            comes: settled.is_some(),
+            will_arrive: settled.is_some(),
         });
         if let Some(settled) = settled {
             promise.settle(settled);
@@ -275,7 +275,7 @@ impl<R: DeserializeOwned> Iterator for Results<'_, R> {
         let (task, settled) = self.job.cluster.session().next_read()?;
         let tag = match &settled {
             Settled::Outcome(Outcome { tag, .. }) => Some(*tag),
-            Settled::Ended(_) | Settled::Homeless => None,
+            Settled::Ended(_) | Settled::NoSession => None,
         };
         Some(match tag {
             Some(FORWARDED) if self.follows => self.job.handle(task, true, None),
@@ -335,7 +335,7 @@ impl Cluster {
     pub fn job(&self, id: JobId) -> Result<Job> {
         let (cluster, job) = self.open_job_session(None, JobKind::Attach(id))?;
         let named = job.batches.iter();
-        let returned = |named: &wire::client::JobBatch| Returned {
+        let returned = |named: &wire::client::JobBatch| ReturnType {
             name: named.return_type.as_str().into(),
             shape: named.shape_hash,
         };

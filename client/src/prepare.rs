@@ -10,7 +10,7 @@ use allhands_calls::arrays::handles;
 use allhands_calls::caller::Caller;
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_SHARE};
+use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, DEPENDENCY_BYTES, STORED_WEIGHT_DIVISOR};
 use allhands_common::id::ClusterId;
 use allhands_common::limit::DEPENDENCIES_MAX;
 use allhands_executor::calls;
@@ -58,7 +58,7 @@ impl<'a> PreparedCall<'a> {
         let bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
         // A task's message lists the arrays.
         let listed =
-            cluster.map_or_else(|| handles::arrays(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
+            cluster.map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
         if bytes + listed > CALL_BYTES_MAX {
             let label = call.entry.label();
             let what = match (index, cluster) {
@@ -88,7 +88,7 @@ impl<'a> PreparedCall<'a> {
 
     /// What the newly stored arguments weigh among the bytes in flight.
     pub(crate) const fn stored_bytes(&self) -> usize {
-        self.offloaded.stored_bytes / STORED_SHARE
+        self.offloaded.stored_bytes / STORED_WEIGHT_DIVISOR
     }
 }
 
@@ -96,7 +96,7 @@ impl<'a> PreparedCall<'a> {
 fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
     if call.dependencies().len() > DEPENDENCIES_MAX {
         let (function, named) = (call.entry.label(), call.dependencies().len());
-        return Err(Error::new(ErrorKind::TooManyNamed {
+        return Err(Error::new(ErrorKind::TooManyDependencies {
             function,
             named,
             limit: DEPENDENCIES_MAX,
@@ -106,7 +106,7 @@ fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Erro
     for named in call.dependencies() {
         let theirs = named.promise.cluster();
         if theirs != ours && theirs != ClusterId::default() {
-            let (execution, cluster) = (named.promise.of().task, theirs);
+            let (execution, cluster) = (named.promise.awaited().task, theirs);
             return Err(Error::new(ErrorKind::OtherExecution { execution, cluster }));
         }
     }
@@ -120,7 +120,7 @@ fn store<'a>(
     offloader: &mut Offloader,
     provided: &KeepAlives,
 ) -> Result<OffloadedArguments<'a>, Error> {
-    let mut new = call.arrays().iter().filter(|named| !provided.names(&named.mapping));
+    let mut new = call.arrays().iter().filter(|named| !provided.last_call_uses(&named.mapping));
     new.try_for_each(|named| cluster.data().provide(&named.mapping))?;
     let offloaded = offloader.offload(cluster.data(), &call.arguments, call.entry)?;
     let large: Vec<_> = offloaded.references().collect();

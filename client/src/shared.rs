@@ -333,7 +333,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The system cannot create another map, or a file in place has changed.
     pub fn to_mut(&self) -> Result<SharedMut<[T]>> {
-        Ok(SharedMut::from_map(self.mapping.private(&self.bytes)?, self.shape()))
+        Ok(SharedMut::from_map(self.mapping.map_private(&self.bytes)?, self.shape()))
     }
 }
 
@@ -367,7 +367,7 @@ impl<T: Pod> Deref for Shared<[T]> {
 fn panic_unavailable(cause: Cause) -> ! {
     let message = cause.to_string();
     if context::is_set() {
-        task::refuse(Some(cause));
+        task::fail(Some(cause));
     }
     panic!("cannot read a shared array: {message}")
 }

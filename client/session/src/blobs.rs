@@ -68,7 +68,7 @@ impl SessionBlobs {
         match &self.workers {
             WorkerAccess::Local(worker) => {
                 let blob = put(&worker.store()?).map_err(LocalPutError::from).map_err(Error::data)?;
-                Ok(Stored::here(self.cluster, blob))
+                Ok(Stored::local(self.cluster, blob))
             }
             WorkerAccess::Remote(data_plane) => {
                 let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
@@ -90,7 +90,7 @@ impl SessionBlobs {
 
     /// As [`claim`](Self::claim), for an array.
     pub fn claim_array(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
-        Some(Mapping::claimed(Stored::here(self.cluster, self.claim(task, id)?)))
+        Some(Mapping::from_task_result(Stored::local(self.cluster, self.claim(task, id)?)))
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
@@ -126,7 +126,7 @@ impl SessionBlobs {
                 Ok(())
             }
             (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob().is_none() => {
-                Err(Error::new(ErrorKind::Early))
+                Err(Error::new(ErrorKind::HandleBeforeConnect))
             }
             (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {
                 offers.offer(self.cluster, || {

@@ -5,9 +5,9 @@ use std::task::Waker;
 use std::time::Duration;
 
 use allhands_calls::caller::{Caller, Carrier};
-use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::outbox::Outbox;
-use allhands_calls::promise::{Home, Promise, Reference};
+use allhands_calls::promise::{OutcomeSource, Promise, ResultReference};
 use allhands_calls::submission::Submission;
 
 use allhands_common::batch_end::BatchEnd;
@@ -40,19 +40,19 @@ impl Carrier for Session {
     fn wait<'a>(
         self: Arc<Self>,
         inbox: &'a Inbox,
-        wanted: Wanted,
+        wanted: WaitCondition,
         timeout: Option<Duration>,
-    ) -> MutexGuard<'a, Mail> {
+    ) -> MutexGuard<'a, InboxState> {
         inbox.wait(wanted, timeout)
     }
 
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool {
+    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
         inbox.wake_at(wanted, waker)
     }
 }
 
-impl Home for Session {
-    fn ask(&self, promise: &Arc<Promise>) {
+impl OutcomeSource for Session {
+    fn request(&self, promise: &Arc<Promise>) {
         self.await_outcome(promise);
     }
 
@@ -61,7 +61,7 @@ impl Home for Session {
     }
 
     fn forget(&self, promise: &Promise) {
-        self.stop_awaiting(promise.of());
+        self.stop_awaiting(promise.awaited());
     }
 
     fn release(&self, task: TaskId) {
@@ -69,24 +69,24 @@ impl Home for Session {
     }
 
     fn cancel(&self, promise: &Promise) -> bool {
-        self.cancel_task(promise.of().task);
+        self.cancel_task(promise.awaited().task);
         true
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
+    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
         match reference {
-            Reference::Resident(value) => self.fetch_value_urgently(value),
-            Reference::Blob(_) => fetch(promise, reference),
+            ResultReference::Resident(value) => self.fetch_value_urgently(value),
+            ResultReference::Blob(_) => fetch(promise, reference),
         }
     }
 }
 
 /// Fetches the large result of `promise`, using the session of the promise's cluster.
-pub fn fetch(promise: &Arc<Promise>, reference: Reference) {
+pub fn fetch(promise: &Arc<Promise>, reference: ResultReference) {
     match session_with(promise.cluster()) {
         Some(running) => match reference {
-            Reference::Blob(blob) => running.session.fetch_large(&running.data, promise, blob),
-            Reference::Resident(value) => running.session.fetch_value_urgently(value),
+            ResultReference::Blob(blob) => running.session.fetch_large(&running.data, promise, blob),
+            ResultReference::Resident(value) => running.session.fetch_value_urgently(value),
         },
         None => promise.put_large(Err(
             "the program has disconnected from the cluster that ran this execution".into(),

@@ -77,7 +77,7 @@ struct Node {
 
 impl DataPlane {
     pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<HostPort>) -> Self {
-        mapping::let_leave();
+        mapping::note_remote_session();
         Self { session, identity, places, started: Mutex::new(None), trees: Trees::default() }
     }
 

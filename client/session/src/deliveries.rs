@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::outcomes::{named, result_of, with_outcome};
+use allhands_calls::outcomes::{large_result_rows, large_result_of, replace_outcome};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, TaskId};
@@ -140,7 +140,7 @@ impl<T: Clone> Deliveries<T> {
         let (batch, number) = *needed.waiters.first()?;
         let mut waiting = self.batches.get(&batch)?.iter();
         let (range, segment) = waiting.find_map(|waiting| waiting.outcomes_if_number(number))?;
-        let mut rows = named(segment).filter(|(_, result)| result.id == *blob);
+        let mut rows = large_result_rows(segment).filter(|(_, result)| result.id == *blob);
         let (row, _) = rows.next()?;
         let names = segment.names(row).and_then(|names| ResultRefs::read(names).ok())?;
         let task = TaskId { batch, index: range.start + row };
@@ -165,13 +165,13 @@ impl<T: Clone> Deliveries<T> {
             return Ok(Vec::new());
         };
         let (batch, number) = by;
-        let result = result_of(outcome, 0);
+        let result = large_result_of(outcome, 0);
         for waiting in self.batches.get_mut(&batch).into_iter().flatten() {
             if let QueueEntry::Outcomes { number: its, missing, outcomes } = waiting
                 && *its == number
             {
                 let (segment, named) = &mut outcomes.outcomes;
-                *segment = with_outcome(segment, blob, outcome)?;
+                *segment = replace_outcome(segment, blob, outcome)?;
                 named.extend(arrays);
                 *missing -= usize::from(result.is_none());
                 break;

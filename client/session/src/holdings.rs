@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_calls::arrays::transport::{BlobPinner, Offering};
-use allhands_calls::outcomes::Fetched;
+use allhands_calls::outcomes::FetchedBlob;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
@@ -293,7 +293,7 @@ impl ReceivedBlob {
     }
 }
 
-impl Fetched for ReceivedBlob {
+impl FetchedBlob for ReceivedBlob {
     fn blob(&self) -> Option<&Blob> {
         self.blob.as_ref()
     }

@@ -352,7 +352,7 @@ impl Session {
             self.warn_without_cache();
         }
         let Found { tag, codec, value: bytes, blobs } = found?;
-        let arrays = blobs.into_iter().map(|blob| Mapping::claimed(Stored::here(cluster, blob)));
+        let arrays = blobs.into_iter().map(|blob| Mapping::from_task_result(Stored::local(cluster, blob)));
         Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use allhands_calls::keep_alive::KeepAlive;
-use allhands_calls::outbox::Called;
+use allhands_calls::outbox::TaskArguments;
 use allhands_common::caching::Caching;
 use allhands_common::execution::{Dependency, DependencyKind, StandIn};
 use allhands_common::policy::{BatchSpec, Policy};
@@ -50,15 +50,15 @@ impl Lineage {
         budget: &Budget,
         spec: Arc<BatchSpec>,
         context: Bytes,
-        called: Called,
+        called: TaskArguments,
     ) -> Option<Self> {
-        let Called { arguments, row, keep_alives } = called;
+        let TaskArguments { arguments, row, keep_alives } = called;
         if !spec.policy.idempotent {
             return None;
         }
         let segment = Segment::parse(arguments.arguments.clone()).ok()?;
         let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
-        let reservation = budget.reserve(one.len() + arguments.stored_for_one())?;
+        let reservation = budget.reserve(one.len() + arguments.stored_per_task())?;
         Some(Self {
             spec,
             context,

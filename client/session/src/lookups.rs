@@ -134,7 +134,7 @@ fn display_path(path: &Path) -> PathBuf {
 }
 
 fn argument(what: &str, path: &Path) -> String {
-    lookups::argument(what, path, SCRIPT.get().is_none())
+    lookups::option_hint(what, path, SCRIPT.get().is_none())
 }
 
 /// Appends advice on sending the file at `path`. The advice names the entry of the working directory that contains the file.

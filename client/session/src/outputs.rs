@@ -8,7 +8,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::lookups::Lookup;
-use allhands_calls::outputs::Receiver;
+use allhands_calls::outputs::OutputReceiver;
 use allhands_common::blob::BlobRef;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::OutcomeReply;
@@ -53,7 +53,7 @@ pub(super) fn start(
 ) -> io::Result<Sender<WriterCommand>> {
     let (orders, ordered) = channel();
     let serve = move || {
-        let mut receiver = Receiver::default();
+        let mut receiver = OutputReceiver::default();
         for order in ordered {
             match order {
                 WriterCommand::Allow(outputs) => receiver.allow(outputs),
@@ -67,7 +67,7 @@ pub(super) fn start(
     Ok(orders)
 }
 
-fn write(receiver: &mut Receiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
+fn write(receiver: &mut OutputReceiver, warnings: &Warnings, mut arrival: Arrival) -> Arrival {
     match &mut arrival {
         Arrival::Outcomes { batch, range, segment, arrays } => {
             let first = TaskId { batch: *batch, index: range.start };
@@ -90,7 +90,7 @@ fn write(receiver: &mut Receiver, warnings: &Warnings, mut arrival: Arrival) -> 
 
 /// Writes the outputs of `outcomes`, and lets the workers drop the large archives among the `named` arrays.
 fn write_all(
-    receiver: &mut Receiver,
+    receiver: &mut OutputReceiver,
     first: TaskId,
     outcomes: Segment,
     named: &mut Vec<Arc<Mapping>>,

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use allhands_calls::arrays::mapping::{self, Origin};
-use allhands_calls::arrays::transport::{BlobPinner, OnWorkers};
+use allhands_calls::arrays::transport::{BlobPinner, RemoteBlob};
 use allhands_calls::error::chain;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::failure::Cause;
@@ -132,7 +132,7 @@ impl RemoteArray {
     }
 }
 
-impl OnWorkers for RemoteArray {
+impl RemoteBlob for RemoteArray {
     fn reference(&self) -> BlobRef {
         self.reference
     }
@@ -160,7 +160,7 @@ fn with_remote<R>(
     id: &BlobId,
     inspect: impl FnOnce(&RemoteArray) -> R,
 ) -> Option<R> {
-    let mapping = mapping::remote(cluster, id)?;
+    let mapping = mapping::find_remote(cluster, id)?;
     let Origin::Remote(remote) = mapping.origin() else { return None };
     let remote: &dyn Any = &**remote;
     remote.downcast_ref().map(inspect)

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use allhands_calls::outbox::{Destination, Outbox, Taken};
+use allhands_calls::outbox::{Destination, Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::{BatchId, BlobId};
@@ -284,9 +284,9 @@ impl Shell {
         self.events.splice(..0, submits);
     }
 
-    fn handle_outbox(&mut self, outbox: Arc<Outbox>, mut taken: Taken) {
-        if taken.watched && !outbox.is_beating() {
-            outbox.set_beating(true);
+    fn handle_outbox(&mut self, outbox: Arc<Outbox>, mut taken: OutboxChanges) {
+        if taken.watched && !outbox.is_polled() {
+            outbox.set_polled(true);
             self.watched.push(Arc::clone(&outbox));
             let beat = self.now() + FLUSH_INTERVAL;
             self.next_flush_at.get_or_insert(beat);
@@ -316,8 +316,8 @@ impl Shell {
         self.session.seal_idle_submits(now);
         if self.next_flush_at.is_some_and(|beat| beat <= now) {
             for outbox in std::mem::take(&mut self.watched) {
-                let taken = outbox.take_beat();
-                outbox.set_beating(false);
+                let taken = outbox.take_at_beat();
+                outbox.set_polled(false);
                 self.handle_outbox(outbox, taken);
             }
             self.next_flush_at = (!self.watched.is_empty()).then(|| now + FLUSH_INTERVAL);

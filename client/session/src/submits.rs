@@ -21,8 +21,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::outbox::Called;
-use allhands_calls::promise::{Beginning, Promise, Settled};
+use allhands_calls::outbox::TaskArguments;
+use allhands_calls::promise::{PromiseParams, Promise, Settled};
 use allhands_calls::submission::Submission;
 use allhands_common::blob::BlobId;
 use allhands_common::batch_end::BatchEnd;
@@ -276,8 +276,8 @@ impl Session {
         let cluster = table.batch_ids.as_ref().ok_or(BatchEnd::Closed)?.cluster();
         let task = table.add_call(&mut call, spec, true).ok_or(BatchEnd::Closed)?;
         let batch = table.batches.get_mut(&task.batch).ok_or(BatchEnd::Closed)?;
-        let promise = Promise::new(Beginning {
-            of: Awaited { task, follow: false },
+        let promise = Promise::new(PromiseParams {
+            awaited: Awaited { task, follow: false },
             cluster,
             home: Arc::clone(self) as _,
             function: call.function,
@@ -285,10 +285,10 @@ impl Session {
             origin: None,
             flattens: false,
             counted: true,
-            comes: true,
+            will_arrive: true,
         });
         batch.push(&promise, bytes, call.needs, call.keep_alives);
-        call.needs.iter().for_each(|named| table.cancel_prefetch(named.promise.of().task));
+        call.needs.iter().for_each(|named| table.cancel_prefetch(named.promise.awaited().task));
         table.uncommitted_calls += 1;
         table.uncommitted_bytes += bytes;
         table.running_calls += 1;
@@ -298,7 +298,7 @@ impl Session {
     }
 
     /// The arguments of a submitted task without an outcome, if they are still here.
-    pub(super) fn submitted_arguments(&self, task: TaskId) -> Option<Called> {
+    pub(super) fn submitted_arguments(&self, task: TaskId) -> Option<TaskArguments> {
         self.submits.table().batches.get(&task.batch)?.arguments_of(task.index)
     }
 

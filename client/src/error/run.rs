@@ -82,13 +82,13 @@ impl RunError {
             };
             for (row, index) in runs.iter().flat_map(|run| run.rows()) {
                 let Some(place) = results.get_mut(index) else { continue };
-                *place = segment.reading(|| match segment.value(row) {
+                *place = segment.while_decoding(|| match segment.value(row) {
                     Some((DONE | FAILED, bytes)) => decode(codec, bytes).ok(),
                     Some((FORWARDED, bytes)) => {
                         bytes.get(TASK_ID_BYTES..).and_then(|bytes| decode(codec, bytes).ok())
                     }
                     Some((STORED, reference)) => {
-                        segment.stored(reference).ok().and_then(|bytes| decode(codec, &bytes).ok())
+                        segment.map_stored(reference).ok().and_then(|bytes| decode(codec, &bytes).ok())
                     }
                     _ => None,
                 });

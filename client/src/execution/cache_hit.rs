@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use allhands_calls::arrays::mapping;
-use allhands_calls::promise::{Outcome, Promise, Settled, Unsent};
+use allhands_calls::promise::{Outcome, Promise, Settled, UnsentCall};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::DONE;
@@ -35,7 +35,7 @@ pub(crate) struct CacheHit {
     submitted: OnceLock<Option<Arc<Promise>>>,
 }
 
-impl Unsent for CacheHit {
+impl UnsentCall for CacheHit {
     fn task(&self) -> Awaited {
         let submit = || {
             if let Some(call) = &self.call {
@@ -44,7 +44,7 @@ impl Unsent for CacheHit {
             send(&Call::with_arguments(entry::identity(), as_argument(&self.found)?), Some(&self.cluster)).ok()
         };
         match self.submitted.get_or_init(submit) {
-            Some(promise) => promise.of(),
+            Some(promise) => promise.awaited(),
             // The session has ended, so no task can be found anyway. Any id will do.
             None => Awaited { task: TaskId { batch: BatchId::default(), index: 0 }, follow: false },
         }
@@ -62,7 +62,7 @@ impl CacheHit {
     fn value<T: DeserializeOwned>(&self) -> Option<T> {
         let Outcome { tag, codec, bytes, arrays, .. } = &self.found;
         let codec = Codec::from_byte(*codec).filter(|_| *tag == DONE)?;
-        mapping::near(arrays, || decode(codec, bytes)).ok()
+        mapping::with_preferred(arrays, || decode(codec, bytes)).ok()
     }
 }
 

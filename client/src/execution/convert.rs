@@ -148,7 +148,7 @@ fn put<'a, C: Conversion>(
     let place = writer.position();
     let of = promises.map(|promise| {
         referenced::add(promise, need, place);
-        promise.of().task
+        promise.awaited().task
     });
     let tasks = of.collect();
     writer.put_filling(Filling { builder, is_passthrough: C::PLAIN, tasks })

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Home, Promise, Reference, Settled};
+use allhands_calls::promise::{OutcomeSource, Promise, ResultReference, Settled};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
@@ -24,11 +24,11 @@ use crate::error::{Error, ErrorKind};
 #[derive(Debug)]
 struct NoSession;
 
-impl Home for NoSession {
-    fn ask(&self, promise: &Arc<Promise>) {
+impl OutcomeSource for NoSession {
+    fn request(&self, promise: &Arc<Promise>) {
         match Cluster::by_id(promise.cluster()) {
             Some(cluster) => cluster.session().await_outcome(promise),
-            None => promise.settle(Settled::Homeless),
+            None => promise.settle(Settled::NoSession),
         }
     }
 
@@ -44,14 +44,14 @@ impl Home for NoSession {
         Cluster::by_id(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
+    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
         allhands_session::caller::fetch(promise, reference);
     }
 }
 
 /// The home for executions without a session.
-pub(super) fn no_session() -> Arc<dyn Home> {
-    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(NoSession));
+pub(super) fn no_session() -> Arc<dyn OutcomeSource> {
+    static HOME: LazyLock<Arc<dyn OutcomeSource>> = LazyLock::new(|| Arc::new(NoSession));
     Arc::clone(&HOME)
 }
 
@@ -76,7 +76,7 @@ impl ClusterRef {
 }
 
 /// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
-pub(crate) fn for_decoded_handle(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
+pub(crate) fn for_decoded_handle(cluster: ClusterId) -> (Arc<dyn OutcomeSource>, ClusterRef) {
     if executor::is_executor() {
         return (calls::caller(), ClusterRef::none());
     }
@@ -114,7 +114,7 @@ pub(crate) fn park(
 /// the returned guard is dropped.
 pub(super) fn register_await<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
     let of = |promise: &'a Arc<Promise>| {
-        promise.outer().into_iter().chain([promise]).map(|promise| promise.of())
+        promise.flattened_origin().into_iter().chain([promise]).map(|promise| promise.awaited())
     };
     executor::is_executor().then(|| tasks::awaiting(promises.flat_map(of).collect::<Vec<_>>()))
 }
@@ -132,7 +132,7 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     if executor::is_executor() {
         calls::when_done(promise, run);
     } else {
-        promise.tell(Waiter::Run(run));
+        promise.add_waiter(Waiter::Run(run));
     }
 }
 
@@ -147,6 +147,6 @@ pub(super) fn refresh(promise: &Arc<Promise>) {
 pub(super) fn no_session_error(cluster: ClusterId) -> Error {
     match init_check::executor_arguments() {
         Err(error) => error,
-        Ok(_) => Error::new(ErrorKind::Homeless { cluster, others: has_sessions() }),
+        Ok(_) => Error::new(ErrorKind::NoSession { cluster, others: has_sessions() }),
     }
 }

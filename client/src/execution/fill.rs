@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use allhands_calls::promise::referenced::NamedExecution;
+use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Filling, DependencyKind, StandIn};
 use allhands_common::failure::{Cause, Failed};
@@ -73,7 +73,7 @@ pub(crate) fn resolve_arguments<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>
 fn fill(
     string: &[u8],
     codec: Codec,
-    needs: &[NamedExecution],
+    needs: &[ReferencedExecution],
     place: usize,
 ) -> Result<Vec<u8>, Cause> {
     let damaged = || Cause::Program {
@@ -88,7 +88,7 @@ fn fill(
     let mut strings = Vec::with_capacity(tasks.len());
     for task in tasks {
         let named = needs.iter().find(|named| {
-            named.promise.of().task == task
+            named.promise.awaited().task == task
                 && usize::from(named.place) == place
                 && named.need.takes_value()
         });
@@ -105,8 +105,8 @@ fn fill(
 }
 
 /// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the value.
-fn encoded_outcome(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
-    let Awaited { task: root, .. } = named.promise.of();
+fn encoded_outcome(named: &ReferencedExecution) -> Result<Vec<u8>, Cause> {
+    let Awaited { task: root, .. } = named.promise.awaited();
     let failed = |message: String| Cause::DependencyFailed { root, message };
     let execution = UntypedExecution::following(&named.promise);
     let read = execution.wait_outcome(None).ok_or_else(|| {

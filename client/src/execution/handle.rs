@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use allhands_calls::promise::referenced;
-use allhands_calls::promise::{Beginning, Promise};
+use allhands_calls::promise::{PromiseParams, Promise};
 use allhands_common::execution::Awaited;
 use allhands_common::id::ClusterId;
 use serde::de::{Error as _, SeqAccess, Visitor};
@@ -27,8 +27,8 @@ impl Serialize for Bytes<'_> {
 impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let promise = self.untyped.dependency_promise();
-        referenced::note(promise);
-        serializer.serialize_newtype_struct(NAME, &Bytes(&write(promise.of(), promise.cluster())))
+        referenced::record_handle(promise);
+        serializer.serialize_newtype_struct(NAME, &Bytes(&write(promise.awaited(), promise.cluster())))
     }
 }
 
@@ -92,7 +92,7 @@ pub(super) fn with_origin<R>(
     keep_alive: &ClusterRef,
     read: impl FnOnce() -> R,
 ) -> R {
-    if !referenced::is_needed() {
+    if !referenced::is_enabled() {
         return read();
     }
     let origin = Origin { promise: Arc::clone(promise), keep_alive: keep_alive.clone() };
@@ -110,8 +110,8 @@ impl Drop for RestoreOrigin {
 }
 
 /// Finds or creates the promise for a decoded handle.
-fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
-    referenced::begin();
+fn find(awaited: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
+    referenced::enable();
     let origin = ORIGIN.with_borrow(Clone::clone);
     // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
     let is_same_cluster = |origin: &Origin| {
@@ -129,12 +129,12 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
         Some(origin) if cluster == ClusterId::default() => origin.cluster(),
         _ => cluster,
     };
-    let promise = home.find(of).unwrap_or_else(|counted| {
-        let (function, flattens, comes) = (None, false, false);
+    let promise = home.find(awaited).unwrap_or_else(|counted| {
+        let (function, flattens, will_arrive) = (None, false, false);
         let home = home.clone();
         let returns = None;
-        Promise::new(Beginning {
-            of,
+        Promise::new(PromiseParams {
+            awaited,
             cluster,
             home,
             function,
@@ -142,7 +142,7 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
             origin,
             flattens,
             counted,
-            comes,
+            will_arrive,
         })
     });
     (promise, keep_alive)

@@ -78,7 +78,7 @@ pub fn wait_timeout<R>(executions: &[Execution<R>], until: Until, timeout: Durat
 fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Instant>) -> Waited {
     let promises = executions.iter().map(|execution| execution.untyped.promise());
     // Request all outcomes before the first wait, so that they arrive together.
-    promises.clone().for_each(Promise::ask);
+    promises.clone().for_each(Promise::request);
     match until {
         Until::All => {
             // Wait for each in turn. Each wait also names the next few, so that their outcomes come along.
@@ -138,7 +138,7 @@ impl WaitCursor {
         let is_open = |execution: &&Execution<R>| execution.untyped.promise().settled().is_none();
         self.first_open += executions[self.first_open..].iter().take_while(|one| !is_open(one)).count();
         let open = executions[self.first_open..].iter().filter(is_open).take(BLOCKED_ON_MAX);
-        open.map(|execution| execution.untyped.promise().of()).collect()
+        open.map(|execution| execution.untyped.promise().awaited()).collect()
     }
 }
 
@@ -168,7 +168,7 @@ impl EndedQueue {
                     waker.wake();
                 }
             };
-            promise.tell(Waiter::Run(Box::new(put)));
+            promise.add_waiter(Waiter::Run(Box::new(put)));
         }
         ended
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{FetchedValue, Outcome, Promise, Reference, Returned, Settled};
+use allhands_calls::promise::{FetchedValue, Outcome, Promise, ResultReference, ReturnType, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::batch_end::BatchEnd;
@@ -41,7 +41,7 @@ impl OutcomeBytes {
         match self {
             Self::InMemory(bytes) => bytes,
             Self::Mapped(map) => map,
-            Self::Lent(mapping) => mapping.all(),
+            Self::Lent(mapping) => mapping.mapped_bytes(),
         }
     }
 }
@@ -62,7 +62,7 @@ fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
 /// Returns the outcome with all its bytes, or registers `waker`. A large outcome is fetched first, and gets the tag [`DONE`].
 fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, TaskErrorKind>> {
     // If the outer execution returned an `Err`, there is no inner one, and the error has another type.
-    if let Some(outer) = promise.outer()
+    if let Some(outer) = promise.flattened_origin()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
         return Some(Err(function_error(*codec, bytes)));
@@ -70,15 +70,15 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
     let outcome = match promise.poll(waker)? {
         Settled::Outcome(outcome) => outcome,
         Settled::Ended(end) => return Some(Err(end_error_kind(end))),
-        Settled::Homeless => {
+        Settled::NoSession => {
             let error = delivery::no_session_error(promise.cluster());
             return Some(Err(TaskErrorKind::Cluster(Arc::new(error))));
         }
     };
     let Outcome { tag, codec, bytes, .. } = outcome;
     let reference = match *tag {
-        STORED => BlobRef::from_bytes(bytes).map(Reference::Blob),
-        RESIDENT => Resident::from_outcome(*tag, bytes).map(Reference::Resident),
+        STORED => BlobRef::from_bytes(bytes).map(ResultReference::Blob),
+        RESIDENT => Resident::from_outcome(*tag, bytes).map(ResultReference::Resident),
         _ => return Some(Ok((*tag, *codec, OutcomeBytes::InMemory(bytes.clone())))),
     };
     let Some(reference) = reference else {
@@ -87,7 +87,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
         )));
     };
     let value = match promise.poll_large(reference, waker)? {
-        Ok(FetchedValue::Here(blob, _)) => {
+        Ok(FetchedValue::Stored(blob, _)) => {
             blob.map(0..blob.manifest().bytes()).map(OutcomeBytes::Mapped).map_err(|error| error.to_string())
         }
         Ok(FetchedValue::Lent(mapping)) => Ok(OutcomeBytes::Lent(Arc::clone(mapping))),
@@ -95,18 +95,18 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<RawOutcome, Task
         Err(why) => Err(why.clone()),
     };
     let lost = |message| match reference {
-        Reference::Blob(blob) => {
+        ResultReference::Blob(blob) => {
             undecodable(format!("{message} (the result has {} bytes)", blob.bytes))
         }
-        Reference::Resident(_) => TaskErrorKind::Ended(Cause::ResultLost { message }),
+        ResultReference::Resident(_) => TaskErrorKind::Ended(Cause::ResultLost { message }),
     };
     Some(value.map(|value| (DONE, *codec, value)).map_err(lost))
 }
 
 /// The outcome that [`poll`] waits for. A task receives only the outcomes that it names.
 pub(super) fn pending_outcome(promise: &Arc<Promise>) -> Option<Awaited> {
-    let mut needed = promise.outer().into_iter().chain([promise]);
-    needed.find(|promise| promise.settled().is_none()).map(|promise| promise.of())
+    let mut needed = promise.flattened_origin().into_iter().chain([promise]);
+    needed.find(|promise| promise.settled().is_none()).map(|promise| promise.awaited())
 }
 
 /// The function's own error.
@@ -157,7 +157,7 @@ pub(super) fn block_until<T>(
     deadline: Option<Instant>,
     mut poll: impl FnMut(&Waker) -> Option<T>,
 ) -> Result<Option<T>, TaskCallError> {
-    Signal::with_own(|signal, waker| {
+    Signal::with_current(|signal, waker| {
         loop {
             if let Some(value) = poll(waker) {
                 return Ok(Some(value));
@@ -173,7 +173,7 @@ pub(super) fn block_until<T>(
 pub(super) fn unfinished<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     let open =
         executions.iter().filter(|execution| execution.untyped.promise().settled().is_none());
-    open.map(|execution| execution.untyped.promise().of()).collect()
+    open.map(|execution| execution.untyped.promise().awaited()).collect()
 }
 
 /// Whether two type names certainly denote different types. This is known only for standard types: the reading program
@@ -190,7 +190,7 @@ fn certainly_differ(one: &str, other: &str) -> bool {
 }
 
 /// Describes the mismatch between a function's return type and `R`, if there certainly is one.
-fn type_mismatch(Returned { name, shape }: &Returned, expected: &ExpectedType) -> Option<String> {
+fn type_mismatch(ReturnType { name, shape }: &ReturnType, expected: &ExpectedType) -> Option<String> {
     let wanted = expected.name;
     if certainly_differ(name, wanted) {
         return Some(format!("the task returns `{name}`, but its result is read as `{wanted}`"));
@@ -282,7 +282,7 @@ impl UntypedExecution {
                 self.promise()
                     .settled()
                     .is_none()
-                    .then(|| self.promise().of())
+                    .then(|| self.promise().awaited())
                     .into_iter()
                     .collect()
             },
@@ -301,7 +301,7 @@ impl UntypedExecution {
     ) -> Result<(), TaskError> {
         let (tag, codec, value) = read.map_err(|kind| self.task_error(kind))?;
         // A followed chain of executions may have ended in an `Err` on the way.
-        if tag == FAILED && self.promise().of().follow && !(expected.is_result)() {
+        if tag == FAILED && self.promise().awaited().follow && !(expected.is_result)() {
             return Err(self.task_error(function_error(codec, value.bytes())));
         }
         let bytes = match tag {
@@ -309,14 +309,14 @@ impl UntypedExecution {
             FORWARDED => value.bytes().get(TASK_ID_BYTES..),
             _ => return Err(self.failure(tag, value.bytes())),
         };
-        let returned = self.promise().returned_elsewhere().filter(|_| tag == DONE);
+        let returned = self.promise().foreign_return_type().filter(|_| tag == DONE);
         if let Some(message) = returned.and_then(|returned| type_mismatch(returned, expected)) {
             return Err(self.task_error(undecodable(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
                 let arrays = self.promise().arrays();
-                let decode = || mapping::near(arrays, || decode(codec, bytes));
+                let decode = || mapping::with_preferred(arrays, || decode(codec, bytes));
                 handle::with_origin(self.promise(), &self.keep_alive, decode)
                     .map_err(|error| self.decode_error_message(expected.name, &error))
             }
@@ -327,7 +327,7 @@ impl UntypedExecution {
 
     /// The message for a result that does not decode as `R`. It names the function's return type, if that is known.
     fn decode_error_message(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
-        match self.promise().returns() {
+        match self.promise().return_type_name() {
             Some(returns) if returns != wanted => {
                 format!(
                     "the task returns `{returns}`, but its result is read as `{wanted}`: {error}"
@@ -377,7 +377,7 @@ impl UntypedExecution {
     pub(super) fn task_error(&self, kind: TaskErrorKind) -> TaskError {
         let label = entry::for_promise(self.promise()).map(Entry::label).unwrap_or_default();
         let arguments = self.arguments_text().unwrap_or_default();
-        TaskError::new(0, label, arguments, kind).with_execution(self.promise().of().task)
+        TaskError::new(0, label, arguments, kind).with_execution(self.promise().awaited().task)
     }
 
     /// The arguments of a failed task, as text.
@@ -403,7 +403,7 @@ mod tests {
 
     use super::*;
     use crate::payload::encode;
-    use allhands_calls::promise::Beginning;
+    use allhands_calls::promise::PromiseParams;
 
     mod before {
         #[derive(serde::Serialize, serde::Deserialize)]
@@ -425,16 +425,16 @@ mod tests {
         let name = std::any::type_name::<before::Point>();
         let shape = shape::of::<before::Point>().digest.to_u64();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
-        let promise = Promise::new(Beginning {
-            of: Awaited { task, follow: true },
+        let promise = Promise::new(PromiseParams {
+            awaited: Awaited { task, follow: true },
             cluster: ClusterId([1; 16]),
             home: delivery::no_session(),
             function: None,
-            returns: Some(Returned { name: name.into(), shape }),
+            returns: Some(ReturnType { name: name.into(), shape }),
             origin: None,
             flattens: false,
             counted: false,
-            comes: true,
+            will_arrive: true,
         });
         let mut bytes = Vec::new();
         encode(Codec::Bincode, &before::Point { x: 1, y: 2 }, &mut bytes).unwrap();

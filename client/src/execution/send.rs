@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use allhands_calls::keep_alive::KeepAlives;
 use allhands_calls::promise::Promise;
-use allhands_calls::submission::{Key, Submission};
+use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
 use allhands_os::env_snapshot::Moment;
@@ -29,8 +29,8 @@ struct BatchKey {
     moment: Option<Moment>,
 }
 
-impl Key for BatchKey {
-    fn is_same(&self, other: &dyn Key) -> bool {
+impl BatchingKey for BatchKey {
+    fn is_same(&self, other: &dyn BatchingKey) -> bool {
         let other: &dyn Any = other;
         other.downcast_ref::<Self>().is_some_and(|other| {
             ptr::eq(self.entry, other.entry)
@@ -45,11 +45,11 @@ impl Key for BatchKey {
         requested.or_else(|| self.entry.task()?.options.group.as_deref()).or_else(of_parallel)
     }
 
-    fn call(&self) -> Option<&OnceLock<u32>> {
+    fn call_number(&self) -> Option<&OnceLock<u32>> {
         self.patch.as_ref()?.call()
     }
 
-    fn to_box(&self) -> Box<dyn Key> {
+    fn to_box(&self) -> Box<dyn BatchingKey> {
         Box::new(self.clone())
     }
 }
@@ -64,7 +64,7 @@ pub(super) fn into_error(reason: Reason) -> Error {
 /// Sends `call` to `cluster` or, with `None`, to the worker of this thread's task.
 pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise>> {
     if let Some(JobKind::Attach(job)) = cluster.map(|cluster| cluster.session().job_kind()) {
-        return Err(Error::new(ErrorKind::OthersJob { job }));
+        return Err(Error::new(ErrorKind::ForeignJob { job }));
     }
     call.check_options().map_err(|wrong| into_error(Reason::InvalidOption(wrong)))?;
     let name =
@@ -72,13 +72,13 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let offloader = &mut Offloader::new(Some(OFFLOADED_BYTES_MIN));
     let mut prepared =
         PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(into_error)?;
-    let maps = prepared.chunk_needs.take().filter(|_| !prepared.keep_alives.is_empty());
+    let chunk_needs = prepared.chunk_needs.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
         key: &BatchKey { entry: call.entry, patch: call.patch().cloned(), moment: Moment::now() },
         function: Some(call.entry),
         codec: call.codec().byte(),
         tag: argument_tag(0, prepared.stand_ins()),
-        maps,
+        chunk_needs,
         keep_alives: std::mem::take(&mut prepared.keep_alives),
         strings: &prepared.strings().collect::<Vec<_>>(),
         needs: call.dependencies(),

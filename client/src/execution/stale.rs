@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use allhands_calls::arrays::mapping;
-use allhands_calls::promise::{Beginning, Promise, Settled};
+use allhands_calls::promise::{PromiseParams, Promise, Settled};
 use allhands_common::segment::DONE;
 use allhands_executor as executor;
 
@@ -63,7 +63,7 @@ impl UntypedExecution {
         // Held to the end, so that no other thread takes the stale result meanwhile.
         let mut unchecked = recheck.call.lock().unwrap_or_else(PoisonError::into_inner);
         if let (Some(call), DONE, Some(codec)) = (unchecked.take(), *tag, Codec::from_byte(*codec))
-            && !mapping::near(self.original.arrays(), || {
+            && !mapping::with_preferred(self.original.arrays(), || {
                 (call.entry.result.fits)(codec, value.bytes())
             })
         {
@@ -103,8 +103,8 @@ impl UntypedExecution {
 
     /// The promise of a call that cannot be repeated, because its session has ended.
     fn no_session_promise(&self) -> Arc<Promise> {
-        let promise = Promise::new(Beginning {
-            of: self.original.of(),
+        let promise = Promise::new(PromiseParams {
+            awaited: self.original.awaited(),
             cluster: self.original.cluster(),
             home: delivery::no_session(),
             function: self.original.function(),
@@ -112,9 +112,9 @@ impl UntypedExecution {
             origin: None,
             flattens: false,
             counted: false,
-            comes: true,
+            will_arrive: true,
         });
-        promise.settle(Settled::Homeless);
+        promise.settle(Settled::NoSession);
         promise
     }
 }

@@ -15,8 +15,8 @@ use crate::{Cause, Parallel, call, delayed};
 
 /// A handle on a task that nobody knows, of a cluster that nobody is connected to.
 pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
-    Execution::from_untyped(UntypedExecution::from_promise(&Promise::new(Beginning {
-        of: Awaited { task, follow: false },
+    Execution::from_untyped(UntypedExecution::from_promise(&Promise::new(PromiseParams {
+        awaited: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
         home: delivery::no_session(),
         function: None,
@@ -24,7 +24,7 @@ pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
         origin: None,
         flattens: false,
         counted: false,
-        comes: false,
+        will_arrive: false,
     })))
 }
 
@@ -298,11 +298,11 @@ fn pending_tasks_fail_when_the_cluster_session_ends() {
 
 #[test]
 fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
-    let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: false };
+    let awaited = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: false };
     let mut origin = None;
     for _ in 0..200_000 {
-        origin = Some(Promise::new(Beginning {
-            of,
+        origin = Some(Promise::new(PromiseParams {
+            awaited,
             cluster: ClusterId::default(),
             home: delivery::no_session(),
             function: None,
@@ -310,7 +310,7 @@ fn dropping_a_long_sequence_of_dependent_tasks_does_not_overflow_the_stack() {
             origin,
             flattens: false,
             counted: false,
-            comes: false,
+            will_arrive: false,
         }));
     }
     drop(origin);

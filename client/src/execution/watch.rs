@@ -28,7 +28,7 @@ impl Watch {
     pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
         self.state().pending.insert(number, Arc::clone(execution.untyped.promise()));
         let state = Arc::downgrade(&self.0);
-        execution.untyped.promise().tell(Waiter::Run(Box::new(move || {
+        execution.untyped.promise().add_waiter(Waiter::Run(Box::new(move || {
             if let Some(watch) = state.upgrade().map(Self)
                 && watch.remove(number)
             {
@@ -58,7 +58,7 @@ impl Watch {
     /// # Errors
     /// The task of this thread cannot wait, or was cancelled.
     pub fn wait(&self, deadline: Option<Instant>) -> Result<Option<Vec<u64>>> {
-        let open = || self.state().pending.values().map(|promise| promise.of()).collect();
+        let open = || self.state().pending.values().map(|promise| promise.awaited()).collect();
         let ended = |waker: &Waker| {
             let mut state = self.state();
             state.waker = state.ended.is_empty().then(|| waker.clone());

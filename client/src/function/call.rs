@@ -18,7 +18,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use allhands_calls::arrays::handles;
-use allhands_calls::promise::referenced::{self, NamedExecution};
+use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::execution::DependencyKind;
 use allhands_common::function::FunctionName;
@@ -57,9 +57,9 @@ struct Extra {
     patch: Patch,
     error: Option<ArgumentError>,
     /// Arrays that the arguments refer to.
-    arrays: Vec<handles::NamedArray>,
+    arrays: Vec<handles::ReferencedArray>,
     /// Executions that the arguments depend on or contain.
-    dependencies: Vec<NamedExecution>,
+    dependencies: Vec<ReferencedExecution>,
     /// Bytes of the arrays that the caller has stored for this call.
     stored_bytes: usize,
     /// The cluster to submit to, if the call is bound to one.
@@ -145,14 +145,14 @@ impl Call {
         if let Err(error) = put(&mut writer) {
             return self.set_encode_error(&error);
         }
-        if let Err(error) = key::write(self.entry, cached, referenced::places(), put, arguments) {
+        if let Err(error) = key::write(self.entry, cached, referenced::argument_mask(), put, arguments) {
             self.extra.get_or_insert_default().error = Some(error);
         }
     }
 
     /// Records what the arguments refer to.
     #[cold]
-    fn set_references(&mut self, named: Vec<handles::NamedArray>, needs: Vec<NamedExecution>) {
+    fn set_references(&mut self, named: Vec<handles::ReferencedArray>, needs: Vec<ReferencedExecution>) {
         let waits = self.entry.task().map_or(0, |task| task.wait);
         let extra = self.extra.get_or_insert_default();
         (extra.arrays, extra.dependencies) = (named, apply_wait_mask(needs, waits));
@@ -165,7 +165,7 @@ impl Call {
         extra.validation = memory.validation.clone();
         let Some(cached) = &memory.cached else { return };
         if extra.error.is_none() {
-            let named = referenced::places_of(&extra.dependencies);
+            let named = referenced::argument_mask_of(&extra.dependencies);
             let write = || key::write(self.entry, cached, named, put, &mut self.arguments);
             extra.error = referenced::gather(write).0.err();
         }
@@ -249,13 +249,13 @@ impl Call {
 
     /// Arrays that the arguments refer to. They must be kept until the call has ended.
     #[inline]
-    pub(crate) fn arrays(&self) -> &[handles::NamedArray] {
+    pub(crate) fn arrays(&self) -> &[handles::ReferencedArray] {
         self.extra.as_ref().map_or(&[], |extra| &extra.arrays)
     }
 
     /// Executions that the arguments depend on or contain.
     #[inline]
-    pub(crate) fn dependencies(&self) -> &[NamedExecution] {
+    pub(crate) fn dependencies(&self) -> &[ReferencedExecution] {
         self.extra.as_ref().map_or(&[], |extra| &extra.dependencies)
     }
 
@@ -358,7 +358,7 @@ fn argument_error(entry: &'static Entry, position: u8, cause: &dyn Display) -> A
 }
 
 /// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
-pub(super) fn apply_wait_mask(mut needs: Vec<NamedExecution>, waits: u8) -> Vec<NamedExecution> {
+pub(super) fn apply_wait_mask(mut needs: Vec<ReferencedExecution>, waits: u8) -> Vec<ReferencedExecution> {
     for named in &mut needs {
         if named.need == DependencyKind::Handle && waits & 1 << named.place != 0 {
             named.need = DependencyKind::End;

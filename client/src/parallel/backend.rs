@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use allhands_calls::caller::Carrier;
-use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
 use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
 use allhands_executor as executor;
@@ -80,7 +80,7 @@ impl Backend {
 
     /// Tells the carrier about new data in `outbox`, if `notify` asks for that.
     pub(super) fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
-        self.carrier.tell(notify, outbox);
+        self.carrier.notify(notify, outbox);
     }
 }
 
@@ -88,23 +88,23 @@ impl Run {
     /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly here.
     pub(crate) fn has_ended(&self) -> bool {
         if self.backend.is_task() && !self.is_over() {
-            drop(self.wait(Wanted::End, Some(END_CHECK_TIMEOUT)));
+            drop(self.wait(WaitCondition::End, Some(END_CHECK_TIMEOUT)));
         }
         self.is_over()
     }
 
     /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
-    pub(crate) fn wait(&self, wanted: Wanted, timeout: Option<Duration>) -> MutexGuard<'_, Mail> {
+    pub(crate) fn wait(&self, wanted: WaitCondition, timeout: Option<Duration>) -> MutexGuard<'_, InboxState> {
         Arc::clone(&self.backend.carrier).wait(&self.inbox, wanted, timeout)
     }
 
     /// Registers a waker for `wanted`. Returns `false` if it is met already.
-    pub(crate) fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
+    pub(crate) fn wake_at(&self, wanted: WaitCondition, waker: &Waker) -> bool {
         Arc::clone(&self.backend.carrier).wake_at(&self.inbox, wanted, waker)
     }
 
     /// Completes when `wanted` is met.
-    pub(super) async fn wait_async(&self, wanted: Wanted) {
+    pub(super) async fn wait_async(&self, wanted: WaitCondition) {
         poll_fn(|context| match self.wake_at(wanted, context.waker()) {
             true => Poll::Pending,
             false => Poll::Ready(()),

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use allhands_calls::inbox::Wanted;
+use allhands_calls::inbox::WaitCondition;
 use futures_util::Stream;
 
 use crate::error::{PartialOutcomes, Reason, RunError, TaskError};
@@ -81,7 +81,7 @@ impl<R, M: OnError> Batch<R, M> {
         outcomes.hold();
         while !outcomes.collect() {
             let timeout = self.display.as_ref().map(ProgressDisplay::until_next_update);
-            drop(outcomes.run.wait(Wanted::Outcome, timeout));
+            drop(outcomes.run.wait(WaitCondition::Outcome, timeout));
             outcomes.run.show_progress(&mut self.display);
         }
         collect_sent::<R, M>(*outcomes, decoder, self.display)
@@ -181,7 +181,7 @@ impl<R, M: OnError> Future for Collected<R, M> {
         if let Some(Batch { stage: Stage::Sent(outcomes, _), display, .. }) = &mut self.0 {
             while !outcomes.collect() {
                 outcomes.run.show_progress(display);
-                if outcomes.run.wake_at(Wanted::Outcome, context.waker()) {
+                if outcomes.run.wake_at(WaitCondition::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             }
@@ -214,7 +214,7 @@ impl<R, M: OnError> Stream for Batch<R, M> {
                     outcomes.run.finish_progress(display.take());
                     break None;
                 }
-                if outcomes.run.wake_at(Wanted::Outcome, context.waker()) {
+                if outcomes.run.wake_at(WaitCondition::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             },

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use allhands_calls::inbox::{Arrived, Inbox};
+use allhands_calls::inbox::{ArrivedSegment, Inbox};
 use allhands_calls::outcomes::Outcomes;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, STORED};
@@ -116,7 +116,7 @@ impl Run {
         if !self.cached.has_stale_checks {
             return;
         }
-        let arrived = Arrived { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
+        let arrived = ArrivedSegment { part, range, outcomes: outcomes.clone(), arguments: Vec::new() };
         let (batch, mut stale_checks) = (&self.parts[part as usize], self.cached.stale_checks());
         let rows = batch.indices.rows(range.start..range.end);
         for (row, index) in rows.iter().flat_map(|run| run.rows()) {

@@ -3,7 +3,7 @@
 //! The caller is not woken for every segment: only when the window has room again, when a failure ends the call, and at
 //! the end. `run_async` differs only in how it waits, and `start` leaves the outcomes to a [`Batch`](super::batch::Batch).
 
-use allhands_calls::inbox::{Arrived, Wanted};
+use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 
 use super::run_error;
 use super::inline::{DoneSegments, Inline};
@@ -31,7 +31,7 @@ pub(super) fn run(
 ) -> Result<(), RunError> {
     let mut gather = Gather::open(plan, source, true)?;
     gather.send_all(source);
-    gather.wait(Wanted::End);
+    gather.wait(WaitCondition::End);
     gather.finish(source, sink)
 }
 
@@ -59,7 +59,7 @@ pub(super) enum Pause {
     /// A segment was sent. The caller may show progress, or let other futures run.
     Yield,
     /// The window is full until this condition is met.
-    Full(Wanted),
+    Full(WaitCondition),
 }
 
 impl Gather {
@@ -108,11 +108,11 @@ impl Gather {
     }
 
     /// Waits until `wanted` is met, or the call is over.
-    fn wait(&mut self, wanted: Wanted) {
+    fn wait(&mut self, wanted: WaitCondition) {
         let (Target::Cluster(run), None) = (&self.target, &self.send_error) else { return };
         loop {
             let mail = run.wait(wanted, self.display.as_ref().map(ProgressDisplay::until_next_update));
-            let is_met = mail.has(wanted, run.inbox.rules());
+            let is_met = mail.can_stop_waiting(wanted, run.inbox.rules());
             drop(mail);
             run.show_progress(&mut self.display);
             if is_met {
@@ -135,8 +135,8 @@ impl Gather {
         while !run.is_over() {
             let wanted = match self.display {
                 // Wake for each outcome, to update the display.
-                Some(_) => Wanted::Finished(run.inbox.mail().finished + 1),
-                None => Wanted::End,
+                Some(_) => WaitCondition::Finished(run.inbox.state().finished + 1),
+                None => WaitCondition::End,
             };
             run.wait_async(wanted).await;
             run.show_progress(&mut self.display);
@@ -164,7 +164,7 @@ impl Gather {
             Target::Empty => return Ok(()),
             Target::Inline(inline, stop_after) => (inline, stop_after),
             Target::Cluster(run) => {
-                let arrived = std::mem::take(&mut run.inbox.mail().arrived);
+                let arrived = std::mem::take(&mut run.inbox.state().arrived);
                 if let Some(reason) = self.send_error {
                     run.mark_failed();
                     return Err(RunError::new(reason, run.partial_results(arrived)));
@@ -221,7 +221,7 @@ fn send_some(
         let is_stopped = if run.needs_lookup(&next) {
             let ahead = run.appended - run.finished_at_last_check as usize;
             let room = window.tasks.map_or(usize::MAX, |tasks| tasks.saturating_sub(ahead));
-            run.append_after_lookup(next, room, Wanted::End, &mut || calls.next(source))? > 0
+            run.append_after_lookup(next, room, WaitCondition::End, &mut || calls.next(source))? > 0
         } else {
             let last = run.appended == 0 && calls.remaining(source) == Some(0);
             run.append(&mut next, last)? == AppendStatus::Stopped
@@ -239,7 +239,7 @@ fn send_some(
             && !has_too_few_in_flight(run)
         {
             run.flush();
-            let wanted = run.complete_ranges().map_or(wanted, Wanted::Finished);
+            let wanted = run.complete_ranges().map_or(wanted, WaitCondition::Finished);
             return Ok(Some(Pause::Full(wanted)));
         }
         if has_notified {
@@ -254,7 +254,7 @@ fn send_some(
 #[cold]
 fn has_too_few_in_flight(run: &Run) -> bool {
     let least = run.min_in_flight() as u64;
-    least > 0 && run.appended as u64 - run.inbox.mail().finished < least
+    least > 0 && run.appended as u64 - run.inbox.state().finished < least
 }
 
 /// How far the iterator is consumed ahead.
@@ -269,26 +269,26 @@ struct Window {
 impl Window {
     /// The condition to wait for, if the window is full.
     #[cold]
-    fn wait_condition(self, run: &Run) -> Option<Wanted> {
+    fn wait_condition(self, run: &Run) -> Option<WaitCondition> {
         let (enough, wanted) = match self.tasks {
             // A quarter of a large window at a time, as with bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
                 // The tasks of an incomplete range would never end.
                 let ahead = ahead.max(run.min_in_flight().saturating_sub(1));
-                let wanted = Wanted::Finished(run.appended.saturating_sub(ahead) as u64);
+                let wanted = WaitCondition::Finished(run.appended.saturating_sub(ahead) as u64);
                 (wanted, wanted)
             }
             None if self.until_committed => (
-                Wanted::UncommittedBelow(WINDOW_BYTES),
-                Wanted::UncommittedBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
+                WaitCondition::UncommittedBelow(WINDOW_BYTES),
+                WaitCondition::UncommittedBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
             ),
             None => (
-                Wanted::PendingBelow(WINDOW_BYTES),
-                Wanted::PendingBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
+                WaitCondition::PendingBelow(WINDOW_BYTES),
+                WaitCondition::PendingBelow(WINDOW_BYTES - RESUME_FREE_BYTES),
             ),
         };
-        (!run.inbox.mail().is_met(enough)).then_some(wanted)
+        (!run.inbox.state().is_met(enough)).then_some(wanted)
     }
 }
 
@@ -300,11 +300,11 @@ fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> Reason {
 /// Gives the outcomes of a call that is over to `sink`. If a function's own `Err` has ended it, that is the only value.
 pub(super) fn deliver_outcomes(
     run: &Run,
-    mut arrived: Vec<Arrived>,
+    mut arrived: Vec<ArrivedSegment>,
     sink: &mut dyn Sink,
 ) -> Result<(), RunError> {
     let (is_stopped, failures) = {
-        let mail = run.inbox.mail();
+        let mail = run.inbox.state();
         (mail.is_stopped(run.inbox.rules()), mail.failures)
     };
     let reason = if let Some(error) = run.cluster_error() {
@@ -326,7 +326,7 @@ pub(super) fn deliver_outcomes(
 
 /// Where the outcomes of neighbouring tasks are.
 enum RowSource<'a> {
-    Segment(&'a Arrived),
+    Segment(&'a ArrivedSegment),
     /// Nowhere. The rows count from this task of this part.
     Missing {
         part: u32,
@@ -335,7 +335,7 @@ enum RowSource<'a> {
 }
 
 /// Reads all outcomes in the order of the call. `arrived` is sorted by part and range.
-fn read_in_order(run: &Run, arrived: &[Arrived], sink: &mut dyn Sink) -> Result<(), TaskError> {
+fn read_in_order(run: &Run, arrived: &[ArrivedSegment], sink: &mut dyn Sink) -> Result<(), TaskError> {
     let (mut pieces, mut arrived) = (Vec::<(IndexRun, RowSource<'_>)>::new(), arrived.iter().peekable());
     for (part, batch) in (0..).zip(&run.parts) {
         let mut task = 0;

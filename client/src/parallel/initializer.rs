@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use allhands_calls::arrays::handles::NamedArray;
+use allhands_calls::arrays::handles::ReferencedArray;
 use allhands_common::function::FunctionName;
 use allhands_common::segment::SegmentBuilder;
 use allhands_executor::initializer::{self, Arguments as Place};
@@ -36,7 +36,7 @@ pub(crate) struct Initializer {
     label: String,
     segment: Bytes,
     /// Arrays that the arguments refer to.
-    arrays: Vec<NamedArray>,
+    arrays: Vec<ReferencedArray>,
 }
 
 impl<M: OnError> Parallel<M> {
@@ -111,7 +111,7 @@ impl Initializer {
     pub(super) fn env_variable(
         &self,
         cluster: Option<&Cluster>,
-        arrays: &mut Vec<NamedArray>,
+        arrays: &mut Vec<ReferencedArray>,
     ) -> Result<(String, String)> {
         for array in &self.arrays {
             cluster.map_or(Ok(()), |cluster| cluster.data().provide(&array.mapping))?;
@@ -122,7 +122,7 @@ impl Initializer {
             _ => {
                 let mapping = store(&self.segment, cluster)?;
                 let blob = mapping.blob().map_err(Error::data)?;
-                arrays.push(NamedArray { mapping, bytes: 0..blob.bytes });
+                arrays.push(ReferencedArray { mapping, bytes: 0..blob.bytes });
                 Place::Stored(blob)
             }
         };

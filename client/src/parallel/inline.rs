@@ -9,7 +9,7 @@ use allhands_calls::arrays::handles;
 use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_calls::arrays::task;
 use allhands_calls::context;
-use allhands_calls::inbox::Wanted;
+use allhands_calls::inbox::WaitCondition;
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::referenced;
 use allhands_common::failure::Cause;
@@ -52,7 +52,7 @@ type TaskResult = Result<(), TaskError>;
 impl Inline {
     pub(super) fn new(Plan { options, errors_count, shared, .. }: Plan<'_>) -> Self {
         panics::install();
-        let batch = context::name_batch();
+        let batch = context::inline_batch_id();
         Self {
             options: options.clone(),
             shared,
@@ -138,9 +138,9 @@ impl Inline {
         run.appended = 1;
         given?;
         run.seal();
-        while !run.wait(Wanted::End, None).has(Wanted::End, run.inbox.rules()) {}
+        while !run.wait(WaitCondition::End, None).can_stop_waiting(WaitCondition::End, run.inbox.rules()) {}
         run.cluster_error().map_or(Ok(()), |error| Err(Reason::Cluster(error)))?;
-        let arrived = std::mem::take(&mut run.inbox.mail().arrived);
+        let arrived = std::mem::take(&mut run.inbox.state().arrived);
         let Some(arrived) = arrived.front() else { return Ok(Err(run.missing_outcome_error(0, 0))) };
         arrays.clear();
         run.recompute_stale(0, arrived.range, &arrived.outcomes);
@@ -207,7 +207,7 @@ impl Inline {
 
     /// Reads the result of the last task.
     fn read(&self, codec: Codec, failed: bool, decode: Decode<'_>) -> Result<(), TaskErrorKind> {
-        match mapping::near(&self.arrays, || decode(codec, &self.last_result)) {
+        match mapping::with_preferred(&self.arrays, || decode(codec, &self.last_result)) {
             Ok(()) if failed => {
                 Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.last_result), codec))
             }
@@ -269,7 +269,7 @@ impl DoneSegments {
         if let Ok(segment) = Segment::parse(self.open_segment.finish()) {
             let rows = vec![IndexRun { first: 0, tasks, index: self.first_index }];
             let named = std::mem::take(&mut self.arrays);
-            self.segments.push((rows, Outcomes::plain(segment).naming(named)));
+            self.segments.push((rows, Outcomes::plain(segment).with_arrays(named)));
         }
         self.first_index = self.tasks;
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use allhands_calls::inbox::Arrived;
+use allhands_calls::inbox::ArrivedSegment;
 use futures_util::Stream;
 
 use super::run_error;
@@ -216,7 +216,7 @@ impl Reader {
                 (index, ran)
             }),
             Engine::Cluster(cluster) => {
-                let read = &mut |run: &Run, arrived: &Arrived, row, index| {
+                let read = &mut |run: &Run, arrived: &ArrivedSegment, row, index| {
                     run.read(arrived, row, index, decode)
                 };
                 return cluster.step(&mut self.calls, source, read);
@@ -316,7 +316,7 @@ impl ClusterEngine {
         }
         self.run.update_window();
         while self.run.has_room() && calls.is_ready() {
-            if self.run.outcomes.run.inbox.take_news() {
+            if self.run.outcomes.run.inbox.take_arrival_flag() {
                 return true;
             }
             let Some(mut next) = calls.next(source) else {

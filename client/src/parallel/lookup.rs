@@ -8,7 +8,7 @@ use std::panic::resume_unwind;
 use std::sync::{Arc, mpsc};
 use std::{iter, thread};
 
-use allhands_calls::inbox::Wanted;
+use allhands_calls::inbox::WaitCondition;
 
 use super::previous_results::KeyedCall;
 use super::run::{AppendStatus, Run, check_in_parallel};
@@ -46,7 +46,7 @@ impl Run {
         &mut self,
         first: Call,
         room: usize,
-        wanted: Wanted,
+        wanted: WaitCondition,
         more: &mut dyn FnMut() -> Option<Call>,
     ) -> Result<usize, Reason> {
         // A task cannot ask the cache, and only its own thread sends its calls.
@@ -66,7 +66,7 @@ impl Run {
                 if send.send(call).is_ok()
                     && calls < room.min(LOOKUP_CALLS_MAX)
                     && bytes < LOOKUP_BYTES_MAX
-                    && !inbox.mail().has(wanted, inbox.rules())
+                    && !inbox.state().can_stop_waiting(wanted, inbox.rules())
                 {
                     next = more();
                 }

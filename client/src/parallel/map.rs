@@ -58,7 +58,7 @@ pub(super) fn in_context<C: Referent + ?Sized, R>(f: impl FnOnce(&C) -> R) -> R 
 /// Encodes a context: a codec byte, then the value.
 fn encode_context<C: Referent + ?Sized>(context: &C) -> Result<Bytes, EncodeError> {
     let mut bytes = vec![Codec::Described.byte()];
-    handles::during(|| locks::while_sending(|| encode(Codec::Described, context, &mut bytes)))?;
+    handles::recording(|| locks::while_sending(|| encode(Codec::Described, context, &mut bytes)))?;
     Ok(bytes.into())
 }
 
@@ -75,7 +75,7 @@ fn canonical_form(options: &Options, context: Encode<'_>) -> Result<Vec<u8>, Run
 fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = with_inline_cluster(cluster, || put(context))?;
     let mut bytes = vec![STORED_CONTEXT_TAG];
-    let written = handles::during(|| encode(Codec::Described, &stored, &mut bytes));
+    let written = handles::recording(|| encode(Codec::Described, &stored, &mut bytes));
     written.map_err(Error::data)?;
     Ok(bytes.into())
 }
@@ -104,14 +104,14 @@ pub fn lend<C: Arg + 'static>() -> Rc<C> {
             Some((Rc::clone(&kept.context).downcast::<C>().ok()?, kept.file_arrays.clone()))
         });
         if let Some((context, in_place)) = kept {
-            if let Err(cause) = task::uses_again(&in_place) {
+            if let Err(cause) = task::record_reuse(&in_place) {
                 let text = cause.to_string();
-                task::refuse(Some(cause));
+                task::fail(Some(cause));
                 panic!("cannot use a file-backed array in the context of `map_with`: {text}");
             }
             return context;
         }
-        let (context, file_arrays) = task::reading(|| decode_or_panic::<C>(bytes));
+        let (context, file_arrays) = task::track_files(|| decode_or_panic::<C>(bytes));
         let context = Rc::new(context);
         let kept = Rc::clone(&context) as Rc<dyn Any>;
         LAST_CONTEXT.set(Some(DecodedContext { batch, context: kept, file_arrays }));
@@ -134,7 +134,7 @@ fn decode_or_panic<C: Arg>(bytes: &[u8]) -> C {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
             // If the cause was an array that was not found, the task fails with that cause instead of the panic.
-            task::refuse(None);
+            task::fail(None);
             panic!("cannot decode the context of `map_with`: {error}")
         }
         None => panic!(

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use allhands_calls::arrays::handles::NamedArray;
+use allhands_calls::arrays::handles::ReferencedArray;
 use allhands_calls::inbox::CallNumber;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::Prefer;
@@ -110,7 +110,7 @@ impl Options {
     pub(super) fn batch_options(
         &self,
         cluster: Option<&Cluster>,
-        arrays: &mut Vec<NamedArray>,
+        arrays: &mut Vec<ReferencedArray>,
     ) -> crate::Result<BatchOptions> {
         let mut options = BatchOptions::from(self.env.clone());
         if let Some(plane) = cluster.and_then(|cluster| cluster.data().data_plane()) {

@@ -1,8 +1,8 @@
 //! Decodes outcomes into values and errors. A successful task costs only its decoding: details such as arguments and
 //! worker names are looked up only for failures.
 
-use allhands_calls::arrays::mapping::lend_string;
-use allhands_calls::inbox::{Arrived, PendingSegment};
+use allhands_calls::arrays::mapping::map_encoded_reference;
+use allhands_calls::inbox::{ArrivedSegment, PendingSegment};
 use allhands_calls::promise::error_text_of;
 use allhands_common::codec;
 use allhands_common::batch_end::BatchEnd;
@@ -23,7 +23,7 @@ impl Run {
     #[inline]
     pub(super) fn read(
         &self,
-        arrived: &Arrived,
+        arrived: &ArrivedSegment,
         row: u32,
         index: usize,
         decode: Decode<'_>,
@@ -40,7 +40,7 @@ impl Run {
     #[inline]
     pub(super) fn read_arrived(
         &self,
-        arrived: &Arrived,
+        arrived: &ArrivedSegment,
         row: u32,
         index: usize,
         decode: Decode<'_>,
@@ -48,7 +48,7 @@ impl Run {
         let outcomes = &arrived.outcomes;
         let read = match (outcomes.value(row), Codec::from_byte(outcomes.codec())) {
             (Some((DONE | FAILED, bytes)), Some(codec)) => {
-                outcomes.reading(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
+                outcomes.while_decoding(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
             }
             (Some((FORWARDED, bytes)), Some(codec)) => {
                 decode(codec, bytes.get(TASK_ID_BYTES..).unwrap_or_default())
@@ -66,33 +66,33 @@ impl Run {
     #[cold]
     fn read_stored(
         &self,
-        arrived: &Arrived,
+        arrived: &ArrivedSegment,
         codec: Codec,
         decode: Decode<'_>,
         reference: &[u8],
     ) -> Result<(), TaskErrorKind> {
         let mut decode = |bytes: &[u8]| {
-            arrived.outcomes.reading(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
+            arrived.outcomes.while_decoding(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
         };
         if self.backend.is_task() {
-            return decode(lend_string(reference).map_err(TaskErrorKind::Ended)?.all());
+            return decode(map_encoded_reference(reference).map_err(TaskErrorKind::Ended)?.mapped_bytes());
         }
-        decode(&arrived.outcomes.stored(reference).map_err(|error| undecodable(&error))?)
+        decode(&arrived.outcomes.map_stored(reference).map_err(|error| undecodable(&error))?)
     }
 
     /// Maps the large result in `row` copy-on-write. `None` if the result is not in a store, or cannot be mapped.
-    pub(super) fn map_stored(&self, arrived: &Arrived, row: u32) -> Option<PrivateMap> {
+    pub(super) fn map_stored(&self, arrived: &ArrivedSegment, row: u32) -> Option<PrivateMap> {
         let (_, reference) = arrived.outcomes.value(row).filter(|(tag, _)| *tag == STORED)?;
         if self.backend.is_task() {
-            let lent = lend_string(reference).ok()?;
-            return lent.private(&(0..lent.length())).ok();
+            let lent = map_encoded_reference(reference).ok()?;
+            return lent.map_private(&(0..lent.length())).ok();
         }
         arrived.outcomes.stored_file(reference).ok()?.map_private().ok()
     }
 
     /// The error of a row without a value, or with an `Err` that counts as a failure.
     #[cold]
-    pub(super) fn failure(&self, arrived: &Arrived, row: u32, index: usize) -> TaskError {
+    pub(super) fn failure(&self, arrived: &ArrivedSegment, row: u32, index: usize) -> TaskError {
         let codec = Codec::from_byte(arrived.outcomes.codec());
         match (arrived.outcomes.value(row), codec) {
             (Some((ERROR, bytes)), _) => match codec::decode::<Failed>(bytes) {
@@ -118,10 +118,10 @@ impl Run {
     /// The arrived failure with the lowest index in the call: its error, its segment and its row.
     pub(super) fn first_failure<'a>(
         &self,
-        arrived: impl IntoIterator<Item = &'a Arrived>,
-    ) -> Option<(TaskError, &'a Arrived, u32)> {
+        arrived: impl IntoIterator<Item = &'a ArrivedSegment>,
+    ) -> Option<(TaskError, &'a ArrivedSegment, u32)> {
         let errors_count = self.inbox.rules().errors_count;
-        let mut first: Option<(usize, &Arrived, u32)> = None;
+        let mut first: Option<(usize, &ArrivedSegment, u32)> = None;
         for arrived in arrived {
             for (tag, rows) in arrived.outcomes.runs() {
                 let fails = tag == ERROR || (tag == FAILED && errors_count);
@@ -136,7 +136,7 @@ impl Run {
     }
 
     #[cold]
-    fn error(&self, arrived: &Arrived, row: u32, index: usize, kind: TaskErrorKind) -> TaskError {
+    fn error(&self, arrived: &ArrivedSegment, row: u32, index: usize, kind: TaskErrorKind) -> TaskError {
         let task = arrived.range.start + row;
         let pending = arrived.arguments.iter().find(|pending| pending.range.contains(task));
         self.task_error(arrived.part, task, index, pending, kind)
@@ -145,9 +145,9 @@ impl Run {
     /// The error of a task that has no outcome, in a part that is over.
     #[cold]
     pub(super) fn missing_outcome_error(&self, part: u32, task: u32) -> TaskError {
-        let mail = self.inbox.mail();
+        let mail = self.inbox.state();
         let end = mail.ends.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
-        let pending = mail.pending.get(part as usize).and_then(|pending| pending.of(task));
+        let pending = mail.pending.get(part as usize).and_then(|pending| pending.segment_of(task));
         drop(mail);
         let index = self.parts[part as usize].indices.index(task);
         let failed = match end {
@@ -197,7 +197,7 @@ impl Run {
 
     /// The cluster error that ended the whole call, if any.
     pub(super) fn cluster_error(&self) -> Option<Error> {
-        let mail = self.inbox.mail();
+        let mail = self.inbox.state();
         mail.ends.iter().find_map(|(_, end)| error_of_end(end))
     }
 }

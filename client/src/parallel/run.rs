@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use allhands_calls::arrays::handles;
 use allhands_calls::error::Error as ClusterError;
-use allhands_calls::inbox::{Arrived, Inbox, Rules};
+use allhands_calls::inbox::{ArrivedSegment, Inbox, OutcomeRules};
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
-use allhands_calls::promise::referenced::NamedExecution;
-use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
+use allhands_calls::promise::referenced::ReferencedExecution;
+use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
 use allhands_common::id::WorkerId;
 use allhands_common::options::BatchOptions;
 use allhands_common::policy::{BatchSpec, Policy};
@@ -100,7 +100,7 @@ pub(super) struct MapContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
-    pub(super) arrays: Vec<handles::NamedArray>,
+    pub(super) arrays: Vec<handles::ReferencedArray>,
     /// The display name of an interpreter's function, which has no entry of its own.
     pub(super) label: Option<String>,
     /// The context in canonical form. Empty unless the run is named.
@@ -156,7 +156,7 @@ impl Run {
         call_options.fail_after = stop_after.filter(|_| keys.is_none());
         call_options.errors_count = Some(errors_count);
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
-        let rules = Rules { hold, stop_after, errors_count, replicas };
+        let rules = OutcomeRules { hold, stop_after, errors_count, replicas };
         let inbox = Arc::new(Inbox::new(rules, options.call.clone().unwrap_or_default()));
         let backend = Backend::open(options, &inbox)?;
         let (groups, max_nbytes) = match backend.is_task() {
@@ -165,7 +165,7 @@ impl Run {
         };
         let is_remote = backend.data().is_some_and(|data| data.data_plane().is_some());
         if is_remote {
-            inbox.mail().slots = backend.slots();
+            inbox.state().slots = backend.slots();
         }
         let mut cached = CachedCalls::new(options);
         let mut batch_options =
@@ -309,13 +309,13 @@ impl Run {
         let mut held = std::mem::take(&mut prepared.keep_alives);
         held.extend(call.dependencies().iter().map(|named| Arc::clone(&named.promise) as KeepAlive));
         if let Some(maps) = prepared.chunk_needs.take() {
-            self.parts[target.part].outbox.maps(maps, held.clone());
+            self.parts[target.part].outbox.set_next_needs(maps, held.clone());
         }
         if !held.is_empty() {
             self.keep_alives.keep(self.appended, held);
         }
         let tag = argument_tag(target.function, prepared.stand_ins());
-        let bytes = (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_SHARE);
+        let bytes = (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_WEIGHT_DIVISOR);
         Ok(self.push(call.codec(), target, tag, bytes, (prepared.strings(), call.dependencies()), last))
     }
 
@@ -326,15 +326,15 @@ impl Run {
         target: Target,
         tag: u16,
         bytes: (usize, usize),
-        strings: (impl ExactSizeIterator<Item = &'a [u8]>, &[NamedExecution]),
+        strings: (impl ExactSizeIterator<Item = &'a [u8]>, &[ReferencedExecution]),
         last: bool,
     ) -> AppendStatus {
         let part = &mut self.parts[target.part];
         match part.outbox.push(codec.byte(), tag, bytes, strings, last) {
             Notify::Stopped => return AppendStatus::Stopped,
-            Notify::Quiet => {}
-            Notify::Tell => {
-                self.backend.notify(Notify::Tell, &part.outbox);
+            Notify::NotNeeded => {}
+            Notify::Needed => {
+                self.backend.notify(Notify::Needed, &part.outbox);
                 self.has_sent = true;
             }
         }
@@ -418,7 +418,7 @@ impl Run {
         let place = self.parts.len();
         let number = u32::try_from(place).unwrap_or(u32::MAX);
         let inbox = Arc::clone(&self.inbox);
-        self.inbox.mail().parts = number + 1;
+        self.inbox.state().parts = number + 1;
         let outbox = Outbox::new(spec, self.defaults.shared.context.clone(), inbox, number);
         let (data, named) = (self.backend.data(), &self.defaults.shared.arrays);
         if let Some(data) = data {
@@ -431,7 +431,7 @@ impl Run {
         if data_plane.is_some() || data.is_none() {
             let keep_alives =
                 named.iter().map(|named| Arc::clone(&named.mapping) as KeepAlive).collect();
-            outbox.all_map(ChunkNeeds::of(named, []), keep_alives);
+            outbox.set_common_needs(ChunkNeeds::of(named, []), keep_alives);
         }
         let outbox = Arc::new(outbox);
         let (entries, indices) = (vec![entry], Indices::default());
@@ -467,7 +467,7 @@ impl Run {
     /// Marks the end of the tasks.
     pub(super) fn seal(&mut self) {
         self.finalize_total();
-        self.inbox.mail().sealed = true;
+        self.inbox.state().sealed = true;
         self.seal_parts(|_| true);
     }
 
@@ -486,7 +486,7 @@ impl Run {
 
     /// Whether the call has ended, or was stopped by failures.
     pub(crate) fn is_over(&self) -> bool {
-        let mail = self.inbox.mail();
+        let mail = self.inbox.state();
         mail.is_over() || mail.is_stopped(self.inbox.rules())
     }
 
@@ -510,7 +510,7 @@ impl Run {
         let tail = |part: &OpenBatch| if part.sealed { 0 } else { part.indices.tasks() % size };
         let tails: u64 = self.parts.iter().map(|part| u64::from(tail(part))).sum();
         let others_end = (self.appended as u64).saturating_sub(tails);
-        if tails == 0 || self.inbox.mail().finished < others_end {
+        if tails == 0 || self.inbox.state().finished < others_end {
             return (tails > 0).then_some(others_end);
         }
         self.seal_parts(|part| tail(part) > 0);
@@ -520,7 +520,7 @@ impl Run {
 
     /// Updates the count of ended tasks, and releases their data. Returns whether the call is over.
     pub(super) fn poll_finished(&mut self) -> bool {
-        self.finished_at_last_check = self.inbox.mail().finished;
+        self.finished_at_last_check = self.inbox.state().finished;
         self.release_ended();
         self.is_over()
     }
@@ -530,7 +530,7 @@ impl Run {
         if self.keep_alives.is_empty() && !self.cached.has_stale_checks() {
             return;
         }
-        let mail = self.inbox.mail();
+        let mail = self.inbox.state();
         let arrived = mail.arrived.iter().skip(self.released_segments);
         let arrived: Vec<_> = arrived.map(|it| (it.part, it.range, it.outcomes.clone())).collect();
         drop(mail);
@@ -562,7 +562,7 @@ impl Run {
     }
 
     fn counts(&self) -> (u64, u64) {
-        let mail = self.inbox.mail();
+        let mail = self.inbox.state();
         (mail.finished, mail.failures)
     }
 
@@ -573,8 +573,8 @@ impl Run {
     }
 
     /// Collects the finished outcomes for the call's error.
-    pub(super) fn partial_results(&self, arrived: impl IntoIterator<Item = Arrived>) -> PartialOutcomes {
-        let segment = |arrived: Arrived| {
+    pub(super) fn partial_results(&self, arrived: impl IntoIterator<Item = ArrivedSegment>) -> PartialOutcomes {
+        let segment = |arrived: ArrivedSegment| {
             let indices = &self.parts[arrived.part as usize].indices;
             (indices.rows(arrived.range.start..arrived.range.end), arrived.outcomes)
         };
@@ -586,7 +586,7 @@ impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
         self.finalize_total();
-        let mail = self.inbox.mail();
+        let mail = self.inbox.state();
         let hold = self.inbox.rules().hold;
         let over = |outbox: &Outbox| {
             let ended = || mail.ends.iter().any(|(ended, _)| *ended == outbox.part);

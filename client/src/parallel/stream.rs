@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use allhands_calls::inbox::Arrived;
+use allhands_calls::inbox::ArrivedSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::limit::DELIVER_BYTES_MAX;
@@ -19,9 +19,9 @@ use crate::payload::Decode;
 pub(super) type IndexedOutcome = (usize, Result<(), TaskError>);
 
 /// Reads one outcome.
-pub(super) trait ReadOutcome: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError> {}
+pub(super) trait ReadOutcome: FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError> {}
 
-impl<F: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError>> ReadOutcome for F {}
+impl<F: FnMut(&Run, &ArrivedSegment, u32, usize) -> Result<(), TaskError>> ReadOutcome for F {}
 
 /// The outcomes of a call that have arrived, but were not taken yet.
 pub(crate) struct Outcomes {
@@ -60,7 +60,7 @@ struct SegmentCounts {
 
 /// Outcomes of tasks that are contiguous in the call.
 struct Piece {
-    arrived: Arc<Arrived>,
+    arrived: Arc<ArrivedSegment>,
     run: IndexRun,
     /// How many were taken.
     taken: u32,
@@ -169,7 +169,7 @@ impl Outcomes {
     /// Moves arrived outcomes from the inbox into `pieces`.
     fn drain_inbox(&mut self) {
         let received = {
-            let mut mail = self.run.inbox.mail();
+            let mut mail = self.run.inbox.state();
             // Read under the same lock, so that outcomes which arrived with the end are not missed.
             self.is_over = mail.is_over() && mail.sealed;
             mail.arrived_bytes = 0;
@@ -184,7 +184,7 @@ impl Outcomes {
             }
             self.received[part].insert(arrived.range);
             self.bytes += arrived.outcomes.weight();
-            self.largest_bytes = self.largest_bytes.max(arrived.outcomes.longest());
+            self.largest_bytes = self.largest_bytes.max(arrived.outcomes.largest_bytes());
             self.counts[part].received += 1;
             if self.hold {
                 self.acknowledge(part, self.counts[part].received, arrived.outcomes.bytes().len());
@@ -245,7 +245,7 @@ impl Outcomes {
     }
 
     /// Returns the call and its buffered segments, to decode them all at once.
-    pub(crate) fn into_remaining(mut self) -> (Run, Vec<Arrived>) {
+    pub(crate) fn into_remaining(mut self) -> (Run, Vec<ArrivedSegment>) {
         self.current = None;
         self.drain_inbox();
         let pieces = std::mem::take(&mut self.pieces);
@@ -274,7 +274,7 @@ impl Run {
                 )
             };
             let cause = match self.deadline_ms() {
-                Some(limit_ms) if self.inbox.mail().ends.iter().any(|(_, end)| is_late(end)) => {
+                Some(limit_ms) if self.inbox.state().ends.iter().any(|(_, end)| is_late(end)) => {
                     Cause::DeadlinePassed { limit_ms }
                 }
                 Some(_) | None => Cause::Cancelled {

@@ -8,7 +8,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use allhands_calls::arrays::handles;
-use allhands_calls::inbox::{Arrived, Wanted};
+use allhands_calls::inbox::{ArrivedSegment, WaitCondition};
 use allhands_common::caching::CacheKey;
 use allhands_session::blobs::SessionBlobs;
 use serde::Serialize;
@@ -88,7 +88,7 @@ impl UntypedRun {
         context: &impl Serialize,
     ) -> Result<Part, RunError> {
         let mut bytes = vec![Codec::Bincode.byte()];
-        let written = handles::during(|| encode(Codec::Bincode, context, &mut bytes));
+        let written = handles::recording(|| encode(Codec::Bincode, context, &mut bytes));
         let (context, arrays) = (bytes.into(), handles::take());
         let shared = MapContext { context, arrays, label: Some(label), canonical: Vec::new() };
         written.map_err(|source| run_error(Reason::Context { source }))?;
@@ -113,7 +113,7 @@ impl UntypedRun {
 
     /// Brings the window up to date. Call it before a series of appends.
     pub fn update_window(&mut self) {
-        if self.outcomes.run.inbox.mail().is_over() {
+        if self.outcomes.run.inbox.state().is_over() {
             self.seal();
         }
         self.window.update(&self.outcomes);
@@ -194,7 +194,7 @@ impl UntypedRun {
         more: &mut dyn FnMut() -> Option<Call>,
     ) -> Result<usize, Reason> {
         let room = self.room();
-        let unsent = self.outcomes.run.append_after_lookup(first, room, Wanted::Outcome, more)?;
+        let unsent = self.outcomes.run.append_after_lookup(first, room, WaitCondition::Outcome, more)?;
         self.after_append(if unsent > 0 { AppendStatus::Stopped } else { AppendStatus::Accepted });
         Ok(unsent)
     }
@@ -209,7 +209,7 @@ impl UntypedRun {
     fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
         if run.take_sent_flag() {
-            self.window.is_at_byte_limit |= run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
+            self.window.is_at_byte_limit |= run.inbox.state().pending_bytes() >= WINDOW_BYTES;
         }
         if added == AppendStatus::Stopped {
             self.seal();
@@ -233,7 +233,7 @@ impl UntypedRun {
         &mut self,
         mut take: impl FnMut(&[u8], MapValue<'_>),
     ) -> Option<(usize, Result<(), TaskError>)> {
-        let sent = self.outcomes.next_with(&mut |run: &Run, arrived: &Arrived, row, index| {
+        let sent = self.outcomes.next_with(&mut |run: &Run, arrived: &ArrivedSegment, row, index| {
             run.read(arrived, row, index, &mut |_, bytes| {
                 let shape = || vec![bytes.len()];
                 take(bytes, &|| Some(SharedMut::from_map(run.map_stored(arrived, row)?, shape())));
@@ -259,13 +259,13 @@ impl UntypedRun {
     pub fn wait(&mut self, timeout: Option<Duration>) -> bool {
         self.prepare_wait();
         let run = &self.outcomes.run;
-        run.wait(Wanted::Outcome, timeout).has(Wanted::Outcome, run.inbox.rules())
+        run.wait(WaitCondition::Outcome, timeout).can_stop_waiting(WaitCondition::Outcome, run.inbox.rules())
     }
 
     /// Registers `waker` for when there is something to read. Returns `false` if there is already.
     pub fn wake_at_outcome(&mut self, waker: &Waker) -> bool {
         self.prepare_wait();
-        self.outcomes.run.wake_at(Wanted::Outcome, waker)
+        self.outcomes.run.wake_at(WaitCondition::Outcome, waker)
     }
 
     fn prepare_wait(&mut self) {

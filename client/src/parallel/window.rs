@@ -108,7 +108,7 @@ impl Window {
             self.tasks = self.tasks.min(fitting_results.max(1));
         }
         self.min_tasks = if run.backend.is_task() { 1 } else { usable + 1 };
-        let mail = run.inbox.mail();
+        let mail = run.inbox.state();
         self.is_at_byte_limit = outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
     }
 

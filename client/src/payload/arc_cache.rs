@@ -6,7 +6,7 @@ use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use allhands_calls::arrays::mapping::Stored;
-use allhands_calls::arrays::task::lent_at;
+use allhands_calls::arrays::task::content_of_argument;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
 use allhands_os::buffer::room_for;
@@ -217,7 +217,7 @@ static DECODED: Mutex<Vec<DecodedValue>> = Mutex::new(Vec::new());
 /// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry the blob share one value.
 #[inline]
 pub(crate) fn read<T: Arg>(codec: Codec, bytes: &[u8]) -> Result<T, DecodeError> {
-    match lent_at(bytes) {
+    match content_of_argument(bytes) {
         Some(content) => read_blob(content, codec, bytes),
         None => decode_argument(codec, bytes),
     }
@@ -318,7 +318,7 @@ mod tests {
             let put = |bytes: &[u8]| {
                 times.set(times.get() + 1);
                 let blob = store.put_bytes(bytes).unwrap();
-                Ok::<_, std::convert::Infallible>(Arc::new(Stored::here(cluster, blob)))
+                Ok::<_, std::convert::Infallible>(Arc::new(Stored::local(cluster, blob)))
             };
             argument.get_or_store(cluster, put).unwrap().0
         };

@@ -126,7 +126,7 @@ fn encode_in_scratch(
     let mut scratch = SCRATCH.take();
     scratch.clear();
     preallocate(&mut scratch, size);
-    handles::during(|| referenced::during(place, || locks::while_sending(|| encode(codec, &mut scratch))))?;
+    handles::recording(|| referenced::recording(place, || locks::while_sending(|| encode(codec, &mut scratch))))?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;

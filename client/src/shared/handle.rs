@@ -39,8 +39,8 @@ impl<T: Pod> Serialize for Shared<[T]> {
         if let Some(text) = array_display_text(std::any::type_name::<T>(), &self.shape) {
             return serializer.collect_str(&text);
         }
-        handles::note(&self.mapping, &self.bytes);
-        let content = self.mapping.travels_as().map_err(S::Error::custom)?;
+        handles::record(&self.mapping, &self.bytes);
+        let content = self.mapping.serialized_content().map_err(S::Error::custom)?;
         let offset = self.bytes.start;
         let (shape, element_bytes) = (self.shape.to_vec(), size_of::<T>() as u32);
         Handle { content, offset, shape, element_bytes }.serialize(serializer)

@@ -104,7 +104,7 @@ pub fn put<T: Element>(elements: &[T] /* a struct: Parallel::with */) -> Result<
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
-            let left = blob_socket::deposit(task, bytes).and_then(mapping::made);
+            let left = blob_socket::deposit(task, bytes).and_then(mapping::map_new_array);
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use allhands_calls::caller::Caller;
-use allhands_calls::inbox::{Inbox, Rules, Wanted};
+use allhands_calls::inbox::{Inbox, OutcomeRules, WaitCondition};
 use allhands_calls::outbox::Outbox;
 use allhands_calls::promise::signal::Signal;
 use allhands_calls::promise::{Outcome, Promise, Settled};
@@ -110,12 +110,12 @@ fn submit(caller: &Arc<dyn Caller>, spec: &BatchSpec, argument: &[u8]) -> Arc<Pr
 }
 
 fn outcome(promise: &Arc<Promise>) -> Outcome {
-    Signal::with_own(|signal, waker| {
+    Signal::with_current(|signal, waker| {
         loop {
             match promise.poll(waker) {
                 Some(Settled::Outcome(outcome)) => return outcome.clone(),
                 Some(other) => unreachable!("{other:?}"),
-                None if is_executor() => park(signal, vec![promise.of()], None).unwrap(),
+                None if is_executor() => park(signal, vec![promise.awaited()], None).unwrap(),
                 None => signal.wait(None),
             };
         }
@@ -124,23 +124,23 @@ fn outcome(promise: &Arc<Promise>) -> Outcome {
 
 /// What a function returns for each of these arguments.
 fn run(caller: &Arc<dyn Caller>, spec: BatchSpec, arguments: &[&[u8]]) -> Vec<Vec<u8>> {
-    let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let rules = OutcomeRules { hold: true, stop_after: None, errors_count: false, replicas: None };
     let inbox = &Arc::new(Inbox::new(rules, Default::default()));
     let carrier = Arc::clone(caller).open(inbox);
     let outbox = Arc::new(Outbox::new(spec, Bytes::new(), Arc::clone(inbox), 0));
-    inbox.mail().parts = 1;
+    inbox.state().parts = 1;
     for argument in arguments {
         let strings = std::iter::once(*argument);
         let size = (argument.len(), 0);
         let note = outbox.push(CODEC.byte(), argument_tag(0, 0), size, (strings, &[]), false);
-        carrier.tell(note, &outbox);
+        carrier.notify(note, &outbox);
     }
-    inbox.mail().sealed = true;
-    carrier.tell(outbox.seal(), &outbox);
-    while !inbox.mail().is_over() {
-        drop(Arc::clone(&carrier).wait(inbox, Wanted::End, None));
+    inbox.state().sealed = true;
+    carrier.notify(outbox.seal(), &outbox);
+    while !inbox.state().is_over() {
+        drop(Arc::clone(&carrier).wait(inbox, WaitCondition::End, None));
     }
-    let mut arrived: Vec<_> = std::mem::take(&mut inbox.mail().arrived).into();
+    let mut arrived: Vec<_> = std::mem::take(&mut inbox.state().arrived).into();
     arrived.sort_by_key(|arrived| arrived.range.start);
     let values = arrived.iter().flat_map(|arrived| {
         let rows = 0..arrived.range.len();

@@ -3,10 +3,10 @@
 //!
 //! | to | many calls, each outcome read once | one call, whose outcome can be passed on |
 //! |---|---|---|
-//! | open | [`Caller::open`], and an [`Outbox`] for each function and policy | its [`Key`](crate::submission::Key) finds a batch |
+//! | open | [`Caller::open`], and an [`Outbox`] for each function and policy | its [`BatchingKey`](crate::submission::BatchingKey) finds a batch |
 //! | append arguments | [`Outbox::push`] | [`Caller::submit`] |
 //! | read outcomes | from the [`Inbox`] | from the [`Promise`] |
-//! | cancel | [`Outbox::cancel`] | [`Home::cancel`] |
+//! | cancel | [`Outbox::cancel`] | [`OutcomeSource::cancel`] |
 //! | detach | impossible: the cluster keeps no outcomes for another reader | drop the promise: the call runs on. With `Policy::detached` it is not cancelled with the task that made it |
 
 use std::fmt::Debug;
@@ -17,13 +17,13 @@ use std::time::Duration;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::policy::BatchSpec;
 
-use super::inbox::{Inbox, Mail, Wanted};
+use super::inbox::{Inbox, InboxState, WaitCondition};
 use super::outbox::{Notify, Outbox};
-use super::promise::{Home, Promise};
+use super::promise::{OutcomeSource, Promise};
 use super::submission::Submission;
 
 /// Takes calls and brings their outcomes.
-pub trait Caller: Home {
+pub trait Caller: OutcomeSource {
     /// Opens a run of calls whose outcomes arrive in `inbox`.
     fn open(self: Arc<Self>, inbox: &Arc<Inbox>) -> Arc<dyn Carrier>;
 
@@ -47,19 +47,19 @@ pub trait Carrier: Debug + Send + Sync {
     fn wait<'a>(
         self: Arc<Self>,
         inbox: &'a Inbox,
-        wanted: Wanted,
+        wanted: WaitCondition,
         timeout: Option<Duration>,
-    ) -> MutexGuard<'a, Mail>;
+    ) -> MutexGuard<'a, InboxState>;
 
     /// Registers `waker` for when `inbox` meets `wanted`. Returns `false` if it already does.
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool;
+    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool;
 }
 
 impl dyn Carrier {
     /// Calls `take` if `notify` asks for it.
     #[inline]
-    pub fn tell(&self, notify: Notify, outbox: &Arc<Outbox>) {
-        if notify == Notify::Tell {
+    pub fn notify(&self, notify: Notify, outbox: &Arc<Outbox>) {
+        if notify == Notify::Needed {
             self.take(outbox);
         }
     }

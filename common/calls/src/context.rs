@@ -47,7 +47,7 @@ pub fn swap(context: Option<(Bytes, BatchId)>) -> Option<(Bytes, BatchId)> {
 }
 
 /// A batch id for tasks that run inline, unique within this process.
-pub fn name_batch() -> BatchId {
+pub fn inline_batch_id() -> BatchId {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     BatchId::of_session(ClusterId::default(), SessionId::default(), number)

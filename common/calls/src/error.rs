@@ -49,7 +49,7 @@ pub enum Kind {
     /// The embedded cluster has ended unexpectedly.
     EmbeddedEnded { cause: String },
     /// A thread, a socket or the executable of this process is unavailable. `what` is the action that failed.
-    Own { what: &'static str, cause: String },
+    LocalResource { what: &'static str, cause: String },
     /// The cluster does not run this program.
     ProgramRefused { reason: String },
     /// The cluster refused the call.
@@ -61,7 +61,7 @@ pub enum Kind {
     /// The session's lease had run out.
     Expired,
     /// The cluster forgot a call that it had taken.
-    Forgotten,
+    CallForgotten,
     /// Results are stored and cannot be read.
     Unreadable { reason: String },
     /// The session has ended.
@@ -73,15 +73,15 @@ pub enum Kind {
     /// An array cannot be stored, opened or mapped.
     Data,
     /// A handle on a file in place was serialized before this process connected to the cluster.
-    Early,
+    HandleBeforeConnect,
     /// An array was put into another cluster than the one that is to use it.
     OtherCluster,
     /// This process has no session with an execution's cluster. `others`: it has one with another cluster.
-    Homeless { cluster: ClusterId, others: bool },
+    NoSession { cluster: ClusterId, others: bool },
     /// A call names an execution of another cluster.
     OtherExecution { execution: TaskId, cluster: ClusterId },
     /// A call names too many executions.
-    TooManyNamed { function: String, named: usize, limit: usize },
+    TooManyDependencies { function: String, named: usize, limit: usize },
     /// A detached job was requested from an embedded cluster.
     EmbeddedJob,
     /// The process left a detached job before all its calls were committed.
@@ -91,7 +91,7 @@ pub enum Kind {
     /// The process left a detached job before workers had the blobs that its calls name.
     Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
     /// A call was submitted to a job of another process.
-    OthersJob { job: JobId },
+    ForeignJob { job: JobId },
     /// Why a task cannot call or wait for another.
     InTask(String),
     /// An array cannot be fetched from a worker, or stored with one.
@@ -110,22 +110,22 @@ impl Error {
     }
 
     pub fn thread(error: std::io::Error) -> Self {
-        Self::new(Kind::Own {
+        Self::new(Kind::LocalResource {
             what: "start the thread that talks to the cluster",
             cause: error.to_string(),
         })
     }
 
     pub fn socket(cause: String) -> Self {
-        Self::new(Kind::Own { what: "open a connection to the cluster", cause })
+        Self::new(Kind::LocalResource { what: "open a connection to the cluster", cause })
     }
 
     pub fn data_plane(cause: String) -> Self {
-        Self::new(Kind::Own { what: "exchange data with workers", cause })
+        Self::new(Kind::LocalResource { what: "exchange data with workers", cause })
     }
 
     pub fn executable(error: std::io::Error) -> Self {
-        Self::new(Kind::Own {
+        Self::new(Kind::LocalResource {
             what: "read this program's executable (/proc/self/exe)",
             cause: error.to_string(),
         })
@@ -180,17 +180,17 @@ impl Error {
     pub fn retry_can_help(&self) -> bool {
         match &*self.kind {
             Kind::Blob(cause) => cause.retry_can_help(),
-            Kind::NoCluster { causes } => can_come(causes),
+            Kind::NoCluster { causes } => may_connect_later(causes),
             Kind::Leaderless { .. }
             | Kind::Cache { .. }
             | Kind::Expired
-            | Kind::Forgotten
+            | Kind::CallForgotten
             | Kind::Uncommitted { .. }
             | Kind::Unplaced { .. }
             | Kind::Unreadable { .. }
             | Kind::EmbeddedEnded { .. }
             | Kind::Data
-            | Kind::Own { .. } => true,
+            | Kind::LocalResource { .. } => true,
             Kind::Embedded { .. } => true,
             Kind::Address { .. }
             | Kind::Files { .. }
@@ -202,14 +202,14 @@ impl Error {
             | Kind::Refused { .. }
             | Kind::Shape(_)
             | Kind::OtherCluster
-            | Kind::Early
-            | Kind::Homeless { .. }
+            | Kind::HandleBeforeConnect
+            | Kind::NoSession { .. }
             | Kind::OtherExecution { .. }
-            | Kind::TooManyNamed { .. }
+            | Kind::TooManyDependencies { .. }
             | Kind::InTask(_)
             | Kind::EmbeddedJob
             | Kind::TooManyPersisted
-            | Kind::OthersJob { .. }
+            | Kind::ForeignJob { .. }
             | Kind::NoTask
             | Kind::Closed => false,
             Kind::NoEmbedded => false,
@@ -224,7 +224,7 @@ pub fn error_of_end(end: &BatchEnd) -> Option<Error> {
         BatchEnd::Refused(reason) => Kind::Refused { reason: reason.clone() },
         BatchEnd::ProgramRefused(reason) => Kind::ProgramRefused { reason: reason.clone() },
         BatchEnd::Expired => Kind::Expired,
-        BatchEnd::Forgotten => Kind::Forgotten,
+        BatchEnd::Forgotten => Kind::CallForgotten,
         BatchEnd::Unreadable(reason) => Kind::Unreadable { reason: reason.clone() },
         BatchEnd::Leaderless { waited, reached, fatal_error } => {
             Kind::Leaderless { waited: *waited, reached: *reached, fatal_error: fatal_error.clone() }
@@ -248,7 +248,7 @@ pub struct NoLink {
 }
 
 /// Whether any of these links may come up without manual intervention.
-fn can_come(causes: &[(String, Option<NoLink>)]) -> bool {
+fn may_connect_later(causes: &[(String, Option<NoLink>)]) -> bool {
     causes.iter().any(|(_, cause)| cause.as_ref().is_none_or(|cause| cause.retry_can_help))
 }
 

@@ -22,12 +22,12 @@ pub use arguments::{PendingArguments, PendingSegment};
 /// Receives the outcomes of one call.
 #[derive(Debug)]
 pub struct Inbox {
-    mail: Mutex<Mail>,
-    bell: Condvar,
-    rules: Rules,
+    state: Mutex<InboxState>,
+    condvar: Condvar,
+    rules: OutcomeRules,
     call: CallNumber,
     /// Outcomes have arrived since the caller last asked. It asks for each task, so this is outside the lock.
-    has_news: AtomicBool,
+    has_arrivals: AtomicBool,
     leaves_large_on_workers: AtomicBool,
 }
 
@@ -36,7 +36,7 @@ pub type CallNumber = Arc<OnceLock<u32>>;
 
 /// How a call treats its outcomes.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules {
+pub struct OutcomeRules {
     /// The caller keeps all outcomes until the end, so they count as consumed on arrival.
     pub hold: bool,
     /// The call is over after this many failures.
@@ -49,9 +49,9 @@ pub struct Rules {
 
 /// The contents of an inbox.
 #[derive(Debug, Default)]
-pub struct Mail {
+pub struct InboxState {
     /// Segments that the caller has not taken.
-    pub arrived: VecDeque<Arrived>,
+    pub arrived: VecDeque<ArrivedSegment>,
     /// The parts that have ended, each with the reason.
     pub ends: Vec<(u32, BatchEnd)>,
     /// Arguments of unfinished tasks, by part.
@@ -68,13 +68,13 @@ pub struct Mail {
     pub sealed: bool,
     /// The slots that the call's window must keep busy.
     pub slots: u32,
-    waiting: Option<Wanted>,
-    waker: Option<(Wanted, Waker)>,
+    waiting: Option<WaitCondition>,
+    waker: Option<(WaitCondition, Waker)>,
 }
 
 /// Outcomes of some tasks of a part.
 #[derive(Debug)]
-pub struct Arrived {
+pub struct ArrivedSegment {
     pub part: u32,
     pub range: TaskRange,
     pub outcomes: Outcomes,
@@ -84,7 +84,7 @@ pub struct Arrived {
 
 /// The condition that a caller waits for. It is also woken when the call is over or reaches its failure limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum WaitCondition {
     /// Any outcome.
     Outcome,
     /// At most this many bytes of arguments of unfinished tasks.
@@ -98,15 +98,15 @@ pub enum Wanted {
 }
 
 impl Inbox {
-    pub fn new(rules: Rules, call: CallNumber) -> Self {
-        let (has_news, leaves_large_on_workers) = Default::default();
-        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call, has_news, leaves_large_on_workers }
+    pub fn new(rules: OutcomeRules, call: CallNumber) -> Self {
+        let (has_arrivals, leaves_large_on_workers) = Default::default();
+        Self { state: Mutex::default(), condvar: Condvar::new(), rules, call, has_arrivals, leaves_large_on_workers }
     }
 
     /// Whether outcomes have arrived since the last call.
     #[inline]
-    pub fn take_news(&self) -> bool {
-        self.has_news.load(Ordering::Relaxed) && self.has_news.swap(false, Ordering::Relaxed)
+    pub fn take_arrival_flag(&self) -> bool {
+        self.has_arrivals.load(Ordering::Relaxed) && self.has_arrivals.swap(false, Ordering::Relaxed)
     }
 
     /// Sets whether large results stay on their workers, like arrays, for a caller that only passes them on.
@@ -124,82 +124,82 @@ impl Inbox {
     }
 
     /// The call's number: the `sequence` of the first batch that was opened for it.
-    pub fn number_call(&self, sequence: u32) -> u32 {
+    pub fn get_or_init_number(&self, sequence: u32) -> u32 {
         *self.call.get_or_init(|| sequence)
     }
 
     #[inline]
-    pub const fn rules(&self) -> Rules {
+    pub const fn rules(&self) -> OutcomeRules {
         self.rules
     }
 
     #[inline]
-    pub fn mail(&self) -> MutexGuard<'_, Mail> {
-        self.mail.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn state(&self) -> MutexGuard<'_, InboxState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the condition `wanted` is met, or `timeout` has passed. May return early.
-    pub fn wait(&self, wanted: Wanted, timeout: Option<Duration>) -> MutexGuard<'_, Mail> {
-        let mut mail = self.mail();
-        if mail.has(wanted, self.rules) {
-            return mail;
+    pub fn wait(&self, wanted: WaitCondition, timeout: Option<Duration>) -> MutexGuard<'_, InboxState> {
+        let mut state = self.state();
+        if state.can_stop_waiting(wanted, self.rules) {
+            return state;
         }
-        mail.waiting = Some(wanted);
-        let mut mail = match timeout {
-            None => self.bell.wait(mail).unwrap_or_else(PoisonError::into_inner),
+        state.waiting = Some(wanted);
+        let mut state = match timeout {
+            None => self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner),
             Some(timeout) => {
-                self.bell.wait_timeout(mail, timeout).unwrap_or_else(PoisonError::into_inner).0
+                self.condvar.wait_timeout(state, timeout).unwrap_or_else(PoisonError::into_inner).0
             }
         };
-        mail.waiting = None;
-        mail
+        state.waiting = None;
+        state
     }
 
     /// Registers `waker` for when `wanted` is met. Returns `false` if it already is.
-    pub fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
-        let mut mail = self.mail();
-        if mail.has(wanted, self.rules) {
+    pub fn wake_at(&self, wanted: WaitCondition, waker: &Waker) -> bool {
+        let mut state = self.state();
+        if state.can_stop_waiting(wanted, self.rules) {
             return false;
         }
-        mail.waker = Some((wanted, waker.clone()));
+        state.waker = Some((wanted, waker.clone()));
         true
     }
 
     /// Whether the call has one part, and no other will come.
-    pub fn is_of_one_part(&self) -> bool {
-        let mail = self.mail();
-        mail.sealed && mail.parts == 1
+    pub fn has_single_part(&self) -> bool {
+        let state = self.state();
+        state.sealed && state.parts == 1
     }
 
     /// Keeps an argument segment that was cut. `stored` is the extra weight of its stored arguments, in bytes.
-    pub fn keep(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
-        self.mail().pending_of(part).push(tasks, arguments, stored);
+    pub fn add_pending(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
+        self.state().pending_of(part).push(tasks, arguments, stored);
     }
 
     /// Records that the first `tasks` tasks of a part are committed.
     pub fn commit(&self, part: u32, tasks: u32) {
-        let mut mail = self.mail();
-        let scale = mail.scale();
-        mail.pending_of(part).commit(tasks, scale);
-        self.ring(mail);
+        let mut state = self.state();
+        let scale = state.window_scale();
+        state.pending_of(part).commit(tasks, scale);
+        self.wake_if_met(state);
     }
 
     /// Adds outcomes. Returns whether the call has reached its failure limit.
     pub fn deliver(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> bool {
-        let mail = self.put_in(part, range, outcomes);
-        let stopped = mail.is_stopped(self.rules);
-        self.ring(mail);
+        let state = self.add_outcomes(part, range, outcomes);
+        let stopped = state.is_stopped(self.rules);
+        self.wake_if_met(state);
         stopped
     }
 
     /// Adds the outcome of a one-task part, and ends the part.
     pub fn finish(&self, part: u32, outcome: Outcomes) {
-        let mut mail = self.put_in(part, TaskRange::new(0, 1), outcome);
-        mail.ends.push((part, BatchEnd::Complete { rest: None }));
-        self.ring(mail);
+        let mut state = self.add_outcomes(part, TaskRange::new(0, 1), outcome);
+        state.ends.push((part, BatchEnd::Complete { rest: None }));
+        self.wake_if_met(state);
     }
 
-    fn put_in(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> MutexGuard<'_, Mail> {
+    fn add_outcomes(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> MutexGuard<'_, InboxState> {
         let (mut failures, mut valueless) = (0, false);
         for (tag, tasks) in outcomes.runs() {
             valueless |= !is_value(tag);
@@ -207,37 +207,37 @@ impl Inbox {
                 failures += u64::from(tasks.len());
             }
         }
-        let mut mail = self.mail();
-        let pending = mail.pending_of(part);
+        let mut state = self.state();
+        let pending = state.pending_of(part);
         let arguments = if valueless { pending.covering(range) } else { Vec::new() };
         pending.finish(range);
-        mail.finished += u64::from(range.len());
-        mail.failures += failures;
-        mail.arrived_bytes += outcomes.weight();
-        mail.arrived.push_back(Arrived { part, range, outcomes, arguments });
-        self.has_news.store(true, Ordering::Relaxed);
-        mail
+        state.finished += u64::from(range.len());
+        state.failures += failures;
+        state.arrived_bytes += outcomes.weight();
+        state.arrived.push_back(ArrivedSegment { part, range, outcomes, arguments });
+        self.has_arrivals.store(true, Ordering::Relaxed);
+        state
     }
 
     /// Ends a part.
     pub fn end(&self, part: u32, end: BatchEnd) {
-        let mut mail = self.mail();
-        mail.ends.push((part, end));
-        self.ring(mail);
+        let mut state = self.state();
+        state.ends.push((part, end));
+        self.wake_if_met(state);
     }
 
     /// Wakes the caller if its condition is met.
-    fn ring(&self, mut mail: MutexGuard<'_, Mail>) {
-        let is_due = |wanted: Wanted| mail.has(wanted, self.rules);
-        let parked = mail.waiting.is_some_and(is_due);
-        let awaited = mail.waker.as_ref().is_some_and(|(wanted, _)| is_due(*wanted));
+    fn wake_if_met(&self, mut state: MutexGuard<'_, InboxState>) {
+        let is_due = |wanted: WaitCondition| state.can_stop_waiting(wanted, self.rules);
+        let parked = state.waiting.is_some_and(is_due);
+        let awaited = state.waker.as_ref().is_some_and(|(wanted, _)| is_due(*wanted));
         if parked {
-            mail.waiting = None;
+            state.waiting = None;
         }
-        let waker = if awaited { mail.waker.take() } else { None };
-        drop(mail);
+        let waker = if awaited { state.waker.take() } else { None };
+        drop(state);
         if parked {
-            self.bell.notify_one();
+            self.condvar.notify_one();
         }
         if let Some((_, waker)) = waker {
             waker.wake();
@@ -245,10 +245,10 @@ impl Inbox {
     }
 }
 
-impl Mail {
+impl InboxState {
     /// Whether the call has reached its failure limit.
     #[inline]
-    pub fn is_stopped(&self, rules: Rules) -> bool {
+    pub fn is_stopped(&self, rules: OutcomeRules) -> bool {
         rules.stop_after.is_some_and(|most| self.failures >= most)
     }
 
@@ -258,40 +258,40 @@ impl Mail {
         if self.sealed && self.ends.len() >= self.parts as usize {
             return true;
         }
-        let in_order = |end: &BatchEnd| match end {
+        let is_normal = |end: &BatchEnd| match end {
             // A part that takes no more tasks may end while others go on.
             BatchEnd::Complete { rest: None } => true,
             BatchEnd::Complete { rest: Some(_) } => self.sealed,
             _ => false,
         };
-        self.ends.iter().any(|(_, end)| !in_order(end))
+        self.ends.iter().any(|(_, end)| !is_normal(end))
     }
 
     #[inline]
-    pub fn is_met(&self, wanted: Wanted) -> bool {
+    pub fn is_met(&self, wanted: WaitCondition) -> bool {
         match wanted {
-            Wanted::Outcome => !self.arrived.is_empty(),
-            Wanted::PendingBelow(bytes) => self.pending_bytes() <= bytes,
-            Wanted::UncommittedBelow(bytes) => self.uncommitted_bytes() <= bytes,
-            Wanted::Finished(tasks) => self.finished >= tasks,
-            Wanted::End => false,
+            WaitCondition::Outcome => !self.arrived.is_empty(),
+            WaitCondition::PendingBelow(bytes) => self.pending_bytes() <= bytes,
+            WaitCondition::UncommittedBelow(bytes) => self.uncommitted_bytes() <= bytes,
+            WaitCondition::Finished(tasks) => self.finished >= tasks,
+            WaitCondition::End => false,
         }
     }
 
     /// Whether waiting can stop: `wanted` is met, or never will be.
     #[inline]
-    pub fn has(&self, wanted: Wanted, rules: Rules) -> bool {
+    pub fn can_stop_waiting(&self, wanted: WaitCondition, rules: OutcomeRules) -> bool {
         self.is_over() || self.is_stopped(rules) || self.is_met(wanted)
     }
 
     /// How many times wider than usual the window is: it has room for a mebibyte a slot, up to 256.
-    fn scale(&self) -> usize {
+    fn window_scale(&self) -> usize {
         (self.slots as usize / 16).clamp(1, 16)
     }
 
     /// Bytes of arguments of unfinished tasks, as they count for the window.
     pub fn pending_bytes(&self) -> usize {
-        self.pending.iter().map(|pending| pending.bytes(self.scale())).sum()
+        self.pending.iter().map(|pending| pending.bytes(self.window_scale())).sum()
     }
 
     /// Bytes of arguments that are not committed.

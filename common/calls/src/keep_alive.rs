@@ -13,41 +13,41 @@ pub type KeepAlive = Arc<dyn Any + Send + Sync>;
 
 /// Kept values by call index. Neighbouring calls that name the same values share an entry.
 #[derive(Debug, Default)]
-pub struct KeepAlives(VecDeque<Run>);
+pub struct KeepAlives(VecDeque<CallRange>);
 
 #[derive(Debug)]
-struct Run {
-    places: Range<usize>,
+struct CallRange {
+    indices: Range<usize>,
     /// How many outcomes of these calls were not taken yet.
-    left: usize,
-    named: Vec<KeepAlive>,
+    remaining: usize,
+    values: Vec<KeepAlive>,
 }
 
 impl KeepAlives {
     /// Keeps `named` for the call at `place`. Places must ascend.
-    pub fn keep(&mut self, place: usize, named: Vec<KeepAlive>) {
-        let same = |run: &Run| {
+    pub fn keep(&mut self, index: usize, values: Vec<KeepAlive>) {
+        let same = |run: &CallRange| {
             let address = |value: &KeepAlive| Arc::as_ptr(value).cast::<()>();
-            run.named.iter().map(address).eq(named.iter().map(address))
+            run.values.iter().map(address).eq(values.iter().map(address))
         };
         match self.0.back_mut() {
-            Some(run) if run.places.end == place && same(run) => {
-                run.places.end += 1;
-                run.left += 1;
+            Some(run) if run.indices.end == index && same(run) => {
+                run.indices.end += 1;
+                run.remaining += 1;
             }
             _ => {
-                let run = Run { places: place..place + 1, left: 1, named };
+                let run = CallRange { indices: index..index + 1, remaining: 1, values };
                 self.0.push_back(run);
             }
         }
     }
 
     /// Whether the last kept call names `one` too, in which case the array was already provided to the workers.
-    pub fn names(&self, one: &Arc<Mapping>) -> bool {
-        let address = Arc::as_ptr(one).cast::<()>();
+    pub fn last_call_uses(&self, mapping: &Arc<Mapping>) -> bool {
+        let address = Arc::as_ptr(mapping).cast::<()>();
         let last = self.0.back();
         last.is_some_and(|run| {
-            run.named.iter().any(|value| Arc::as_ptr(value).cast::<()>() == address)
+            run.values.iter().any(|value| Arc::as_ptr(value).cast::<()>() == address)
         })
     }
 
@@ -58,25 +58,25 @@ impl KeepAlives {
     }
 
     /// The values kept for the call at `place`.
-    pub fn of(&self, place: usize) -> &[KeepAlive] {
-        let run = self.0.get(self.0.partition_point(|run| run.places.end <= place));
-        run.filter(|run| run.places.contains(&place)).map_or(&[], |run| &run.named)
+    pub fn values_of(&self, index: usize) -> &[KeepAlive] {
+        let run = self.0.get(self.0.partition_point(|run| run.indices.end <= index));
+        run.filter(|run| run.indices.contains(&index)).map_or(&[], |run| &run.values)
     }
 
     /// Releases the call at `place`. Returns the values that no call needs any more; drop them while no lock is held.
     #[inline]
-    pub fn release(&mut self, place: usize) -> Vec<KeepAlive> {
-        if self.0.is_empty() { Vec::new() } else { self.release_one(place) }
+    pub fn release(&mut self, index: usize) -> Vec<KeepAlive> {
+        if self.0.is_empty() { Vec::new() } else { self.release_one(index) }
     }
 
-    fn release_one(&mut self, place: usize) -> Vec<KeepAlive> {
-        let at = self.0.partition_point(|run| run.places.end <= place);
-        let Some(run) = self.0.get_mut(at).filter(|run| run.places.contains(&place)) else {
+    fn release_one(&mut self, index: usize) -> Vec<KeepAlive> {
+        let at = self.0.partition_point(|run| run.indices.end <= index);
+        let Some(run) = self.0.get_mut(at).filter(|run| run.indices.contains(&index)) else {
             return Vec::new();
         };
-        run.left = run.left.saturating_sub(1);
-        let gone = if run.left == 0 { std::mem::take(&mut run.named) } else { Vec::new() };
-        while self.0.front().is_some_and(|run| run.left == 0) {
+        run.remaining = run.remaining.saturating_sub(1);
+        let gone = if run.remaining == 0 { std::mem::take(&mut run.values) } else { Vec::new() };
+        while self.0.front().is_some_and(|run| run.remaining == 0) {
             self.0.pop_front();
         }
         gone
@@ -100,15 +100,15 @@ mod tests {
     fn array_stays_alive_until_all_tasks_that_use_it_have_had_their_results_read() {
         let ((_one, a), (_other, b)) = (array(3), array(4));
         let mut keep_alives = KeepAlives::default();
-        (0..3).for_each(|place| keep_alives.keep(place, vec![a.clone()]));
+        (0..3).for_each(|index| keep_alives.keep(index, vec![a.clone()]));
         // The call at 3 names nothing.
         keep_alives.keep(4, vec![b.clone()]);
         keep_alives.keep(5, vec![a.clone()]);
         assert_eq!(keep_alives.0.len(), 3, "neighbours are one entry");
-        assert!(keep_alives.names(&a) && !keep_alives.names(&b), "of the last one");
+        assert!(keep_alives.last_call_uses(&a) && !keep_alives.last_call_uses(&b), "of the last one");
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 2));
-        assert_eq!((keep_alives.of(2).len(), keep_alives.of(3).len()), (1, 0));
-        [4, 3, 1, 0].into_iter().for_each(|place| drop(keep_alives.release(place)));
+        assert_eq!((keep_alives.values_of(2).len(), keep_alives.values_of(3).len()), (1, 0));
+        [4, 3, 1, 0].into_iter().for_each(|index| drop(keep_alives.release(index)));
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 1));
         drop(keep_alives.release(2));
         assert_eq!(Arc::strong_count(&a), 2);

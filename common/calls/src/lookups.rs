@@ -86,9 +86,9 @@ pub fn is_code(path: &Path) -> bool {
 /// The paths in `directory` that match a glob pattern, except for code files. As in the shell, `*` leaves out hidden files.
 pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf> {
     let parts: Vec<&str> = pattern.split('/').filter(|part| !part.is_empty()).collect();
-    let (mut unseen, mut entries_left) = (vec![(directory.to_owned(), 0)], ENTRIES_MAX);
+    let (mut to_visit, mut entries_left) = (vec![(directory.to_owned(), 0)], ENTRIES_MAX);
     std::iter::from_fn(move || {
-        while let Some((path, done)) = unseen.pop() {
+        while let Some((path, done)) = to_visit.pop() {
             let Some(&part) = parts.get(done) else {
                 if !pattern.ends_with('/') || path.is_dir() {
                     return Some(path);
@@ -97,7 +97,7 @@ pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf>
             };
             if !has_wildcard(part.as_bytes()) {
                 let next = Some(path.join(part)).filter(|next| next.exists());
-                unseen.extend(next.map(|next| (next, done + 1)));
+                to_visit.extend(next.map(|next| (next, done + 1)));
                 continue;
             }
             let entries = fs::read_dir(&path).into_iter().flatten().flatten().take(entries_left);
@@ -109,11 +109,11 @@ pub fn matches(directory: &Path, pattern: &str) -> impl Iterator<Item = PathBuf>
             let (is_deep, is_last) = (part == "**", done + 1 == parts.len());
             for (name, kind) in entries {
                 if is_deep && kind.is_some_and(|kind| kind.is_dir()) {
-                    unseen.push((path.join(&name), done));
+                    to_visit.push((path.join(&name), done));
                 }
-                unseen.extend((!is_deep || is_last).then(|| (path.join(name), done + 1)));
+                to_visit.extend((!is_deep || is_last).then(|| (path.join(name), done + 1)));
             }
-            unseen.extend((is_deep && !is_last).then_some((path, done + 1)));
+            to_visit.extend((is_deep && !is_last).then_some((path, done + 1)));
         }
         None
     })
@@ -130,7 +130,7 @@ fn name_matches(pattern: &str, name: &OsStr) -> bool {
 }
 
 /// How a program names `path` among its `what`, which is `files` or `outputs`. `is_native`: it is no interpreter.
-pub fn argument(what: &str, path: &Path, is_native: bool) -> String {
+pub fn option_hint(what: &str, path: &Path, is_native: bool) -> String {
     let (path, variable) = (path.to_string_lossy(), what.to_uppercase());
     match is_native {
         true => format!("`Parallel::new().{what}([{path:?}])`, or set ALLHANDS_{variable}={path}"),

@@ -8,7 +8,7 @@ use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, SegmentNeeds, PARTS_MAX, RUNS_MAX, Run};
 
-use crate::arrays::handles::NamedArray;
+use crate::arrays::handles::ReferencedArray;
 
 /// The chunks that a task maps, by blob, largest range first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,9 +16,9 @@ pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
     /// The chunks of the arrays `named`, and of the blob arguments `offloaded`.
-    pub fn of(named: &[NamedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
+    pub fn of(named: &[ReferencedArray], offloaded: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
-        for NamedArray { mapping, bytes } in named {
+        for ReferencedArray { mapping, bytes } in named {
             if let Some(blob) = mapping.known_blob() {
                 parts.add_bytes(blob, mapping.content().bytes(), bytes.clone());
             }
@@ -26,12 +26,12 @@ impl ChunkNeeds {
         for BlobRef { id, bytes } in offloaded {
             parts.add_bytes(id, bytes, 0..bytes);
         }
-        parts.cut();
+        parts.keep_largest();
         parts
     }
 
     /// The needs of a segment's first task.
-    pub fn of_first(needs: &SegmentNeeds) -> Option<Self> {
+    pub fn of_first_task(needs: &SegmentNeeds) -> Option<Self> {
         let parts = needs.runs.first()?.parts.iter();
         let named =
             parts.filter_map(|part| Some((*needs.blobs.get(usize::from(part.blob))?, part.chunks)));
@@ -57,10 +57,10 @@ impl ChunkNeeds {
 
     fn add_all(&mut self, others: &Self) {
         others.0.iter().for_each(|(blob, chunks)| self.add(*blob, *chunks));
-        self.cut();
+        self.keep_largest();
     }
 
-    fn cut(&mut self) {
+    fn keep_largest(&mut self) {
         self.0.sort_by_key(|(_, chunks)| std::cmp::Reverse(chunks.len()));
         self.0.truncate(PARTS_MAX);
     }
@@ -68,13 +68,13 @@ impl ChunkNeeds {
 
 /// Collects the needs of the tasks of one segment.
 #[derive(Debug, Default)]
-pub struct Gathering {
+pub struct NeedsBuilder {
     /// Runs of consecutive tasks with equal needs, from the first task on.
     runs: Vec<(u32, ChunkNeeds)>,
     tasks: u32,
 }
 
-impl Gathering {
+impl NeedsBuilder {
     /// Records the needs of the segment's task `task`. Skipped tasks map nothing.
     pub fn add(&mut self, task: u32, parts: ChunkNeeds) {
         let gap = task.saturating_sub(self.tasks);
@@ -87,7 +87,7 @@ impl Gathering {
         }
         self.tasks += gap + 1;
         if self.runs.len() >= 2 * RUNS_MAX {
-            self.halve();
+            self.merge_pairs();
         }
     }
 
@@ -100,7 +100,7 @@ impl Gathering {
         }
         rest.runs.iter_mut().for_each(|(_, parts)| parts.add_all(common));
         while rest.runs.len() > RUNS_MAX {
-            rest.halve();
+            rest.merge_pairs();
         }
         let mut needs = SegmentNeeds::default();
         for (tasks, ChunkNeeds(parts)) in rest.runs {
@@ -119,7 +119,7 @@ impl Gathering {
     }
 
     /// Merges the runs in pairs. A merged range also covers the gap between its two ranges.
-    fn halve(&mut self) {
+    fn merge_pairs(&mut self) {
         let pairs = self.runs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();
             let mut parts = ChunkNeeds::default();
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn adjacent_tasks_that_need_the_same_chunks_are_grouped() {
-        let mut gathering = Gathering::default();
+        let mut gathering = NeedsBuilder::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
         let needs = gathering.take(9, &ChunkNeeds::default()).unwrap();
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn data_shared_by_a_whole_batch_is_listed_as_needed_by_each_of_its_tasks() {
-        let mut gathering = Gathering::default();
+        let mut gathering = NeedsBuilder::default();
         let common = parts(9, 0, 100);
         assert_eq!(runs(&gathering.take(7, &common).unwrap()), [(7, vec![(9, 0, 100)])]);
         gathering.add(2, parts(1, 3, 4));
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn overlong_list_of_data_that_tasks_need_is_shortened_by_merging_adjacent_entries() {
-        let mut gathering = Gathering::default();
+        let mut gathering = NeedsBuilder::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
         (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));
         let needs = gathering.take(tasks, &ChunkNeeds::default()).unwrap();
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn task_placement_hint_includes_only_the_four_largest_inputs() {
-        let mut gathering = Gathering::default();
+        let mut gathering = NeedsBuilder::default();
         let mut many = ChunkNeeds::default();
         (0..8).for_each(|blob| many.add_all(&parts(blob, 0, u32::from(blob) + 1)));
         gathering.add(0, many);

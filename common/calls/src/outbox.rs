@@ -17,16 +17,16 @@ use bytes::Bytes;
 
 use super::inbox::{Inbox, PendingSegment};
 use super::needs::ChunkNeeds;
-use super::writer::{Cut, Writer};
+use super::writer::{CallSegment, Writer};
 use crate::arrays::handles;
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::{KeepAlive, KeepAlives};
-use crate::promise::referenced::NamedExecution;
+use crate::promise::referenced::ReferencedExecution;
 
 /// A batch, shared by its caller and the session.
 #[derive(Debug)]
 pub struct Outbox {
-    feed: Mutex<Feed>,
+    state: Mutex<OutboxState>,
     /// Receives the outcomes.
     pub inbox: Arc<Inbox>,
     /// The index of this batch among the parts of the call.
@@ -36,7 +36,7 @@ pub struct Outbox {
     /// Set when the session takes the batch.
     destination: OnceLock<Destination>,
     /// Whether the session checks this outbox at the next beat. Only the session uses it.
-    beating: AtomicBool,
+    polled: AtomicBool,
 }
 
 /// The batch of the cluster that an outbox feeds.
@@ -50,25 +50,25 @@ pub enum Destination {
 
 /// The state that the caller writes and the session takes.
 #[derive(Debug)]
-struct Feed {
+struct OutboxState {
     /// The batch's specification and context, until the session takes them.
     spec: Option<(BatchSpec, Bytes)>,
     writer: Writer,
     /// The chunks that the next task maps.
-    next_maps: Option<ChunkNeeds>,
+    next_chunk_needs: Option<ChunkNeeds>,
     /// Values kept alive for each task without an outcome.
     keep_alives: KeepAlives,
     /// Values kept alive for all tasks.
-    all_keep_alives: Vec<KeepAlive>,
-    ready: Vec<Cut>,
+    batch_keep_alives: Vec<KeepAlive>,
+    ready_segments: Vec<CallSegment>,
     /// Counts cuts, so that a beat can tell an old open segment from a new one.
     cuts: u64,
     /// How many cuts there were at the last beat.
-    beat: u64,
+    cuts_at_last_beat: u64,
     /// The session checks the outbox at every beat.
     watched: bool,
     /// The outbox is already queued for the session.
-    noted: bool,
+    is_notified: bool,
     sealed: bool,
     seal_taken: bool,
     consumed: u32,
@@ -81,7 +81,7 @@ struct Feed {
 
 /// The arguments of a task, while they are still here.
 #[derive(Debug)]
-pub struct Called {
+pub struct TaskArguments {
     /// The segment that contains them.
     pub arguments: PendingSegment,
     /// The task's row in that segment.
@@ -92,9 +92,9 @@ pub struct Called {
 
 /// The changes that the session takes in one step.
 #[derive(Debug, Default)]
-pub struct Taken {
+pub struct OutboxChanges {
     pub open: Option<(BatchSpec, Bytes)>,
-    pub segments: Vec<Cut>,
+    pub segments: Vec<CallSegment>,
     pub sealed: bool,
     pub consumed: u32,
     pub cancel: Option<String>,
@@ -107,9 +107,9 @@ pub struct Taken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notify {
     /// No: the session need not know, or was already notified.
-    Quiet,
+    NotNeeded,
     /// Yes: queue the outbox for the session.
-    Tell,
+    Needed,
     /// The call is over; the task was not taken.
     Stopped,
 }
@@ -119,17 +119,17 @@ impl Outbox {
         // Arrays that cannot be recomputed are kept twice.
         let least = if spec.policy.idempotent { 1 } else { 2 };
         let replicas = inbox.rules().replicas.unwrap_or(least);
-        let feed = Feed {
+        let state = OutboxState {
             spec: Some((spec, context)),
             writer: Writer::default(),
-            next_maps: None,
+            next_chunk_needs: None,
             keep_alives: KeepAlives::default(),
-            all_keep_alives: Vec::new(),
-            ready: Vec::new(),
+            batch_keep_alives: Vec::new(),
+            ready_segments: Vec::new(),
             cuts: 0,
-            beat: 0,
+            cuts_at_last_beat: 0,
             watched: false,
-            noted: false,
+            is_notified: false,
             sealed: false,
             seal_taken: false,
             consumed: 0,
@@ -137,13 +137,13 @@ impl Outbox {
             cancel: None,
             stopped: false,
         };
-        let (destination, beating) = (OnceLock::new(), AtomicBool::new(false));
-        Self { feed: Mutex::new(feed), inbox, part, replicas, destination, beating }
+        let (destination, polled) = (OnceLock::new(), AtomicBool::new(false));
+        Self { state: Mutex::new(state), inbox, part, replicas, destination, polled }
     }
 
     #[inline]
-    fn feed(&self) -> MutexGuard<'_, Feed> {
-        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, OutboxState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How many workers keep the arrays that its tasks leave for this process.
@@ -167,19 +167,19 @@ impl Outbox {
     }
 
     /// Whether the session checks this outbox at the next beat.
-    pub fn is_beating(&self) -> bool {
-        self.beating.load(Ordering::Relaxed)
+    pub fn is_polled(&self) -> bool {
+        self.polled.load(Ordering::Relaxed)
     }
 
-    pub fn set_beating(&self, beating: bool) {
-        self.beating.store(beating, Ordering::Relaxed);
+    pub fn set_polled(&self, polled: bool) {
+        self.polled.store(polled, Ordering::Relaxed);
     }
 
     /// Adds a function and returns its index. Returns `None` if the batch is already open, which fixes its functions, or if
     /// the specification is full.
     pub fn add_function(&self, function: Function) -> Option<u8> {
-        let mut feed = self.feed();
-        let (spec, _) = feed.spec.as_mut()?;
+        let mut state = self.state();
+        let (spec, _) = state.spec.as_mut()?;
         let tag = u8::try_from(spec.functions.len()).ok()?;
         spec.functions.push(function);
         if spec_bytes(spec) > SPEC_BYTES_MAX {
@@ -190,58 +190,58 @@ impl Outbox {
     }
 
     /// Sets the chunks that every task maps, and the values to keep alive for them.
-    pub fn all_map(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
-        let mut feed = self.feed();
-        feed.writer.all_map(parts);
-        feed.all_keep_alives = keep_alives;
+    pub fn set_common_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
+        let mut state = self.state();
+        state.writer.set_common_needs(parts);
+        state.batch_keep_alives = keep_alives;
     }
 
     /// Sets the chunks that the next task maps, and the values to keep alive for it.
-    pub fn maps(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
-        let mut feed = self.feed();
-        feed.next_maps = Some(parts);
+    pub fn set_next_needs(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
+        let mut state = self.state();
+        state.next_chunk_needs = Some(parts);
         if !keep_alives.is_empty() {
-            let place = feed.writer.tasks() as usize;
-            feed.keep_alives.keep(place, keep_alives);
+            let place = state.writer.tasks() as usize;
+            state.keep_alives.keep(place, keep_alives);
         }
     }
 
     /// The arguments of a task without an outcome, if they are still here.
-    pub fn called(&self, task: u32) -> Option<Called> {
-        let arguments = self.inbox.mail().pending_of(self.part).of(task)?;
+    pub fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
+        let arguments = self.inbox.state().pending_of(self.part).segment_of(task)?;
         let row = task - arguments.range.start;
-        let feed = self.feed();
-        let keep_alives = feed
+        let state = self.state();
+        let keep_alives = state
             .keep_alives
-            .of(task as usize)
+            .values_of(task as usize)
             .iter()
-            .chain(&feed.all_keep_alives)
+            .chain(&state.batch_keep_alives)
             .cloned()
             .collect();
-        Some(Called { arguments, row, keep_alives })
+        Some(TaskArguments { arguments, row, keep_alives })
     }
 
     /// The arrays that the arguments of `tasks` and the batch's context refer to.
     pub fn arrays_of(&self, tasks: TaskRange) -> Vec<BlobRef> {
-        let feed = self.feed();
+        let state = self.state();
         let places = tasks.start as usize..tasks.end as usize;
-        let places = if feed.keep_alives.is_empty() { 0..0 } else { places };
+        let places = if state.keep_alives.is_empty() { 0..0 } else { places };
         let values =
-            places.flat_map(|place| feed.keep_alives.of(place)).chain(&feed.all_keep_alives);
+            places.flat_map(|place| state.keep_alives.values_of(place)).chain(&state.batch_keep_alives);
         let mappings = values.filter_map(|value| Arc::clone(value).downcast::<Mapping>().ok());
-        handles::arrays(&mappings.collect::<Vec<_>>())
+        handles::blob_refs(&mappings.collect::<Vec<_>>())
     }
 
     /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task, the calls are handed over.
     pub fn release(&self, tasks: TaskRange) {
-        let mut feed = self.feed();
-        if feed.keep_alives.is_empty() {
+        let mut state = self.state();
+        if state.keep_alives.is_empty() {
             return;
         }
         let places = tasks.start as usize..tasks.end as usize;
         let gone: Vec<KeepAlive> =
-            places.flat_map(|place| feed.keep_alives.release(place)).collect();
-        drop(feed);
+            places.flat_map(|place| state.keep_alives.release(place)).collect();
+        drop(state);
         drop(gone);
     }
 
@@ -252,106 +252,106 @@ impl Outbox {
         codec: u8,
         tag: u16,
         (bytes, stored): (usize, usize),
-        (strings, needs): (impl ExactSizeIterator<Item = &'a [u8]>, &[NamedExecution]),
+        (strings, needs): (impl ExactSizeIterator<Item = &'a [u8]>, &[ReferencedExecution]),
         last: bool,
     ) -> Notify {
-        let mut feed = self.feed();
-        if feed.stopped {
+        let mut state = self.state();
+        if state.stopped {
             return Notify::Stopped;
         }
-        if !feed.writer.fits(codec, bytes, needs.len()) {
-            self.cut(&mut feed);
+        if !state.writer.fits(codec, bytes, needs.len()) {
+            self.cut(&mut state);
         }
-        if let Some(parts) = feed.next_maps.take() {
-            feed.writer.maps(parts);
+        if let Some(parts) = state.next_chunk_needs.take() {
+            state.writer.set_next_needs(parts);
         }
-        feed.writer.push(codec, tag, strings, needs, stored);
-        if feed.writer.is_due() {
-            self.cut(&mut feed);
-        } else if feed.watched || last {
-            return Notify::Quiet;
+        state.writer.push(codec, tag, strings, needs, stored);
+        if state.writer.is_full() {
+            self.cut(&mut state);
+        } else if state.watched || last {
+            return Notify::NotNeeded;
         }
-        feed.watched = true;
-        feed.notify()
+        state.watched = true;
+        state.notify()
     }
 
     /// Cuts the open segment: the caller is going to wait.
     pub fn flush(&self) -> Notify {
-        let mut feed = self.feed();
-        self.cut(&mut feed);
-        if feed.ready.is_empty() { Notify::Quiet } else { feed.notify() }
+        let mut state = self.state();
+        self.cut(&mut state);
+        if state.ready_segments.is_empty() { Notify::NotNeeded } else { state.notify() }
     }
 
     /// Declares that no more tasks follow.
     pub fn seal(&self) -> Notify {
-        let mut feed = self.feed();
-        self.cut(&mut feed);
-        feed.sealed = true;
-        feed.notify()
+        let mut state = self.state();
+        self.cut(&mut state);
+        state.sealed = true;
+        state.notify()
     }
 
     /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The session is notified only
     /// once that matters to the cluster. Until then it sees the count with the next change.
     pub fn consume(&self, segments: u32, bytes: usize) -> Notify {
-        let mut feed = self.feed();
-        feed.consumed += segments;
-        feed.consumed_bytes += bytes;
-        if feed.consumed_bytes >= CONSUMED_BYTES { feed.notify() } else { Notify::Quiet }
+        let mut state = self.state();
+        state.consumed += segments;
+        state.consumed_bytes += bytes;
+        if state.consumed_bytes >= NOTIFY_CONSUMED_BYTES { state.notify() } else { Notify::NotNeeded }
     }
 
     /// Rejects further tasks, because none would run.
     pub fn stop(&self) {
-        self.feed().stopped = true;
+        self.state().stopped = true;
     }
 
     /// Cancels the batch.
     pub fn cancel(&self, reason: &str) -> Notify {
-        let mut feed = self.feed();
-        feed.cancel = Some(reason.to_owned());
-        feed.notify()
+        let mut state = self.state();
+        state.cancel = Some(reason.to_owned());
+        state.notify()
     }
 
     /// Takes the changes after a notification. The first time, also cuts the open segment.
-    pub fn take(&self) -> Taken {
-        let mut feed = self.feed();
-        feed.noted = false;
-        if feed.spec.is_some() {
-            self.cut(&mut feed);
+    pub fn take(&self) -> OutboxChanges {
+        let mut state = self.state();
+        state.is_notified = false;
+        if state.spec.is_some() {
+            self.cut(&mut state);
         }
-        feed.taken()
+        state.take_changes()
     }
 
     /// Like [`take`](Self::take), but never cuts the open segment.
-    pub fn take_cut(&self) -> Taken {
-        let mut feed = self.feed();
-        feed.noted = false;
-        feed.taken()
+    pub fn take_without_cutting(&self) -> OutboxChanges {
+        let mut state = self.state();
+        state.is_notified = false;
+        state.take_changes()
     }
 
     /// Takes the changes at a beat. Cuts the open segment if nothing was cut since the previous beat.
-    pub fn take_beat(&self) -> Taken {
-        let mut feed = self.feed();
-        if feed.writer.open_tasks() == 0 {
-            feed.watched = false;
-        } else if feed.beat == feed.cuts {
-            self.cut(&mut feed);
+    pub fn take_at_beat(&self) -> OutboxChanges {
+        let mut state = self.state();
+        if state.writer.open_tasks() == 0 {
+            state.watched = false;
+        } else if state.cuts_at_last_beat == state.cuts {
+            self.cut(&mut state);
         }
-        feed.beat = feed.cuts;
-        feed.taken()
+        state.cuts_at_last_beat = state.cuts;
+        state.take_changes()
     }
 
     /// Cuts the open segment. The inbox keeps its arguments until its tasks have ended, to measure how much is in flight.
-    fn cut(&self, feed: &mut Feed) {
-        if let Some(cut) = feed.writer.cut() {
-            self.inbox.keep(self.part, cut.tasks, cut.segment.clone(), cut.stored);
-            feed.ready.push(cut);
-            feed.cuts += 1;
+    fn cut(&self, state: &mut OutboxState) {
+        if let Some(cut) = state.writer.cut() {
+            self.inbox.add_pending(self.part, cut.tasks, cut.segment.clone(), cut.stored);
+            state.ready_segments.push(cut);
+            state.cuts += 1;
         }
     }
 }
 
 /// The session is notified after this many consumed bytes: an eighth of the delivery window.
-const CONSUMED_BYTES: usize = DELIVER_BYTES_MAX / 8;
+const NOTIFY_CONSUMED_BYTES: usize = DELIVER_BYTES_MAX / 8;
 
 /// Longest encoded specification of a batch. It forms one command with the context and the first segment. The limit is the
 /// room in an entry beside the longest segment, less 16 KiB for the entry's own fields.
@@ -363,23 +363,23 @@ pub fn spec_bytes(spec: &BatchSpec) -> usize {
     codec::encoded_bytes(spec).unwrap_or_default()
 }
 
-impl Feed {
+impl OutboxState {
     #[inline]
     const fn notify(&mut self) -> Notify {
-        if self.noted {
-            return Notify::Quiet;
+        if self.is_notified {
+            return Notify::NotNeeded;
         }
-        self.noted = true;
-        Notify::Tell
+        self.is_notified = true;
+        Notify::Needed
     }
 
-    fn taken(&mut self) -> Taken {
+    fn take_changes(&mut self) -> OutboxChanges {
         let sealed = self.sealed && !self.seal_taken;
         self.seal_taken = self.sealed;
         self.consumed_bytes = 0;
-        Taken {
+        OutboxChanges {
             open: self.spec.take(),
-            segments: std::mem::take(&mut self.ready),
+            segments: std::mem::take(&mut self.ready_segments),
             sealed,
             consumed: self.consumed,
             cancel: self.cancel.take(),

@@ -12,7 +12,7 @@ use allhands_common::segment::{ARITY_MAX, ERROR, STORED, Segment, SegmentBuilder
 use allhands_store::blobs::{Blob, ReadError};
 use allhands_store::map::{FileRange, Map};
 
-use super::writer::STORED_SHARE;
+use super::writer::STORED_WEIGHT_DIVISOR;
 use crate::arrays::mapping::{self, Mapping};
 
 /// An outcome segment with its large results and arrays.
@@ -22,7 +22,7 @@ pub struct Outcomes {
     /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
     stored: Vec<LargeResult>,
     /// The arrays that its values refer to.
-    named: Vec<Arc<Mapping>>,
+    arrays: Vec<Arc<Mapping>>,
 }
 
 /// A large result in a local store.
@@ -31,11 +31,11 @@ pub enum LargeResult {
     /// Taken over from the worker in this process.
     Claimed(Blob),
     /// Fetched from another machine.
-    Received(Arc<dyn Fetched>),
+    Received(Arc<dyn FetchedBlob>),
 }
 
 /// Keeps a result that was fetched from another machine in the local store.
-pub trait Fetched: Debug + Send + Sync {
+pub trait FetchedBlob: Debug + Send + Sync {
     /// The result, if all of it has arrived.
     fn blob(&self) -> Option<&Blob>;
 }
@@ -48,7 +48,7 @@ impl LargeResult {
         }
     }
 
-    fn is(&self, id: &BlobId) -> bool {
+    fn has_id(&self, id: &BlobId) -> bool {
         self.blob().is_some_and(|blob| blob.id() == *id)
     }
 }
@@ -67,28 +67,28 @@ pub enum StoredError {
 impl Outcomes {
     /// Wraps a segment without large results.
     pub const fn plain(segment: Segment) -> Self {
-        Self { segment, stored: Vec::new(), named: Vec::new() }
+        Self { segment, stored: Vec::new(), arrays: Vec::new() }
     }
 
     /// Attaches the arrays that the values refer to.
-    pub fn naming(self, named: Vec<Arc<Mapping>>) -> Self {
-        Self { named, ..self }
+    pub fn with_arrays(self, arrays: Vec<Arc<Mapping>>) -> Self {
+        Self { arrays, ..self }
     }
 
     /// The large result in `row` as an array, if it has stayed on its worker.
-    pub fn left(&self, row: u32) -> Option<&Arc<Mapping>> {
-        let content = result_of(&self.segment, row)?.content();
-        self.named.iter().find(|mapping| mapping.content() == content)
+    pub fn result_on_worker(&self, row: u32) -> Option<&Arc<Mapping>> {
+        let content = large_result_of(&self.segment, row)?.content();
+        self.arrays.iter().find(|mapping| mapping.content() == content)
     }
 
     /// Runs `read`, which decodes some of its values.
     #[inline]
-    pub fn reading<R>(&self, read: impl FnOnce() -> R) -> R {
-        mapping::near(&self.named, read)
+    pub fn while_decoding<R>(&self, read: impl FnOnce() -> R) -> R {
+        mapping::with_preferred(&self.arrays, read)
     }
 
     /// The length of the longest result. Results inside the segment count with their average length.
-    pub fn longest(&self) -> u64 {
+    pub fn largest_bytes(&self) -> u64 {
         let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.tasks()).max(1))
@@ -98,19 +98,19 @@ impl Outcomes {
     pub fn weight(&self) -> usize {
         let stored = self.stored.iter().filter_map(LargeResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
-        self.segment.bytes().len() + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_SHARE
+        self.segment.bytes().len() + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_WEIGHT_DIVISOR
     }
 
     /// Wraps a segment, and takes over its large results with `claim`.
     pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
-        let claimed = named(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
+        let claimed = large_result_rows(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
         let stored = claimed.map(LargeResult::Claimed).collect();
-        Self { segment, stored, named: Vec::new() }
+        Self { segment, stored, arrays: Vec::new() }
     }
 
     /// The references to the large results of a segment, row by row.
-    pub fn names(segment: &Segment) -> Vec<BlobRef> {
-        named(segment).map(|(_, reference)| reference).collect()
+    pub fn large_results(segment: &Segment) -> Vec<BlobRef> {
+        large_result_rows(segment).map(|(_, reference)| reference).collect()
     }
 
     /// Wraps a segment with its fetched results. A task whose fetch failed gets an error as its outcome.
@@ -119,7 +119,7 @@ impl Outcomes {
     /// The rewritten segment is invalid.
     pub fn received(
         segment: Segment,
-        results: impl IntoIterator<Item = (BlobId, Result<Arc<dyn Fetched>, String>)>,
+        results: impl IntoIterator<Item = (BlobId, Result<Arc<dyn FetchedBlob>, String>)>,
     ) -> Result<Self, SegmentError> {
         let (mut stored, mut lost) = (Vec::new(), Vec::new());
         for (id, result) in results {
@@ -133,12 +133,12 @@ impl Outcomes {
             let (_, why) = lost.iter().find(|(lost, _)| *lost == id)?;
             Some(format!("cannot download its {bytes} bytes: {why}"))
         };
-        let segment = if lost.is_empty() { segment } else { without(&segment, why)? };
-        Ok(Self { segment, stored, named: Vec::new() })
+        let segment = if lost.is_empty() { segment } else { mark_lost(&segment, why)? };
+        Ok(Self { segment, stored, arrays: Vec::new() })
     }
 
     /// Maps the large result that `reference` names.
-    pub fn stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
+    pub fn map_stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
         let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
         Ok(blob.map(0..bytes)?)
     }
@@ -151,21 +151,21 @@ impl Outcomes {
 
     fn blob(&self, reference: &[u8]) -> Option<(&Blob, u64)> {
         let BlobRef { id, bytes } = BlobRef::from_bytes(reference)?;
-        Some((self.stored.iter().find(|stored| stored.is(&id))?.blob()?, bytes))
+        Some((self.stored.iter().find(|stored| stored.has_id(&id))?.blob()?, bytes))
     }
 
     /// Extracts one row.
     ///
     /// # Errors
     /// There is no such row.
-    pub fn one(&self, row: u32) -> Result<Self, SegmentError> {
+    pub fn extract_row(&self, row: u32) -> Result<Self, SegmentError> {
         let segment = Segment::parse(self.segment.slice(TaskRange::new(row, row + 1))?)?;
         let named = segment.value(0).filter(|(tag, _)| *tag == STORED);
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
-        let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.is(&id));
+        let is_named = |stored: &&LargeResult| id.is_some_and(|id| stored.has_id(&id));
         let stored = self.stored.iter().filter(is_named).cloned().collect();
         // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
-        Ok(Self { segment, stored, named: self.named.clone() })
+        Ok(Self { segment, stored, arrays: self.arrays.clone() })
     }
 }
 
@@ -178,14 +178,14 @@ impl Deref for Outcomes {
 }
 
 /// The rows with large results, and their references.
-pub fn named(segment: &Segment) -> impl Iterator<Item = (u32, BlobRef)> + '_ {
+pub fn large_result_rows(segment: &Segment) -> impl Iterator<Item = (u32, BlobRef)> + '_ {
     let stored = segment.runs().filter(|(tag, _)| *tag == STORED);
     let rows = stored.flat_map(|(_, rows)| rows.start..rows.end);
-    rows.filter_map(|row| Some((row, result_of(segment, row)?)))
+    rows.filter_map(|row| Some((row, large_result_of(segment, row)?)))
 }
 
 /// The reference to a row's result, if the result is large.
-pub fn result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
+pub fn large_result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
     BlobRef::from_bytes(segment.value(row).filter(|(tag, _)| *tag == STORED)?.1)
 }
 
@@ -194,7 +194,7 @@ pub fn result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
 /// # Errors
 /// The codecs differ, or a segment is invalid.
 #[cold]
-pub fn with_outcome(
+pub fn replace_outcome(
     segment: &Segment,
     blob: &BlobId,
     other: &Segment,
@@ -204,8 +204,8 @@ pub fn with_outcome(
     }
     let mut builder = SegmentBuilder::new(segment.codec());
     for row in 0..segment.tasks() {
-        let is_it = result_of(segment, row).is_some_and(|result| result.id == *blob);
-        let (from, row) = if is_it { (other, 0) } else { (segment, row) };
+        let is_replaced = large_result_of(segment, row).is_some_and(|result| result.id == *blob);
+        let (from, row) = if is_replaced { (other, 0) } else { (segment, row) };
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = from.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
         builder.push(tag, strings[..arity].iter().copied());
@@ -215,11 +215,11 @@ pub fn with_outcome(
 
 /// Copies `segment`, with a `ResultLost` error in each row for which `why(row, tag, string)` returns a reason.
 #[cold]
-pub fn without(
+pub fn mark_lost(
     segment: &Segment,
     why: impl Fn(u32, u16, &[u8]) -> Option<String>,
 ) -> Result<Segment, SegmentError> {
-    rewritten(
+    rewrite_rows(
         segment,
         |names| names,
         |row, tag, string| {
@@ -233,7 +233,7 @@ pub fn without(
 /// Copies `segment`, with an error in each row for which `why(row, tag, string)` returns a cause. Of the names of other rows,
 /// only what `keep` returns stays.
 #[cold]
-pub(crate) fn rewritten(
+pub(crate) fn rewrite_rows(
     segment: &Segment,
     keep: impl Fn(&[u8]) -> &[u8],
     why: impl Fn(u32, u16, &[u8]) -> Option<Cause>,

@@ -25,8 +25,8 @@ use allhands_common::outputs::{Contents, Entry, Outputs};
 use allhands_common::segment::{Segment, SegmentError};
 
 use crate::arrays::mapping::Mapping;
-use crate::outcomes::rewritten;
-use destination::Place;
+use crate::outcomes::rewrite_rows;
+use destination::Destination;
 
 /// Most replaced files that stay open, to be restored after a conflict. Conflicts nearly always show among the first tasks.
 const ORIGINALS_MAX: usize = 256;
@@ -46,43 +46,43 @@ pub fn removals() -> u64 {
     *removals
 }
 
-fn key(path: &Path) -> [u8; 16] {
-    archive::short(blake3::hash(path.as_os_str().as_bytes()))
+fn path_key(path: &Path) -> [u8; 16] {
+    archive::truncate_hash(blake3::hash(path.as_os_str().as_bytes()))
 }
 
 /// Puts outputs in place, and knows which task has written what.
 #[derive(Debug, Default)]
-pub struct Receiver {
+pub struct OutputReceiver {
     /// Stands for `/`. Empty in a program.
     root: PathBuf,
     /// The outputs that were named. Nothing is written elsewhere.
-    named: BTreeSet<PathBuf>,
+    allowed: BTreeSet<PathBuf>,
     /// Counts the tasks whose outputs have arrived.
     clock: u64,
     /// When each unfinished batch was opened, and when the newest was.
-    open: BTreeMap<BatchId, u64>,
-    newest: u64,
-    written: BTreeMap<[u8; 16], Written>,
+    open_batches: BTreeMap<BatchId, u64>,
+    last_opened_at: u64,
+    written: BTreeMap<[u8; 16], WrittenFile>,
     /// What the program had at some of those paths.
     originals: BTreeMap<[u8; 16], File>,
 }
 
 #[derive(Debug)]
-struct Written {
+struct WrittenFile {
     digest: [u8; 16],
     at: u64,
     by: TaskId,
 }
 
-impl Receiver {
+impl OutputReceiver {
     /// A receiver that writes below `root`.
-    pub fn within(root: PathBuf) -> Self {
+    pub fn with_root(root: PathBuf) -> Self {
         Self { root, ..Self::default() }
     }
 
     /// Lets tasks write to these absolute paths, and below them.
     pub fn allow(&mut self, outputs: impl IntoIterator<Item = PathBuf>) {
-        self.named.extend(outputs);
+        self.allowed.extend(outputs);
     }
 
     /// Whether tasks may write to `path`.
@@ -92,16 +92,16 @@ impl Receiver {
 
     /// Notes that the calls of `batch` are made now.
     pub fn open(&mut self, batch: BatchId) {
-        if self.open.is_empty() {
+        if self.open_batches.is_empty() {
             self.written.clear();
         }
-        self.newest = self.clock;
-        self.open.insert(batch, self.clock);
+        self.last_opened_at = self.clock;
+        self.open_batches.insert(batch, self.clock);
     }
 
     /// Notes that `batch` has ended.
     pub fn close(&mut self, batch: BatchId) {
-        if self.open.remove(&batch).is_some() && self.open.is_empty() {
+        if self.open_batches.remove(&batch).is_some() && self.open_batches.is_empty() {
             self.originals.clear();
         }
     }
@@ -124,14 +124,14 @@ impl Receiver {
                 Outputs::Inline(mut archive) => self.unpack(task, &mut archive),
                 Outputs::Stored(blob) => find(blob)
                     .map_err(|cause| io::Error::other(cause.to_string()))
-                    .and_then(|mapping| self.unpack(task, &mut archive::Stored::new(mapping))),
+                    .and_then(|mapping| self.unpack(task, &mut archive::BlobReader::new(mapping))),
             };
             failed.extend(written.err().map(|error| (row, error.to_string())));
         }
         if Outputs::all(&outcomes).next().is_none() {
             return Ok(outcomes);
         }
-        rewritten(&outcomes, without_outputs, |row, _, _| {
+        rewrite_rows(&outcomes, without_outputs, |row, _, _| {
             Some(Cause::BadResult { message: failed.get(&row)?.clone() })
         })
     }
@@ -143,7 +143,7 @@ impl Receiver {
         for entry in &entries {
             let path = path_of(entry);
             self.output_of(&path)?;
-            entry.file.map_or(Ok(()), |contents| self.check(task, &path, contents))?;
+            entry.file.map_or(Ok(()), |contents| self.check_conflict(task, &path, contents))?;
         }
         self.clock += 1;
         for entry in &entries {
@@ -158,7 +158,7 @@ impl Receiver {
     /// The named output that `path` belongs to.
     fn output_of<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
         let is_plain = path.components().skip(1).all(|one| matches!(one, Component::Normal(_)));
-        let output = path.ancestors().find(|directory| self.named.contains(*directory));
+        let output = path.ancestors().find(|directory| self.allowed.contains(*directory));
         output.filter(|_| is_plain).ok_or_else(|| {
             io::Error::other(format!(
                 "it has sent {}, which is not among the outputs that this program has named",
@@ -168,17 +168,17 @@ impl Receiver {
     }
 
     /// Fails if a task that ran meanwhile has written other contents to `path`. The program then gets its own file back.
-    fn check(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
+    fn check_conflict(&mut self, task: TaskId, path: &Path, contents: Contents) -> io::Result<()> {
         // The calls of a task were made no earlier than that task was.
-        let called = self.open.get(&task.batch).copied().unwrap_or(self.newest);
-        let Some(&Written { digest, at, by }) = self.written.get(&key(path)) else { return Ok(()) };
+        let called = self.open_batches.get(&task.batch).copied().unwrap_or(self.last_opened_at);
+        let Some(&WrittenFile { digest, at, by }) = self.written.get(&path_key(path)) else { return Ok(()) };
         if at <= called || by == task || digest == contents.digest {
             return Ok(());
         }
         let restore = |mut original: File| {
-            Place::open(&self.root, self.output_of(path)?, path)?.write(&mut original, None)
+            Destination::open(&self.root, self.output_of(path)?, path)?.write(&mut original, None)
         };
-        let original = self.originals.get(&key(path)).map(File::try_clone);
+        let original = self.originals.get(&path_key(path)).map(File::try_clone);
         let has = match original.map(|original| original.and_then(rewound).and_then(restore)) {
             Some(Ok(())) => "The program's file stays as it was",
             Some(Err(_)) | None => "The file has what the first has written",
@@ -197,17 +197,17 @@ impl Receiver {
         entry: &Entry,
         archive: &mut dyn Read,
     ) -> io::Result<()> {
-        let place = Place::open(&self.root, self.output_of(path)?, path)?;
+        let destination = Destination::open(&self.root, self.output_of(path)?, path)?;
         let Some(contents) = entry.file else {
-            place.make_directory()?;
+            destination.make_directory()?;
             let (directories, _) = &mut *DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner);
             directories.extend((directories.len() < DIRECTORIES_MAX).then(|| path.to_owned()));
             return Ok(());
         };
-        let (key, original) = (key(path), place.file());
-        place.write(&mut archive.take(contents.bytes), Some(contents))?;
-        let written = Written { digest: contents.digest, at: self.clock, by };
-        let called = self.open.get(&by.batch).copied().unwrap_or(self.newest);
+        let (key, original) = (path_key(path), destination.existing_file());
+        destination.write(&mut archive.take(contents.bytes), Some(contents))?;
+        let written = WrittenFile { digest: contents.digest, at: self.clock, by };
+        let called = self.open_batches.get(&by.batch).copied().unwrap_or(self.last_opened_at);
         let is_first = self.written.insert(key, written).is_none_or(|earlier| earlier.at <= called);
         if is_first {
             self.originals.remove(&key);

@@ -23,14 +23,14 @@ use allhands_common::segment::{ERROR, FAILED, Segment};
 use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
-use self::wait_cell::{Once, Waiter};
+use self::wait_cell::{WaitCell, Waiter};
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
 
 /// The source of outcomes: a session, or the worker of an executor.
-pub trait Home: fmt::Debug + Send + Sync {
+pub trait OutcomeSource: fmt::Debug + Send + Sync {
     /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per promise.
-    fn ask(&self, promise: &Arc<Promise>);
+    fn request(&self, promise: &Arc<Promise>);
 
     /// Returns the existing promise for `of`. Otherwise the error says whether a new one is `counted`.
     fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool>;
@@ -45,7 +45,7 @@ pub trait Home: fmt::Debug + Send + Sync {
     fn cancel(&self, promise: &Promise) -> bool;
 
     /// Fetches the large result `reference` into `promise`.
-    fn fetch(&self, promise: &Arc<Promise>, reference: Reference);
+    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference);
 }
 
 /// A function of the user's program.
@@ -55,58 +55,58 @@ pub trait Function: Any + fmt::Debug + Send + Sync {
 }
 
 /// A call that was not sent, because this process found its result in the cache.
-pub trait Unsent: Any + fmt::Debug + Send + Sync {
+pub trait UnsentCall: Any + fmt::Debug + Send + Sync {
     /// The call's task. Submits the call first if necessary.
     fn task(&self) -> Awaited;
 }
 
 /// The outcome of one task, as far as this process knows it.
 pub struct Promise {
-    of: Of,
+    subject: Subject,
     /// Zero if unknown.
     cluster: ClusterId,
-    home: Arc<dyn Home>,
+    home: Arc<dyn OutcomeSource>,
     /// Whether the home counts this promise, which belongs to one of the home's own batches.
     counted: bool,
     /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
     /// The function's return type, if the cluster reported it.
-    returns: Option<Returned>,
+    returns: Option<ReturnType>,
     /// The execution whose result contained this one. The cluster keeps this one no longer than its origin.
     origin: Option<Arc<Self>>,
     /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this execution's results.
     flattens: bool,
     /// Whether the outcome arrives unasked, or was already requested.
-    comes: AtomicBool,
+    will_arrive: AtomicBool,
     /// Whether it was passed to a call. Its value is then not fetched before it is read.
     is_passed: AtomicBool,
-    settled: Once<Settled>,
+    settled: WaitCell<Settled>,
     /// The large result that the outcome refers to. Set when its value is first requested.
-    fetched: OnceLock<Box<Once<Fetched>>>,
+    fetched: OnceLock<Box<WaitCell<FetchResult>>>,
 }
 
 /// The subject of a promise.
-enum Of {
+enum Subject {
     Task(Awaited),
     /// A call that was not sent, because its result was cached here.
-    Unsent(Box<dyn Unsent>),
+    Unsent(Box<dyn UnsentCall>),
 }
 
 /// What an outcome has in place of a large result.
 #[derive(Debug, Clone, Copy)]
-pub enum Reference {
+pub enum ResultReference {
     Blob(BlobRef),
     Resident(Resident),
 }
 
 /// A large result, or why it is unavailable.
-pub type Fetched = Result<FetchedValue, String>;
+pub type FetchResult = Result<FetchedValue, String>;
 
 /// A large result on this machine.
 #[derive(Debug, Clone)]
 pub enum FetchedValue {
     /// In a store of this process, with the guard that keeps it there.
-    Here(Blob, Option<KeepAlive>),
+    Stored(Blob, Option<KeepAlive>),
     /// Lent to this executor by its worker.
     Lent(Arc<Mapping>),
     /// A resident value.
@@ -121,7 +121,7 @@ pub enum Settled {
     /// The batch or the session ended without an outcome for the task.
     Ended(BatchEnd),
     /// This process has no session through which to request the outcome.
-    Homeless,
+    NoSession,
 }
 
 /// An outcome: one row of an outcome segment.
@@ -148,7 +148,7 @@ impl Settled {
     pub fn resident(&self) -> Option<Resident> {
         match self {
             Self::Outcome(outcome) => Resident::from_outcome(outcome.tag, &outcome.bytes),
-            Self::Ended(_) | Self::Homeless => None,
+            Self::Ended(_) | Self::NoSession => None,
         }
     }
 
@@ -156,14 +156,14 @@ impl Settled {
     pub const fn is_error(&self) -> bool {
         match self {
             Self::Outcome(outcome) => outcome.tag == ERROR || outcome.tag == FAILED,
-            Self::Ended(_) | Self::Homeless => true,
+            Self::Ended(_) | Self::NoSession => true,
         }
     }
 }
 
 /// The return type of a function that another program called.
 #[derive(Debug, Clone)]
-pub struct Returned {
+pub struct ReturnType {
     /// The type's name in that program.
     pub name: Arc<str>,
     /// A hash of the type's structure; 0 if unknown.
@@ -172,28 +172,28 @@ pub struct Returned {
 
 /// The parameters of [`Promise::new`].
 #[derive(Debug)]
-pub struct Beginning {
-    pub of: Awaited,
+pub struct PromiseParams {
+    pub awaited: Awaited,
     pub cluster: ClusterId,
-    pub home: Arc<dyn Home>,
+    pub home: Arc<dyn OutcomeSource>,
     pub function: Option<&'static dyn Function>,
     /// The return type, if the function is not known here.
-    pub returns: Option<Returned>,
+    pub returns: Option<ReturnType>,
     pub origin: Option<Arc<Promise>>,
     /// The promise follows the execution that its origin returns in an `Ok`.
     pub flattens: bool,
     /// The home counts the promise.
     pub counted: bool,
     /// The home delivers the outcome without being asked.
-    pub comes: bool,
+    pub will_arrive: bool,
 }
 
 impl Promise {
-    pub fn new(beginning: Beginning) -> Arc<Self> {
-        let Beginning { of, cluster, home, function, returns, origin, flattens, counted, comes } =
-            beginning;
+    pub fn new(params: PromiseParams) -> Arc<Self> {
+        let PromiseParams { awaited, cluster, home, function, returns, origin, flattens, counted, will_arrive } =
+            params;
         Arc::new(Self {
-            of: Of::Task(of),
+            subject: Subject::Task(awaited),
             cluster,
             home,
             counted,
@@ -201,20 +201,20 @@ impl Promise {
             returns,
             origin,
             flattens,
-            comes: AtomicBool::new(comes),
+            will_arrive: AtomicBool::new(will_arrive),
             is_passed: AtomicBool::new(false),
-            settled: Once::default(),
+            settled: WaitCell::default(),
             fetched: OnceLock::new(),
         })
     }
 
     /// A promise for a call that has no task yet.
     pub fn unsent(
-        call: Box<dyn Unsent>,
-        (cluster, home, function): (ClusterId, Arc<dyn Home>, &'static dyn Function),
+        call: Box<dyn UnsentCall>,
+        (cluster, home, function): (ClusterId, Arc<dyn OutcomeSource>, &'static dyn Function),
     ) -> Arc<Self> {
         Arc::new(Self {
-            of: Of::Unsent(call),
+            subject: Subject::Unsent(call),
             cluster,
             home,
             counted: false,
@@ -222,25 +222,25 @@ impl Promise {
             returns: None,
             origin: None,
             flattens: false,
-            comes: AtomicBool::new(true),
+            will_arrive: AtomicBool::new(true),
             is_passed: AtomicBool::new(false),
-            settled: Once::default(),
+            settled: WaitCell::default(),
             fetched: OnceLock::new(),
         })
     }
 
-    pub fn of(&self) -> Awaited {
-        match &self.of {
-            Of::Task(of) => *of,
-            Of::Unsent(call) => call.task(),
+    pub fn awaited(&self) -> Awaited {
+        match &self.subject {
+            Subject::Task(of) => *of,
+            Subject::Unsent(call) => call.task(),
         }
     }
 
     /// The call, if it was not sent.
-    pub fn unsent_call(&self) -> Option<&dyn Unsent> {
-        match &self.of {
-            Of::Task(_) => None,
-            Of::Unsent(call) => Some(&**call),
+    pub fn unsent_call(&self) -> Option<&dyn UnsentCall> {
+        match &self.subject {
+            Subject::Task(_) => None,
+            Subject::Unsent(call) => Some(&**call),
         }
     }
 
@@ -249,11 +249,11 @@ impl Promise {
     }
 
     /// The origin, if it returns this execution in an `Ok`. It may return an `Err` of its own instead.
-    pub fn outer(&self) -> Option<&Arc<Self>> {
+    pub fn flattened_origin(&self) -> Option<&Arc<Self>> {
         self.origin.as_ref().filter(|_| self.flattens)
     }
 
-    pub const fn home(&self) -> &Arc<dyn Home> {
+    pub const fn home(&self) -> &Arc<dyn OutcomeSource> {
         &self.home
     }
 
@@ -262,13 +262,13 @@ impl Promise {
     }
 
     /// The name of the function's return type, if known.
-    pub fn returns(&self) -> Option<&str> {
-        let elsewhere = || self.returned_elsewhere().map(|returned| &*returned.name);
+    pub fn return_type_name(&self) -> Option<&str> {
+        let elsewhere = || self.foreign_return_type().map(|returned| &*returned.name);
         self.function.map(|function| function.result_type_name()).or_else(elsewhere)
     }
 
     /// The function's return type, if another program made the call.
-    pub fn returned_elsewhere(&self) -> Option<&Returned> {
+    pub fn foreign_return_type(&self) -> Option<&ReturnType> {
         self.returns.as_ref().filter(|returned| !returned.name.is_empty())
     }
 
@@ -280,21 +280,21 @@ impl Promise {
 
     /// Settles the promise and notifies its waiters. Later calls are ignored.
     pub fn settle(&self, settled: Settled) {
-        self.settled.put(settled);
+        self.settled.set(settled);
     }
 
     /// Arrays that its value may hold handles on.
     pub fn arrays(&self) -> &[Arc<Mapping>] {
         match self.settled() {
             Some(Settled::Outcome(outcome)) => &outcome.arrays,
-            Some(Settled::Ended(_) | Settled::Homeless) | None => &[],
+            Some(Settled::Ended(_) | Settled::NoSession) | None => &[],
         }
     }
 
     /// Requests the outcome from the home, unless it is here or on its way.
-    pub fn ask(self: &Arc<Self>) {
-        if self.settled().is_none() && !self.comes.swap(true, Ordering::Relaxed) {
-            self.home.ask(self);
+    pub fn request(self: &Arc<Self>) {
+        if self.settled().is_none() && !self.will_arrive.swap(true, Ordering::Relaxed) {
+            self.home.request(self);
         }
     }
 
@@ -308,21 +308,21 @@ impl Promise {
     }
 
     /// Whether the outcome arrives without a further request.
-    pub fn comes(&self) -> bool {
-        self.comes.load(Ordering::Relaxed)
+    pub fn will_arrive(&self) -> bool {
+        self.will_arrive.load(Ordering::Relaxed)
     }
 
     /// Registers `waiter` and requests the outcome. If the promise is settled, the waiter is notified at once.
-    pub fn tell(self: &Arc<Self>, waiter: Waiter) {
-        self.settled.tell(waiter);
-        self.ask();
+    pub fn add_waiter(self: &Arc<Self>, waiter: Waiter) {
+        self.settled.add_waiter(waiter);
+        self.request();
     }
 
     /// Returns the final state, or registers `waker` and returns `None`.
     pub fn poll(self: &Arc<Self>, waker: &Waker) -> Option<&Settled> {
         if self.settled().is_none() {
             // Wakes at once if the outcome arrived meanwhile.
-            self.tell(Waiter::Wake(waker.clone()));
+            self.add_waiter(Waiter::Wake(waker.clone()));
         }
         self.settled()
     }
@@ -330,7 +330,7 @@ impl Promise {
 
 impl Promise {
     /// Returns the outcome's large result `reference`, or registers `waker` and returns `None`. The first call starts the fetch.
-    pub fn poll_large(self: &Arc<Self>, reference: Reference, waker: &Waker) -> Option<&Fetched> {
+    pub fn poll_large(self: &Arc<Self>, reference: ResultReference, waker: &Waker) -> Option<&FetchResult> {
         let mut first = false;
         let fetched = self.fetched.get_or_init(|| {
             first = true;
@@ -340,26 +340,26 @@ impl Promise {
             self.home.fetch(self, reference);
         }
         if fetched.get().is_none() {
-            fetched.tell(Waiter::Wake(waker.clone()));
+            fetched.add_waiter(Waiter::Wake(waker.clone()));
         }
         fetched.get()
     }
 
     /// Completes the fetch of the large result.
-    pub fn put_large(&self, result: Fetched) {
-        self.fetched.get_or_init(Box::default).put(result);
+    pub fn put_large(&self, result: FetchResult) {
+        self.fetched.get_or_init(Box::default).set(result);
     }
 }
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        let asked =
-            !self.counted && self.comes.load(Ordering::Relaxed) && self.settled.get().is_none();
-        if let Of::Task(of) = self.of {
+        let is_requested =
+            !self.counted && self.will_arrive.load(Ordering::Relaxed) && self.settled.get().is_none();
+        if let Subject::Task(of) = self.subject {
             if self.counted {
                 self.home.release(of.task);
             }
-            if asked {
+            if is_requested {
                 self.home.forget(self);
             }
         }
@@ -373,10 +373,10 @@ impl Drop for Promise {
 
 impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.of {
-            Of::Task(of) => write!(f, "Promise({}, {:?})", of.task, self.settled()),
+        match &self.subject {
+            Subject::Task(of) => write!(f, "Promise({}, {:?})", of.task, self.settled()),
             // Asking for its task would submit it.
-            Of::Unsent(_) => write!(f, "Promise(unsent, {:?})", self.settled()),
+            Subject::Unsent(_) => write!(f, "Promise(unsent, {:?})", self.settled()),
         }
     }
 }

@@ -6,27 +6,27 @@ use std::sync::OnceLock;
 
 use allhands_common::policy::BatchSpec;
 
-use crate::arrays::handles::NamedArray;
+use crate::arrays::handles::ReferencedArray;
 use crate::keep_alive::KeepAlive;
 use crate::needs::ChunkNeeds;
 use crate::promise::Function;
-use crate::promise::referenced::NamedExecution;
-use crate::writer::{Cut, DEPENDENCY_BYTES, Writer};
+use crate::promise::referenced::ReferencedExecution;
+use crate::writer::{CallSegment, DEPENDENCY_BYTES, Writer};
 
 /// A call as it is submitted. It must fit into a segment.
 #[derive(Debug)]
 pub struct Submission<'a> {
     /// The function and its settings.
-    pub key: &'a dyn Key,
+    pub key: &'a dyn BatchingKey,
     pub codec: u8,
     pub tag: u16,
     pub strings: &'a [&'a [u8]],
     /// The executions that the arguments refer to.
-    pub needs: &'a [NamedExecution],
+    pub needs: &'a [ReferencedExecution],
     /// The arrays that they refer to.
-    pub arrays: &'a [NamedArray],
+    pub arrays: &'a [ReferencedArray],
     /// The chunks that the task maps, if the cluster has to know.
-    pub maps: Option<ChunkNeeds>,
+    pub chunk_needs: Option<ChunkNeeds>,
     /// The extra weight of its stored arguments, in bytes.
     pub stored_bytes: usize,
     /// What a session holds until the task has ended.
@@ -37,7 +37,7 @@ pub struct Submission<'a> {
 
 impl<'a> Submission<'a> {
     /// A call whose arguments refer to nothing.
-    pub const fn new(key: &'a dyn Key, codec: u8, tag: u16, strings: &'a [&'a [u8]]) -> Self {
+    pub const fn new(key: &'a dyn BatchingKey, codec: u8, tag: u16, strings: &'a [&'a [u8]]) -> Self {
         Self {
             key,
             codec,
@@ -45,7 +45,7 @@ impl<'a> Submission<'a> {
             strings,
             needs: &[],
             arrays: &[],
-            maps: None,
+            chunk_needs: None,
             stored_bytes: 0,
             keep_alives: Vec::new(),
             function: None,
@@ -53,7 +53,7 @@ impl<'a> Submission<'a> {
     }
 
     /// A segment of this call alone, as a task sends it: without chunk needs or stored arguments.
-    pub fn to_cut(&self) -> Cut {
+    pub fn to_segment(&self) -> CallSegment {
         let mut writer = Writer::default();
         writer.push(self.codec, self.tag, self.strings.iter().copied(), self.needs, 0);
         writer.take()
@@ -68,24 +68,24 @@ impl<'a> Submission<'a> {
 }
 
 /// Decides which calls share a batch: those with the same function and settings.
-pub trait Key: Any + fmt::Debug + Send + Sync {
+pub trait BatchingKey: Any + fmt::Debug + Send + Sync {
     /// Whether calls with the key `other` may share a batch with these.
-    fn is_same(&self, other: &dyn Key) -> bool;
+    fn is_same(&self, other: &dyn BatchingKey) -> bool;
 
     /// The group of these calls.
     fn group(&self) -> Option<&str>;
 
     /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
-    fn call(&self) -> Option<&OnceLock<u32>> {
+    fn call_number(&self) -> Option<&OnceLock<u32>> {
         None
     }
 
     /// An owned copy.
-    fn to_box(&self) -> Box<dyn Key>;
+    fn to_box(&self) -> Box<dyn BatchingKey>;
 }
 
-impl Key for BatchSpec {
-    fn is_same(&self, other: &dyn Key) -> bool {
+impl BatchingKey for BatchSpec {
+    fn is_same(&self, other: &dyn BatchingKey) -> bool {
         let other: &dyn Any = other;
         other.downcast_ref() == Some(self)
     }
@@ -94,7 +94,7 @@ impl Key for BatchSpec {
         self.policy.group.as_deref()
     }
 
-    fn to_box(&self) -> Box<dyn Key> {
+    fn to_box(&self) -> Box<dyn BatchingKey> {
         Box::new(self.clone())
     }
 }

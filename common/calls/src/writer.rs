@@ -9,8 +9,8 @@ use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::needs::SegmentNeeds;
 use bytes::Bytes;
 
-use super::needs::{ChunkNeeds, Gathering};
-use crate::promise::referenced::NamedExecution;
+use super::needs::{ChunkNeeds, NeedsBuilder};
+use crate::promise::referenced::ReferencedExecution;
 
 /// Most bytes of one dependency in a command of the log.
 pub const DEPENDENCY_BYTES: usize = 26;
@@ -19,22 +19,22 @@ pub const DEPENDENCY_BYTES: usize = 26;
 pub const ARRAY_BYTES: usize = 48;
 
 /// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths differ.
-const ROOM_BYTES: usize = 64 << 10;
+const RESERVED_BYTES: usize = 64 << 10;
 
 /// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of stored arguments or results.
-pub const STORED_SHARE: usize = 64;
+pub const STORED_WEIGHT_DIVISOR: usize = 64;
 
 /// Most bytes of one call's arguments and dependencies.
-pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - ROOM_BYTES;
+pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - RESERVED_BYTES;
 
 /// The calls of one batch, as they are written.
 #[derive(Debug)]
 pub struct Writer {
     open: SegmentBuilder,
     dependencies: Vec<Dependency>,
-    maps: Gathering,
+    chunk_needs: NeedsBuilder,
     /// The chunks that every call maps.
-    all_map: ChunkNeeds,
+    common_needs: ChunkNeeds,
     /// The extra weight of the open segment's stored arguments, in bytes.
     stored: usize,
     /// Calls so far.
@@ -43,7 +43,7 @@ pub struct Writer {
 
 /// A finished segment of calls, with its metadata.
 #[derive(Debug)]
-pub struct Cut {
+pub struct CallSegment {
     pub tasks: u32,
     pub segment: Bytes,
     /// The executions that the calls depend on.
@@ -59,8 +59,8 @@ impl Default for Writer {
         Self {
             open: SegmentBuilder::new(0),
             dependencies: Vec::new(),
-            maps: Gathering::default(),
-            all_map: ChunkNeeds::default(),
+            chunk_needs: NeedsBuilder::default(),
+            common_needs: ChunkNeeds::default(),
             stored: 0,
             tasks: 0,
         }
@@ -81,8 +81,8 @@ impl Writer {
     }
 
     /// Sets the chunks that every call maps.
-    pub(crate) fn all_map(&mut self, parts: ChunkNeeds) {
-        self.all_map = parts;
+    pub(crate) fn set_common_needs(&mut self, parts: ChunkNeeds) {
+        self.common_needs = parts;
     }
 
     /// Whether a call of `bytes` bytes, dependencies included, fits into the open segment.
@@ -100,8 +100,8 @@ impl Writer {
     }
 
     /// Sets the chunks that the next call maps.
-    pub fn maps(&mut self, parts: ChunkNeeds) {
-        self.maps.add(self.open.tasks(), parts);
+    pub fn set_next_needs(&mut self, parts: ChunkNeeds) {
+        self.chunk_needs.add(self.open.tasks(), parts);
     }
 
     /// Adds a call, which must fit. `named` are its dependencies, and `stored` is the extra weight of its stored arguments.
@@ -111,7 +111,7 @@ impl Writer {
         codec: u8,
         tag: u16,
         strings: impl ExactSizeIterator<Item = &'a [u8]>,
-        named: &[NamedExecution],
+        named: &[ReferencedExecution],
         stored: usize,
     ) {
         if self.open.codec() != codec {
@@ -127,23 +127,23 @@ impl Writer {
 
     /// Whether the open segment has reached its target size.
     #[inline]
-    pub fn is_due(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.open_bytes() + self.stored >= SEGMENT_BYTES_TARGET
             || self.open.tasks() >= SEGMENT_TASKS_MAX
     }
 
     /// Cuts the open segment, unless it is empty.
-    pub fn cut(&mut self) -> Option<Cut> {
+    pub fn cut(&mut self) -> Option<CallSegment> {
         (self.open.tasks() > 0).then(|| self.take())
     }
 
-    pub(crate) fn take(&mut self) -> Cut {
+    pub(crate) fn take(&mut self) -> CallSegment {
         let tasks = self.open.tasks();
-        Cut {
+        CallSegment {
             tasks,
             segment: self.open.finish(),
             dependencies: std::mem::take(&mut self.dependencies),
-            needs: self.maps.take(tasks, &self.all_map),
+            needs: self.chunk_needs.take(tasks, &self.common_needs),
             stored: std::mem::take(&mut self.stored),
         }
     }

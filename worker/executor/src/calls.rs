@@ -14,7 +14,7 @@ use allhands_calls::arrays::handles;
 use allhands_calls::caller::{Caller, Carrier};
 use allhands_calls::inbox::Inbox;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Beginning, Function, Promise};
+use allhands_calls::promise::{PromiseParams, Function, Promise};
 use allhands_calls::submission::Submission;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::Awaited;
@@ -51,15 +51,15 @@ impl Caller for Worker {
         spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, BatchEnd> {
         let called = Called {
-            call: call.key.call().and_then(OnceLock::get).copied(),
+            call: call.key.call_number().and_then(OnceLock::get).copied(),
             spec: spec(),
             context: Bytes::new(),
-            cut: call.to_cut(),
-            arrays: handles::arrays(call.arrays.iter().map(|named| &named.mapping)),
+            cut: call.to_segment(),
+            arrays: handles::blob_refs(call.arrays.iter().map(|named| &named.mapping)),
         };
         let submitted = wait_for_calls().and_then(|()| tasks::submit(called));
         let (batch, number) = submitted.map_err(|why| BatchEnd::InTask(why.to_string()))?;
-        if let Some(shared) = call.key.call() {
+        if let Some(shared) = call.key.call_number() {
             shared.get_or_init(|| number);
         }
         let promise = promise_of(batch, call.function);
@@ -77,24 +77,24 @@ fn wait_for_calls() -> Result<(), TaskCallError> {
         if promises.is_empty() {
             return Ok(());
         }
-        promises.iter().for_each(Promise::ask);
-        tasks::watch_all(promises.iter().map(|promise| promise.of()).collect())?;
+        promises.iter().for_each(Promise::request);
+        tasks::watch_all(promises.iter().map(|promise| promise.awaited()).collect())?;
         let deadline = Some(Instant::now() + TURN);
-        Signal::with_own(|signal, waker| {
+        Signal::with_current(|signal, waker| {
             let is_open = |promise: &Arc<Promise>| promise.poll(waker).is_none();
             // Calls usually run in order: when the last has ended, so have the others.
             while promises.iter().rev().any(is_open) {
                 let wakes = Arc::clone(signal);
-                let wake = Box::new(move || wakes.give());
+                let wake = Box::new(move || wakes.notify());
                 if !tasks::block(Vec::new(), wake, || signal.wait(deadline))? {
                     break;
                 }
             }
             Ok(())
         })?;
-        tasks::unwatch(promises.iter().map(|promise| promise.of()));
+        tasks::unwatch(promises.iter().map(|promise| promise.awaited()));
         let open: Vec<_> = promises.iter().filter(|promise| promise.settled().is_none()).collect();
-        tasks::still_open(open.iter().map(|promise| promise.of().task.batch));
+        tasks::still_open(open.iter().map(|promise| promise.awaited().task.batch));
         if open.len() < promises.len() {
             return Ok(());
         }
@@ -103,8 +103,8 @@ fn wait_for_calls() -> Result<(), TaskCallError> {
 
 /// Creates the promise for the outcome of a single call.
 fn promise_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Promise> {
-    Promise::new(Beginning {
-        of: Awaited { task: TaskId { batch, index: 0 }, follow: false },
+    Promise::new(PromiseParams {
+        awaited: Awaited { task: TaskId { batch, index: 0 }, follow: false },
         cluster: ClusterId::default(),
         home: caller(),
         returns: None,
@@ -112,6 +112,6 @@ fn promise_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Pr
         origin: None,
         flattens: false,
         counted: false,
-        comes: false,
+        will_arrive: false,
     })
 }

@@ -89,7 +89,7 @@ fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
     struct Mapped(Arc<Mapping>);
     impl AsRef<[u8]> for Mapped {
         fn as_ref(&self) -> &[u8] {
-            self.0.all()
+            self.0.mapped_bytes()
         }
     }
     let damaged = || format!("the variable {INITIALIZER} is damaged: leave it to allhands");
@@ -97,7 +97,7 @@ fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
     let function = program::find(FunctionName { module, offset })?.call();
     let bytes = hex::decode(arguments.trim_start_matches('@')).ok_or_else(damaged)?;
     let bytes = match arguments.starts_with('@') {
-        true => Bytes::from_owner(Mapped(mapping::lend_string(&bytes).map_err(text)?)),
+        true => Bytes::from_owner(Mapped(mapping::map_encoded_reference(&bytes).map_err(text)?)),
         false => bytes.into(),
     };
     let segment = Segment::parse(bytes).map_err(|_| damaged())?;

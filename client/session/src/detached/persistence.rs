@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_calls::arrays::handles::NamedArray;
+use allhands_calls::arrays::handles::ReferencedArray;
 use allhands_calls::error::{Error, ErrorKind};
 use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
@@ -72,13 +72,13 @@ impl Session {
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
     pub fn persist(
         &self,
-        named: &[NamedArray],
+        named: &[ReferencedArray],
         (large, held): (&[BlobRef], &[KeepAlive]),
     ) -> Result<(), Error> {
         if !self.job_kind().opens_detached() {
             return Ok(());
         }
-        let arrays = named.iter().filter_map(|NamedArray { mapping, .. }| {
+        let arrays = named.iter().filter_map(|ReferencedArray { mapping, .. }| {
             let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
             Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
         });

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use allhands_calls::outbox::{Outbox, Taken};
+use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
-use allhands_calls::writer::Cut;
+use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
@@ -79,7 +79,7 @@ impl PartBatch {
         self.consumed
     }
 
-    fn append(&mut self, cut: &Cut) {
+    fn append(&mut self, cut: &CallSegment) {
         if let Some(next) = &mut self.next {
             self.unfinished.insert(TaskRange::new(*next, *next + cut.tasks));
             *next += cut.tasks;
@@ -89,7 +89,7 @@ impl PartBatch {
 
     /// The argument segments of `tasks`. `None` if some were dropped to save memory.
     fn arguments(&self, tasks: TaskRange) -> Option<Segments> {
-        let pending = self.outbox.inbox.mail().pending_of(self.outbox.part).covering(tasks);
+        let pending = self.outbox.inbox.state().pending_of(self.outbox.part).covering(tasks);
         let cut = pending.into_iter().filter(|_| !tasks.is_empty()).map(|pending| {
             let (own, from) = (pending.range.intersection(tasks), pending.range.start);
             let rows = TaskRange::new(own.start - from, own.end - from);
@@ -123,7 +123,7 @@ impl Shell {
     pub(super) fn open_call(&mut self, call: PartBatch) -> Option<BatchId> {
         let (batch, sequence) = self.session.submits.next_batch_id()?;
         let (spec, context) = (Arc::clone(&call.spec), call.context.clone());
-        let number = call.outbox.inbox.number_call(sequence);
+        let number = call.outbox.inbox.get_or_init_number(sequence);
         self.events.push(Event::Open { batch, sequence, call: number, spec, context, kept: false });
         self.batches.insert(batch, ActiveBatch::Call(call));
         Some(batch)
@@ -135,7 +135,7 @@ impl Shell {
     }
 
     /// Passes a caller's changes on to the `batches` of its part.
-    pub(super) fn feed(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: Taken) {
+    pub(super) fn feed(&mut self, outbox: &Arc<Outbox>, batches: &[BatchId], taken: OutboxChanges) {
         if let Some(&batch) = batches.last()
             && let Some(ActiveBatch::Call(call)) = self.batches.get_mut(&batch)
         {

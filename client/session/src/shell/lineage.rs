@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use allhands_calls::error::error_of_end;
-use allhands_calls::outcomes::result_of;
+use allhands_calls::outcomes::large_result_of;
 use allhands_common::blob::Content;
 use allhands_common::chain::chain;
 use allhands_common::codec;
@@ -56,8 +56,8 @@ impl Shell {
     /// The lineage of a task whose outcome this process has not delivered yet.
     pub(super) fn task_lineage(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
-            Some(ActiveBatch::Call(call)) => call.outbox.called(call.first + task.index),
-            Some(ActiveBatch::Singles(singles)) => singles.call(task.index)?.called(0),
+            Some(ActiveBatch::Call(call)) => call.outbox.arguments_of(call.first + task.index),
+            Some(ActiveBatch::Singles(singles)) => singles.call(task.index)?.arguments_of(0),
             None => self.session.submitted_arguments(task),
         };
         let (spec, context) = self.client.spec_and_context(&task.batch)?;
@@ -108,7 +108,7 @@ impl Shell {
             return true;
         };
         let (made, by) = produced_blobs(&outcome);
-        let result = result_of(&outcome, 0);
+        let result = large_result_of(&outcome, 0);
         if made.contains(&blob) {
             // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
             // them.
@@ -203,7 +203,7 @@ fn produced_blobs(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
         Content::Blob { id, .. } if *made => Some(*id),
         Content::Blob { .. } | Content::File(_) => None,
     });
-    let result = result_of(outcome, 0).map(|result| result.id);
+    let result = large_result_of(outcome, 0).map(|result| result.id);
     (arrays.chain(result).collect(), names.worker)
 }
 

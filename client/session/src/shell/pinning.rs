@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_calls::outcomes::{result_of, without};
+use allhands_calls::outcomes::{large_result_of, mark_lost};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::execution::OutcomeReply;
 use allhands_common::id::{BatchId, TaskId};
@@ -45,7 +45,7 @@ impl Shell {
             let is_kept = || self.data.data_plane().is_some() && self.session.is_kept_batch(batch);
             // A task that gets only the result could not find the arrays in it.
             let is_left = || self.leaves_large_results(batch) && names.contents.is_empty();
-            let large = result_of(&segment, row).filter(|_| is_kept() || is_left());
+            let large = large_result_of(&segment, row).filter(|_| is_kept() || is_left());
             let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);
             let lineage = match made_any && !names.has_called {
                 true => self.task_lineage(task).map(Arc::new),
@@ -69,7 +69,7 @@ impl Shell {
         if lost.is_empty() {
             return Ok((segment, arrays));
         }
-        Ok((without(&segment, |row, _, _| lost.get(&row).cloned())?, arrays))
+        Ok((mark_lost(&segment, |row, _, _| lost.get(&row).cloned())?, arrays))
     }
 
     /// Delivers outcomes that were requested individually, and keeps their arrays.
@@ -100,7 +100,7 @@ impl Shell {
         pins: &mut Vec<KeepRequest>,
     ) -> Result<Option<Arc<Mapping>>, String> {
         // This process may already hold the array: it passed it to the task, or got it from another task.
-        let held = mapping::held_for(self.data.cluster(), content);
+        let held = mapping::find_for_cluster(self.data.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
             return Ok(held);
@@ -110,7 +110,7 @@ impl Shell {
             return Ok(self.data.claim_array(TaskId { batch: producer.batch, index: producer.task }, &id));
         };
         if !self.session.try_count_pin() {
-            return Err(mapping::too_many_kept());
+            return Err(mapping::too_many_pins_message());
         }
         let replicas = self.replicas_of(producer.batch, producer.task);
         let lineage = lineage.filter(|_| made).cloned();

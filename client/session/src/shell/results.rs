@@ -66,7 +66,7 @@ impl Shell {
         if !called {
             return self.session.detached.push_outcomes(batch, range, segment, arrays);
         }
-        let mut names = Outcomes::names(&segment);
+        let mut names = Outcomes::large_results(&segment);
         if self.leaves_large_results(batch) {
             names.retain(|large| !arrays.iter().any(|left| left.content() == large.content()));
         }
@@ -77,10 +77,10 @@ impl Shell {
             let outcomes = Outcomes::claimed(segment, |row, id| {
                 self.data.claim(TaskId { batch, index: range.start + row }, id)
             });
-            return self.deliver(batch, range, Ok(outcomes.naming(arrays)));
+            return self.deliver(batch, range, Ok(outcomes.with_arrays(arrays)));
         }
         if names.is_empty() && !self.deliveries.is_waiting(&batch) {
-            return self.deliver(batch, range, Ok(Outcomes::plain(segment).naming(arrays)));
+            return self.deliver(batch, range, Ok(Outcomes::plain(segment).with_arrays(arrays)));
         }
         self.deliveries.add(batch, range, (segment, arrays), names);
         self.fetch_more();
@@ -136,7 +136,7 @@ impl Shell {
                     let stored =
                         ready.fetched.into_iter().map(|(id, result)| (id, result.map(|it| it as _)));
                     let outcomes = Outcomes::received(segment, stored);
-                    let outcomes = outcomes.map(|outcomes| outcomes.naming(arrays));
+                    let outcomes = outcomes.map(|outcomes| outcomes.with_arrays(arrays));
                     self.deliver(batch, ready.range, outcomes);
                 }
                 Delivery::End(end) => self.end(batch, end),

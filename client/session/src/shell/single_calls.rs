@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::outbox::{Destination, Outbox, Taken};
+use allhands_calls::outbox::{Destination, Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::submission::Submission;
-use allhands_calls::writer::Cut;
+use allhands_calls::writer::CallSegment;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
@@ -34,11 +34,11 @@ pub(super) struct SingleCalls {
 
 /// The specification of the shared batch that this call can join, or `None` if it needs its own. Concurrency, range size and
 /// failure limit mean nothing for one task, so they are normalized.
-pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
+pub(super) fn shared_spec(outbox: &Outbox, taken: &OutboxChanges) -> Option<BatchSpec> {
     let (spec, context) = taken.open.as_ref()?;
-    let lone = |cut: &Cut| cut.tasks == 1 && cut.dependencies.is_empty();
+    let lone = |cut: &CallSegment| cut.tasks == 1 && cut.dependencies.is_empty();
     let one_task = taken.sealed && matches!(&taken.segments[..], [only] if lone(only));
-    let alone = one_task && outbox.inbox.is_of_one_part();
+    let alone = one_task && outbox.inbox.has_single_part();
     let Policy { deadline_ms, prefer, batch_size, .. } = &spec.policy;
     let whole = deadline_ms.is_some() || *prefer == Prefer::Threads;
     if !alone || whole || !context.is_empty() || taken.cancel.is_some() {
@@ -96,7 +96,7 @@ impl SingleCalls {
             let row = u32::try_from(row).unwrap_or(u32::MAX);
             let one = match range.len() {
                 1 => outcomes.clone(),
-                _ => outcomes.one(row)?,
+                _ => outcomes.extract_row(row)?,
             };
             if let Some(call) = self.remove(task) {
                 call.inbox.finish(call.part, one);
@@ -115,7 +115,7 @@ impl SingleCalls {
 
 impl Shell {
     /// Adds the single call in `cut` to the open batch for `spec`.
-    pub(super) fn add_single_call(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: Cut) {
+    pub(super) fn add_single_call(&mut self, call: Arc<Outbox>, spec: &BatchSpec, cut: CallSegment) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
             let end = BatchEnd::Unreadable(
                 "the call was never sent, because a bug in allhands damaged its arguments".into(),
@@ -126,7 +126,7 @@ impl Shell {
         // This process wrote the segment, so the row is valid.
         let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
         let submission = Submission {
-            maps: cut.needs.and_then(|needs| ChunkNeeds::of_first(&needs)),
+            chunk_needs: cut.needs.and_then(|needs| ChunkNeeds::of_first_task(&needs)),
             ..Submission::new(spec, arguments.codec(), tag, &strings[..arity])
         };
         // Cannot fail: `begin_submits` runs before the loop.

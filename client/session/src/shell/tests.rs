@@ -1,7 +1,7 @@
 //! A session's loop without a cluster: when waiters are woken, and that it sleeps otherwise.
 
-use allhands_calls::inbox::{Inbox, Rules};
-use allhands_calls::promise::referenced::NamedExecution;
+use allhands_calls::inbox::{Inbox, OutcomeRules};
+use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::execution::DependencyKind;
 use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
@@ -120,7 +120,7 @@ fn idle_client_uses_little_cpu() {
 fn periodic_flush_never_sends_a_task_before_its_dependency() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
-    let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let rules = OutcomeRules { hold: true, stop_after: None, errors_count: false, replicas: None };
     let outbox = Arc::new(Outbox::new(
         spec(),
         Bytes::new(),
@@ -134,8 +134,8 @@ fn periodic_flush_never_sends_a_task_before_its_dependency() {
     shell.events.clear();
 
     let promise = submit(&session, "one", &[]).unwrap();
-    let named = promise.of().task.batch;
-    let needs = [NamedExecution { promise, need: DependencyKind::Value, place: 0 }];
+    let named = promise.awaited().task.batch;
+    let needs = [ReferencedExecution { promise, need: DependencyKind::Value, place: 0 }];
     push(&needs);
     for _ in 0..2 {
         shell.next_flush_at = Some(Instant(0));

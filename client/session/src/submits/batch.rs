@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 use allhands_calls::arrays::mapping::Mapping;
 use allhands_calls::inbox::PendingArguments;
 use allhands_calls::keep_alive::KeepAlive;
-use allhands_calls::outbox::Called;
-use allhands_calls::outcomes::named;
-use allhands_calls::promise::referenced::NamedExecution;
+use allhands_calls::outbox::TaskArguments;
+use allhands_calls::outcomes::large_result_rows;
+use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_calls::promise::{Outcome, Promise, Settled, error_text_of};
 use allhands_common::blob::Content;
 use allhands_common::batch_end::BatchEnd;
@@ -173,7 +173,7 @@ impl KeptBatch {
         &mut self,
         promise: &Arc<Promise>,
         bytes: usize,
-        needs: &[NamedExecution],
+        needs: &[ReferencedExecution],
         keep_alives: Vec<KeepAlive>,
     ) {
         if !keep_alives.is_empty() {
@@ -251,10 +251,10 @@ impl KeptBatch {
     }
 
     /// The arguments of an unfinished task, if they are still here.
-    pub(super) fn arguments_of(&self, task: u32) -> Option<Called> {
-        let arguments = self.arguments.of(task)?;
+    pub(super) fn arguments_of(&self, task: u32) -> Option<TaskArguments> {
+        let arguments = self.arguments.segment_of(task)?;
         let row = task - arguments.range.start;
-        Some(Called {
+        Some(TaskArguments {
             arguments,
             row,
             keep_alives: self.keep_alives.get(&task).cloned().unwrap_or_default(),
@@ -271,7 +271,7 @@ impl KeptBatch {
     ) -> Settlements {
         self.ended += range.len();
         self.uncommitted_hits.remove(range);
-        let large = named(segment).map(|(_, result)| result.bytes);
+        let large = large_result_rows(segment).map(|(_, result)| result.bytes);
         let large = large.chain(arrays.iter().map(|array| array.content().bytes()));
         self.result_bytes += segment.bytes().len() as u64 + large.sum::<u64>();
         self.settled.insert(range);

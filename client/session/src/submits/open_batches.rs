@@ -1,12 +1,12 @@
 //! The open batches, which single calls join, so that each call costs as much as a task and not as a batch. This is the one
 //! place that opens, fills and seals them, for `submit` and for a `Parallel` of one task.
 //!
-//! Calls with the same [`Key`] join one batch, until it is idle or full. No task is sent before its dependencies.
+//! Calls with the same [`BatchingKey`] join one batch, until it is idle or full. No task is sent before its dependencies.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_calls::submission::{Key, Submission};
+use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_calls::writer::Writer;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::BatchSpec;
@@ -43,7 +43,7 @@ const TASKS_MAX: u32 = 1 << 13;
 #[derive(Debug)]
 pub(super) struct OpenBatch {
     id: BatchId,
-    key: Box<dyn Key>,
+    key: Box<dyn BatchingKey>,
     /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are delivered.
     is_kept: bool,
     writer: Writer,
@@ -78,7 +78,7 @@ impl Table {
             self.flush_segment_at(at);
         }
         for named in call.needs {
-            let on = named.promise.of().task;
+            let on = named.promise.awaited().task;
             if on.batch != id
                 && let Some(other) = self.open.iter().position(|open| open.is_in_open_segment(on))
             {
@@ -87,17 +87,17 @@ impl Table {
         }
         let writer = &mut self.open[at].writer;
         let index = writer.tasks();
-        call.maps.take().into_iter().for_each(|parts| writer.maps(parts));
+        call.chunk_needs.take().into_iter().for_each(|parts| writer.set_next_needs(parts));
         let strings = call.strings.iter().copied();
         writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
-        if writer.is_due() {
+        if writer.is_full() {
             self.flush_segment_at(at);
         }
         Some(TaskId { batch: id, index })
     }
 
     /// Finds the open batch for `key`. If it is full, seals it instead.
-    fn find_open(&mut self, key: &dyn Key, kept: bool) -> Option<usize> {
+    fn find_open(&mut self, key: &dyn BatchingKey, kept: bool) -> Option<usize> {
         let at = self.open.iter().position(|open| open.is_kept == kept && open.key.is_same(key))?;
         let OpenBatch { id, writer, appends, .. } = &self.open[at];
         let is_full = *appends >= APPENDS_MAX
@@ -109,12 +109,12 @@ impl Table {
         (!is_full).then_some(at)
     }
 
-    fn open(&mut self, key: &dyn Key, spec: BatchSpec, is_kept: bool) -> Option<usize> {
+    fn open(&mut self, key: &dyn BatchingKey, spec: BatchSpec, is_kept: bool) -> Option<usize> {
         if self.open.len() >= OPEN_MAX {
             self.seal(0);
         }
         let (id, sequence) = self.batch_ids.as_mut()?.next_batch();
-        let call = key.call().map_or(sequence, |call| *call.get_or_init(|| sequence));
+        let call = key.call_number().map_or(sequence, |call| *call.get_or_init(|| sequence));
         if is_kept {
             self.batches.insert(id, KeptBatch::new(key.group()));
             self.unfinished_batches += 1;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::outcomes::Fetched;
+use allhands_calls::outcomes::FetchedBlob;
 use allhands_calls::promise::{FetchedValue, Outcome, Promise, Settled, outcome_of};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
@@ -23,7 +23,7 @@ pub(super) struct RequestedOutcomes(BTreeMap<Awaited, Vec<Weak<Promise>>>);
 impl RequestedOutcomes {
     /// Adds a promise. Returns whether it is the first for its outcome.
     fn add(&mut self, promise: &Arc<Promise>) -> bool {
-        let waiting = self.0.entry(promise.of()).or_default();
+        let waiting = self.0.entry(promise.awaited()).or_default();
         waiting.push(Arc::downgrade(promise));
         waiting.len() == 1
     }
@@ -56,9 +56,9 @@ impl Session {
             drop(table);
             return promise.settle(Settled::Ended(end));
         }
-        table.flush_segment(promise.of().task.batch);
+        table.flush_segment(promise.awaited().task.batch);
         if table.requested.add(promise) {
-            table.events.push(Event::Await(vec![promise.of()]));
+            table.events.push(Event::Await(vec![promise.awaited()]));
             self.notify_loop(table);
         }
     }
@@ -95,7 +95,7 @@ impl Session {
     pub fn fetch_large(&self, data: &SessionBlobs, promise: &Arc<Promise>, reference: BlobRef) {
         let Some(data_plane) = data.data_plane() else {
             let gone = "the worker that ran the task no longer has its result";
-            let here = data.result(&reference.id).map(|blob| FetchedValue::Here(blob, None));
+            let here = data.result(&reference.id).map(|blob| FetchedValue::Stored(blob, None));
             return promise.put_large(here.ok_or_else(|| gone.into()));
         };
         let mut table = self.submits.table();
@@ -119,7 +119,7 @@ impl Session {
         let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {
             promise.put_large(result.clone().and_then(|received| match received.blob().cloned() {
-                Some(blob) => Ok(FetchedValue::Here(blob, Some(received))),
+                Some(blob) => Ok(FetchedValue::Stored(blob, Some(received))),
                 None => Err("the local copy has disappeared: was TMPDIR cleaned?".into()),
             }));
         }

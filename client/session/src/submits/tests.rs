@@ -1,6 +1,6 @@
 //! What callers do, and what the loop would see of it: there is none here.
 
-use allhands_calls::promise::referenced::NamedExecution;
+use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::execution::DependencyKind;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
@@ -38,12 +38,12 @@ fn submit_with(
     argument: &[u8],
     names: &[&Arc<Promise>],
 ) -> Result<Arc<Promise>, BatchEnd> {
-    let named = |promise: &&Arc<Promise>| NamedExecution {
+    let named = |promise: &&Arc<Promise>| ReferencedExecution {
         promise: Arc::clone(promise),
         need: DependencyKind::Value,
         place: 0,
     };
-    let needs: Vec<NamedExecution> = names.iter().map(named).collect();
+    let needs: Vec<ReferencedExecution> = names.iter().map(named).collect();
     let (key, strings) = (&BatchSpec { name: function.into(), ..spec() }, &[argument]);
     session.submit_call(Submission { needs: &needs, ..Submission::new(key, 1, 0, strings) }, &spec)
 }
@@ -66,7 +66,7 @@ fn client_collects_calls_for_an_eighth_of_the_network_round_trip_before_sending(
     let session = session();
     session.round_trip_us.store(80_000, std::sync::atomic::Ordering::Relaxed);
     let first = submit(&session, "one", &[]).unwrap();
-    let batch = first.of().task.batch;
+    let batch = first.awaited().task.batch;
     assert_eq!(seen(&session, 0), [("open", batch, 0), ("append", batch, 1)]);
     assert_eq!(session.submits_due_at(), Some(Instant(10_000)));
     let _more = [(); 3].map(|()| submit(&session, "one", &[]).unwrap());
@@ -82,8 +82,8 @@ fn calls_of_the_same_function_share_a_batch_and_are_sent_after_their_dependencie
     let b = submit(&session, "other", &[&a]).unwrap();
     let c = submit(&session, "one", &[&b]).unwrap();
     let d = submit(&session, "one", &[&c]).unwrap();
-    let (first, second) = (a.of().task.batch, b.of().task.batch);
-    assert_eq!((c.of().task, d.of().task.index), (TaskId { batch: first, index: 1 }, 2));
+    let (first, second) = (a.awaited().task.batch, b.awaited().task.batch);
+    assert_eq!((c.awaited().task, d.awaited().task.index), (TaskId { batch: first, index: 1 }, 2));
     let expected = [
         ("open", first, 0),
         ("open", second, 1),
@@ -119,7 +119,7 @@ fn batch_that_combines_separate_calls_is_forgotten_once_closed() {
 fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     let session = session();
     let promise = submit(&session, "one", &[]).unwrap();
-    let batch = promise.of().task.batch;
+    let batch = promise.awaited().task.batch;
     assert_eq!(seen(&session, 5).len(), 2);
     let idle = session.submits_due_at().unwrap();
     assert_eq!(idle, Instant(5) + IDLE_TIMEOUT);
@@ -137,15 +137,15 @@ fn idle_batch_is_closed_and_then_freed_when_its_last_task_handle_is_dropped() {
     assert!(!session.is_kept_batch(batch));
     // Those that come later open another.
     let next = submit(&session, "one", &[]).unwrap();
-    assert_ne!(next.of().task.batch, batch);
+    assert_ne!(next.awaited().task.batch, batch);
 }
 
 #[test]
 fn all_handles_of_a_task_receive_its_result() {
     let session = session();
     let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
-    let batch = promises[0].of().task.batch;
-    assert!(Arc::ptr_eq(&session.find(promises[1].of()).unwrap(), &promises[1]));
+    let batch = promises[0].awaited().task.batch;
+    assert!(Arc::ptr_eq(&session.find(promises[1].awaited()).unwrap(), &promises[1]));
     let mut builder = SegmentBuilder::new(1);
     (0..2u8).for_each(|n| builder.push(DONE, std::iter::once(&[n][..])));
     let segment = Segment::parse(builder.finish()).unwrap();
@@ -154,15 +154,15 @@ fn all_handles_of_a_task_receive_its_result() {
     assert_eq!((outcome.tag, &outcome.bytes[..]), (DONE, &[1][..]));
     assert!(promises[0].settled().is_none() && promises[1].settled().is_some());
     // A handle that is read after that is counted, and asks.
-    assert!(matches!(session.find(promises[1].of()), Err(true)));
-    session.release_promise(promises[1].of().task);
+    assert!(matches!(session.find(promises[1].awaited()), Err(true)));
+    session.release_promise(promises[1].awaited().task);
 }
 
 #[test]
 fn client_can_wait_until_the_cluster_also_reports_results_already_read_from_cache() {
     let session = session();
     let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
-    let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));
+    let (batch, first) = (promises[0].awaited().task.batch, TaskRange::new(0, 1));
     let mut builder = SegmentBuilder::new(1);
     builder.push(DONE, std::iter::once(&b"7"[..]));
     let segment = Segment::parse(builder.finish()).unwrap();
@@ -199,7 +199,7 @@ fn submit_blocks_while_too_many_bytes_are_unacknowledged() {
         }
         session.take_submits(Instant(0));
         // All of its batch that there is.
-        let batch = promises.last().map_or(BatchId([0; 16]), |promise| promise.of().task.batch);
+        let batch = promises.last().map_or(BatchId([0; 16]), |promise| promise.awaited().task.batch);
         session.on_submits_committed(batch, promises.len() as u32);
     }
     caller.join().unwrap();
@@ -218,13 +218,13 @@ fn pending_calls_fail_as_expired_when_the_client_starts_a_new_session() {
     }
     let next = submit(&session, "one", &[]).unwrap();
     assert_eq!(
-        next.of().task.batch,
+        next.awaited().task.batch,
         BatchId::of_session(ClusterId([1; 16]), SessionId([3; 16]), 2)
     );
     let seen = seen(&session, 0);
-    assert!(seen.contains(&("append", next.of().task.batch, 1)), "{seen:?}");
+    assert!(seen.contains(&("append", next.awaited().task.batch, 1)), "{seen:?}");
     assert!(
-        !seen.iter().any(|(what, batch, _)| *what == "append" && *batch == unseen.of().task.batch)
+        !seen.iter().any(|(what, batch, _)| *what == "append" && *batch == unseen.awaited().task.batch)
     );
     session.close_submits(&BatchEnd::Closed);
     assert!(matches!(next.settled(), Some(Settled::Ended(BatchEnd::Closed))));
@@ -238,8 +238,8 @@ fn batch_size_and_number_of_open_batches_are_both_limited() {
     let mut batches = Vec::new();
     for _ in 0..20_000 {
         let promise = submit(&session, "one", &[]).unwrap();
-        if batches.last() != Some(&promise.of().task.batch) {
-            batches.push(promise.of().task.batch);
+        if batches.last() != Some(&promise.awaited().task.batch) {
+            batches.push(promise.awaited().task.batch);
         }
     }
     assert_eq!(batches.len(), 3);

@@ -27,7 +27,7 @@ fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, DependencyKind, u8
     let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
     let needs =
-        call.call.dependencies().iter().map(|named| (named.promise.of().task, named.need, named.place));
+        call.call.dependencies().iter().map(|named| (named.promise.awaited().task, named.need, named.place));
     (filling, needs.collect())
 }
 
@@ -137,8 +137,8 @@ fn vec_returned_by_a_dependency_can_be_passed_to_a_slice_parameter() {
 fn task_handles_are_tracked_as_dependencies_even_inside_collections() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
-    let needs = |call: &[referenced::NamedExecution]| -> Vec<(TaskId, DependencyKind)> {
-        call.iter().map(|named| (named.promise.of().task, named.need)).collect()
+    let needs = |call: &[referenced::ReferencedExecution]| -> Vec<(TaskId, DependencyKind)> {
+        call.iter().map(|named| (named.promise.awaited().task, named.need)).collect()
     };
     assert_eq!(handle.call.arguments.stand_ins(), 0);
     assert_eq!(needs(handle.call.dependencies()), [(task(1), DependencyKind::Handle)]);
@@ -157,7 +157,7 @@ fn nested_task_handle_is_flattened_when_passed_to_a_parameter_that_takes_a_handl
     assert_eq!((call.call.arguments.stand_ins(), call.call.dependencies()[0].need), (0, DependencyKind::Handle));
     let bytes = call.call.arguments.iter().next().unwrap();
     let read: Execution<u8> = decode(call.call.codec(), bytes).unwrap();
-    assert_eq!(read.untyped.promise().of(), Awaited { task: task(1), follow: true });
+    assert_eq!(read.untyped.promise().awaited(), Awaited { task: task(1), follow: true });
     let fallible = unknown::<Result<Execution<u8>, u8>>(task(1));
     let error =
         given::<Result<Execution<u8>, u8>>(&fallible).call.take_error().unwrap().to_string();

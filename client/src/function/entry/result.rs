@@ -69,7 +69,7 @@ pub(crate) fn write<R: Serialize>(
 fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     let start = out.len();
     // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
-    referenced::during(0, || handles::during(|| encode(codec, out))).map_err(|error| {
+    referenced::recording(0, || handles::recording(|| encode(codec, out))).map_err(|error| {
         out.truncate(start);
         error.to_string()
     })

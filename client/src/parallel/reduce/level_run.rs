@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use allhands_calls::inbox::Arrived;
-use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
+use allhands_calls::inbox::ArrivedSegment;
+use allhands_calls::writer::{CALL_BYTES_MAX, STORED_WEIGHT_DIVISOR};
 use allhands_common::result_refs::ResultRefs;
 
 use super::merged::{MergeableCalls, ForwardFn};
@@ -77,7 +77,7 @@ impl LevelRun {
         let (mut first, mut failures) = (None, 0);
         loop {
             let (mut large, mut weight) = (None, 0);
-            let read = &mut |run: &Run, arrived: &Arrived, row, index| {
+            let read = &mut |run: &Run, arrived: &ArrivedSegment, row, index| {
                 large = stored_on_worker(arrived, row).map(Ok);
                 if large.is_some() {
                     return Ok(());
@@ -102,7 +102,7 @@ impl LevelRun {
                 Poll::Ready(Some((_, Ok(())))) if first.is_some() => {}
                 Poll::Ready(Some((index, Ok(())))) => {
                     let large = large.transpose()?.map(Box::new);
-                    let weight = large.as_ref().map_or(weight, |it| it.bytes.len() / STORED_SHARE);
+                    let weight = large.as_ref().map_or(weight, |it| it.bytes.len() / STORED_WEIGHT_DIVISOR);
                     return Ok(Some((index, large, weight)));
                 }
                 Poll::Ready(Some((_, Err(error)))) => {
@@ -127,7 +127,7 @@ impl LevelRun {
     /// Ends the run after a failure. With `lets_run`, the remaining calls are sent, and go on without a reader.
     pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
         let Some(mut cluster) = self.cluster.take() else { return };
-        let skip = &mut |_: &Run, _: &Arrived, _, _| Ok(());
+        let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
         cluster.run.remove_task_limit();
         while keep_running && !self.calls.is_closed() && !cluster.run.is_done() {
             if cluster
@@ -160,14 +160,14 @@ impl LevelRun {
 }
 
 /// The handle of the large result in `row`, if that has stayed on its worker.
-fn stored_on_worker(arrived: &Arrived, row: u32) -> Option<Long> {
-    let mapping = arrived.outcomes.left(row)?;
+fn stored_on_worker(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
+    let mapping = arrived.outcomes.result_on_worker(row)?;
     let bytes = Shared::new(Arc::clone(mapping), 0, &[mapping.content().bytes()]).ok()?;
     Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })
 }
 
 /// Whether the result in `row` has handles on arrays. A call keeps those only if it encodes them itself.
-fn has_arrays(arrived: &Arrived, row: u32) -> bool {
+fn has_arrays(arrived: &ArrivedSegment, row: u32) -> bool {
     let names = arrived.outcomes.names(row).map(ResultRefs::read);
     names.is_some_and(|names| !names.is_ok_and(|names| names.contents.is_empty()))
 }

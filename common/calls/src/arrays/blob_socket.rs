@@ -106,7 +106,7 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
 pub fn deposit(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
-    hand_over(task, &[array], false)
+    send_to_store(task, &[array], false)
 }
 
 /// Hands a task's large result, which consists of `pieces`, to the worker.
@@ -114,24 +114,24 @@ pub fn deposit(task: StartedTaskRef, array: &[u8]) -> Result<BlobRef, Cause> {
 /// # Errors
 /// As [`deposit`].
 pub fn deposit_result(task: StartedTaskRef, pieces: &[&[u8]]) -> Result<BlobRef, Cause> {
-    hand_over(task, pieces, true)
+    send_to_store(task, pieces, true)
 }
 
-fn hand_over(task: StartedTaskRef, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
+fn send_to_store(task: StartedTaskRef, pieces: &[&[u8]], as_result: bool) -> Result<BlobRef, Cause> {
     let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
         message: format!("sending {bytes} bytes to the worker for storage failed: {error}"),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
-    let file = in_store(pieces).map_or_else(|| sealed(pieces), Ok).map_err(failed)?;
+    let file = write_store_file(pieces).map_or_else(|| write_sealed_memfd(pieces), Ok).map_err(failed)?;
     let request = match as_result {
         true => BlobRequest::Result { task, bytes },
         false => BlobRequest::Deposit { task, bytes },
     };
-    kept(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
+    stored_reference(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
 
-fn kept(reply: Reply) -> Result<BlobRef, Cause> {
+fn stored_reference(reply: Reply) -> Result<BlobRef, Cause> {
     match reply {
         Reply::Stored(reference) => Ok(reference),
         Reply::Refused(cause) => Err(cause),
@@ -189,10 +189,10 @@ pub fn stream(task: StartedTaskRef) -> Result<BlobStream, Cause> {
         let reply = send_request(socket, &request, Some(&theirs.into()))?;
         Ok(BlobStream { pieces: PiecesWriter::new(mine), reply, _permit: permit })
     };
-    start().map_err(|error| unpoured(&error))
+    start().map_err(|error| stream_error(&error))
 }
 
-fn unpoured(error: &io::Error) -> Cause {
+fn stream_error(error: &io::Error) -> Cause {
     Cause::BadResult { message: format!("sending an array to the worker failed: {error}") }
 }
 
@@ -202,7 +202,7 @@ impl BlobStream {
     /// # Errors
     /// The worker has no room for it.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), Cause> {
-        self.pieces.push(bytes).map_err(|error| self.refusal(&error))
+        self.pieces.push(bytes).map_err(|error| self.write_error(&error))
     }
 
     /// Ends the array and returns its reference.
@@ -213,23 +213,23 @@ impl BlobStream {
         let Self { pieces, reply, _permit } = self;
         // If the worker has stopped reading, its reply says why.
         _ = pieces.finish();
-        kept(receive_reply(&reply).map_err(|error| unpoured(&error))?.0)
+        stored_reference(receive_reply(&reply).map_err(|error| stream_error(&error))?.0)
     }
 
     /// Explains a failed write, with the worker's refusal if there is one.
-    fn refusal(&self, error: &io::Error) -> Cause {
+    fn write_error(&self, error: &io::Error) -> Cause {
         if error.kind() == io::ErrorKind::BrokenPipe
             && let Ok((Reply::Refused(cause), _)) = receive_reply(&self.reply)
         {
             return cause;
         }
-        unpoured(error)
+        stream_error(error)
     }
 }
 
 /// Writes `pieces` into a nameless file on the disk of the worker's store, which adopts it. `None` if this user may not, or the
 /// disk is full: only the worker can make room.
-fn in_store(pieces: &[&[u8]]) -> Option<OwnedFd> {
+fn write_store_file(pieces: &[&[u8]]) -> Option<OwnedFd> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let store = std::env::var_os(STORE_VARIABLE)?;
     let mut file = File::from(rustix::fs::open(store, flags, Mode::RUSR).ok()?);
@@ -251,7 +251,7 @@ fn in_store(pieces: &[&[u8]]) -> Option<OwnedFd> {
 }
 
 /// Copies `pieces` into a sealed memory file, which the worker can read without copying it first.
-fn sealed(pieces: &[&[u8]]) -> io::Result<OwnedFd> {
+fn write_sealed_memfd(pieces: &[&[u8]]) -> io::Result<OwnedFd> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut file = File::from(memfd_create("allhands-result", flags)?);
     pieces.iter().try_for_each(|piece| file.write_all(piece))?;

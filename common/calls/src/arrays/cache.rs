@@ -21,47 +21,47 @@ static CACHED: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
 
 /// When a mapping was last used, on a counter that all mappings share.
 #[derive(Debug, Default)]
-pub struct Used(AtomicU64);
+pub struct LastUsed(AtomicU64);
 
-impl Used {
-    pub fn now(&self) {
+impl LastUsed {
+    pub fn touch(&self) {
         static USES: AtomicU64 = AtomicU64::new(1);
         self.0.store(USES.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    fn at(&self) -> u64 {
+    fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// Caches `mapping`, and evicts others if necessary.
-pub fn keep(mapping: &Arc<Mapping>) {
+pub fn insert(mapping: &Arc<Mapping>) {
     let mut cached = CACHED.lock().unwrap_or_else(PoisonError::into_inner);
     // A mapping of a deleted file keeps its disk space in use. Checking for that takes a system call, so only large mappings are checked.
     let is_stale =
         |cached: &mut Arc<Mapping>| cached.length() >= 1 << 20 && cached.check().is_err();
-    let mut gone: Vec<_> = cached.extract_if(.., is_stale).collect();
+    let mut evicted: Vec<_> = cached.extract_if(.., is_stale).collect();
     while !cached.is_empty()
-        && (cached.len() >= *MAPS_MAX || bytes(&cached) + mapping.length() > BYTES_MAX)
+        && (cached.len() >= *MAPS_MAX || total_bytes(&cached) + mapping.length() > BYTES_MAX)
     {
-        let oldest = (0..cached.len()).min_by_key(|at| cached[*at].used().at()).unwrap_or(0);
-        gone.push(cached.swap_remove(oldest));
+        let oldest = (0..cached.len()).min_by_key(|at| cached[*at].last_used().get()).unwrap_or(0);
+        evicted.push(cached.swap_remove(oldest));
     }
     cached.push(Arc::clone(mapping));
     drop(cached);
-    if !gone.is_empty() {
+    if !evicted.is_empty() {
         // Dropping the last reference to an array frees its space, perhaps gibibytes, and the task should not wait for that.
         // It does wait if no thread can be started.
-        _ = thread::Builder::new().name("allhands-unmap".into()).spawn(move || drop(gone));
+        _ = thread::Builder::new().name("allhands-unmap".into()).spawn(move || drop(evicted));
     }
 }
 
 /// Empties the cache. Mappings that tasks still use stay mapped.
 pub fn clear() {
-    let gone = std::mem::take(&mut *CACHED.lock().unwrap_or_else(PoisonError::into_inner));
-    drop(gone);
+    let evicted = std::mem::take(&mut *CACHED.lock().unwrap_or_else(PoisonError::into_inner));
+    drop(evicted);
 }
 
-fn bytes(cached: &[Arc<Mapping>]) -> u64 {
+fn total_bytes(cached: &[Arc<Mapping>]) -> u64 {
     cached.iter().map(|mapping| mapping.length()).sum()
 }

@@ -12,25 +12,25 @@ use allhands_common::blob::{BlobRef, Content};
 use super::mapping::Mapping;
 
 /// Whether this process has ever had a handle. While it has not, a call pays nothing.
-static ANY: AtomicBool = AtomicBool::new(false);
+static HAS_HANDLES: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     /// Whether arguments are being written.
     static WRITING: Cell<bool> = const { Cell::new(false) };
     /// The arrays recorded so far.
-    static NAMED: RefCell<Vec<NamedArray>> = const { RefCell::new(Vec::new()) };
+    static RECORDED: RefCell<Vec<ReferencedArray>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An array that arguments refer to, and the range that their handles cover.
 #[derive(Debug, Clone)]
-pub struct NamedArray {
+pub struct ReferencedArray {
     pub mapping: Arc<Mapping>,
     /// The smallest range that covers all handles on the array.
     pub bytes: Range<u64>,
 }
 
 /// The blob references of `mappings`, without duplicates.
-pub fn arrays<'a>(mappings: impl IntoIterator<Item = &'a Arc<Mapping>>) -> Vec<BlobRef> {
+pub fn blob_refs<'a>(mappings: impl IntoIterator<Item = &'a Arc<Mapping>>) -> Vec<BlobRef> {
     let blobs = mappings.into_iter().map(|mapping| match mapping.content() {
         Content::Blob { id, bytes } => BlobRef { id, bytes },
         Content::File(file) => file.pseudo_blob(),
@@ -39,43 +39,43 @@ pub fn arrays<'a>(mappings: impl IntoIterator<Item = &'a Arc<Mapping>>) -> Vec<B
 }
 
 /// Turns recording on for this process.
-pub fn begin() {
-    ANY.store(true, Ordering::Relaxed);
+pub fn enable() {
+    HAS_HANDLES.store(true, Ordering::Relaxed);
 }
 
 /// Whether recording is on.
 #[inline]
-pub fn is_needed() -> bool {
-    ANY.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    HAS_HANDLES.load(Ordering::Relaxed)
 }
 
 /// Records a handle on the bytes `range` of `mapping`, if an argument is being written.
-pub fn note(mapping: &Arc<Mapping>, range: &Range<u64>) {
+pub fn record(mapping: &Arc<Mapping>, range: &Range<u64>) {
     if !WRITING.get() {
         return;
     }
-    NAMED.with_borrow_mut(|named| {
+    RECORDED.with_borrow_mut(|named| {
         match named.iter_mut().find(|there| Arc::ptr_eq(&there.mapping, mapping)) {
-            Some(NamedArray { bytes, .. }) => {
+            Some(ReferencedArray { bytes, .. }) => {
                 *bytes = bytes.start.min(range.start)..bytes.end.max(range.end);
             }
-            None => named.push(NamedArray { mapping: Arc::clone(mapping), bytes: range.clone() }),
+            None => named.push(ReferencedArray { mapping: Arc::clone(mapping), bytes: range.clone() }),
         }
     });
 }
 
 /// Runs `write`, which writes an argument.
 #[inline]
-pub fn during<R>(write: impl FnOnce() -> R) -> R {
+pub fn recording<R>(write: impl FnOnce() -> R) -> R {
     // A `Serialize` implementation may make another call, so this can nest.
-    let _before = is_needed().then(|| Writing(WRITING.replace(true)));
+    let _before = is_enabled().then(|| WritingGuard(WRITING.replace(true)));
     write()
 }
 
 /// Restores `WRITING` on drop, also if a user's `Serialize` panics.
-struct Writing(bool);
+struct WritingGuard(bool);
 
-impl Drop for Writing {
+impl Drop for WritingGuard {
     fn drop(&mut self) {
         WRITING.set(self.0);
     }
@@ -83,6 +83,6 @@ impl Drop for Writing {
 
 /// Takes the arrays that this thread has recorded since the last call.
 #[inline]
-pub fn take() -> Vec<NamedArray> {
-    if is_needed() { NAMED.take() } else { Vec::new() }
+pub fn take() -> Vec<ReferencedArray> {
+    if is_enabled() { RECORDED.take() } else { Vec::new() }
 }

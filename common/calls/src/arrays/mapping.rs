@@ -23,8 +23,8 @@ use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
 
-use super::cache::{self, Used};
-use super::transport::{BlobPinner, Offering, OnWorkers};
+use super::cache::{self, LastUsed};
+use super::transport::{BlobPinner, Offering, RemoteBlob};
 use super::{handles, task};
 use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
@@ -42,10 +42,10 @@ pub struct Mapping {
     /// Whether a task of this process has stored the array with the worker.
     made_here: AtomicBool,
     /// Replicas on workers, requested with `replicate`.
-    copies: Mutex<Option<Copies>>,
+    replication: Mutex<Option<ReplicationGuard>>,
     /// The blob identity of a file in place, once it has been hashed.
     as_blob: OnceLock<Content>,
-    used: Used,
+    last_used: LastUsed,
 }
 
 /// Where the bytes come from, with the guard that keeps them there.
@@ -54,7 +54,7 @@ pub enum Origin {
     /// This process put them into a store.
     Put(Stored),
     /// A task has left them with a worker on another machine.
-    Remote(Box<dyn OnWorkers>),
+    Remote(Box<dyn RemoteBlob>),
     /// They are in a file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: Offers },
     /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it is a file in place.
@@ -72,7 +72,7 @@ pub struct Stored {
 
 impl Stored {
     /// A blob in the store of an embedded cluster.
-    pub const fn here(cluster: ClusterId, blob: Blob) -> Self {
+    pub const fn local(cluster: ClusterId, blob: Blob) -> Self {
         Self { cluster, blob, offering: None }
     }
 
@@ -93,20 +93,20 @@ impl Stored {
 
 /// A guard that makes workers keep replicas of a blob.
 #[derive(Debug)]
-struct Copies {
+struct ReplicationGuard {
     pinner: Arc<dyn BlobPinner>,
     blob: BlobId,
     workers: u8,
 }
 
-impl Drop for Copies {
+impl Drop for ReplicationGuard {
     fn drop(&mut self) {
         self.pinner.release(self.blob);
     }
 }
 
 /// The error message for reaching `SESSION_KEEPS_MAX`.
-pub fn too_many_kept() -> String {
+pub fn too_many_pins_message() -> String {
     format!(
         "this program already holds handles to {SESSION_PINS_MAX} arrays stored on workers, \
          which is the limit: drop some handles, or have tasks return fewer, larger arrays"
@@ -121,7 +121,7 @@ impl Mapping {
         let mapped = 0..identity.bytes;
         let map = file.map(mapped.clone()).map_err(Error::data)?;
         let (content, offers) = (Content::File(identity), Offers::default());
-        Ok(listed(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
+        Ok(register(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
     }
 
     /// Maps a blob that this process has put.
@@ -129,28 +129,28 @@ impl Mapping {
         let reference = stored.reference();
         let mapped = 0..reference.bytes;
         let map = stored.blob.map(mapped.clone()).map_err(Error::data)?;
-        Ok(listed(Self::new(reference.content(), mapped, Some(map), Origin::Put(stored))))
+        Ok(register(Self::new(reference.content(), mapped, Some(map), Origin::Put(stored))))
     }
 
     /// Wraps a blob that a task has left in this process's store. It is mapped on first use.
-    pub fn claimed(stored: Stored) -> Arc<Self> {
+    pub fn from_task_result(stored: Stored) -> Arc<Self> {
         let reference = stored.reference();
         let all = 0..reference.bytes;
-        listed(Self::new(reference.content(), all, None, Origin::Put(stored)))
+        register(Self::new(reference.content(), all, None, Origin::Put(stored)))
     }
 
     /// Wraps an array that a task has left on another machine. It is fetched on first use.
-    pub fn remote(remote: Box<dyn OnWorkers>) -> Arc<Self> {
+    pub fn remote(remote: Box<dyn RemoteBlob>) -> Arc<Self> {
         let reference = remote.reference();
         let all = 0..reference.bytes;
-        listed(Self::new(reference.content(), all, None, Origin::Remote(remote)))
+        register(Self::new(reference.content(), all, None, Origin::Remote(remote)))
     }
 
     fn new(content: Content, mapped: Range<u64>, map: Option<Map>, origin: Origin) -> Self {
-        let (as_blob, used, made_here) = (OnceLock::new(), Used::default(), AtomicBool::new(false));
+        let (as_blob, last_used, made_here) = (OnceLock::new(), LastUsed::default(), AtomicBool::new(false));
         let map = map.map_or_else(OnceLock::new, OnceLock::from);
-        let copies = Mutex::new(None);
-        Self { content, mapped, map, origin, made_here, copies, as_blob, used }
+        let replication = Mutex::new(None);
+        Self { content, mapped, map, origin, made_here, replication, as_blob, last_used }
     }
 
     pub const fn content(&self) -> Content {
@@ -159,9 +159,9 @@ impl Mapping {
 
     /// The name under which handles are serialized. If they may leave the machine, a file in place is hashed and named as a
     /// blob.
-    pub fn travels_as(self: &Arc<Self>) -> Result<Content, InPlaceError> {
+    pub fn serialized_content(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
-            Origin::InPlace { file, .. } if may_leave() => {
+            Origin::InPlace { file, .. } if handles_may_leave_machine() => {
                 if let Some(blob) = self.as_blob.get() {
                     // If the file has changed, the chunks that were not sent yet can no longer be.
                     file.check()?;
@@ -264,19 +264,19 @@ impl Mapping {
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };
-        let mut copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
         let replicas = workers.max(1);
         if !pinner.keep(KeepRequest { blob, replicas, known_holder: None, is_recomputable: false }) {
-            return Err(Error::new(ErrorKind::Shape(too_many_kept())));
+            return Err(Error::new(ErrorKind::Shape(too_many_pins_message())));
         }
-        *copies = Some(Copies { pinner, blob: blob.id, workers: replicas });
+        *replication = Some(ReplicationGuard { pinner, blob: blob.id, workers: replicas });
         Ok(())
     }
 
     /// The number of replicas requested with `replicate`, if any.
     pub fn replicas(&self) -> Option<u8> {
-        let copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
-        copies.as_ref().map(|copies| copies.workers)
+        let replication = self.replication.lock().unwrap_or_else(PoisonError::into_inner);
+        replication.as_ref().map(|replication| replication.workers)
     }
 
     /// Whether a task of this process has stored the array with the worker.
@@ -300,8 +300,8 @@ impl Mapping {
         }
     }
 
-    pub const fn used(&self) -> &Used {
-        &self.used
+    pub const fn last_used(&self) -> &LastUsed {
+        &self.last_used
     }
 
     /// How many bytes are mapped.
@@ -310,12 +310,12 @@ impl Mapping {
     }
 
     /// All mapped bytes. Empty if nothing is mapped yet.
-    pub fn all(&self) -> &[u8] {
+    pub fn mapped_bytes(&self) -> &[u8] {
         self.map.get().map_or(&[], |map| map)
     }
 
     /// A private, copy-on-write map of the bytes `range`.
-    pub fn private(&self, range: &Range<u64>) -> Result<PrivateMap> {
+    pub fn map_private(&self, range: &Range<u64>) -> Result<PrivateMap> {
         let bytes = range.end - range.start;
         let file = match &self.origin {
             Origin::Put(stored) => stored.blob.file_range(range.clone()).map_err(Error::data)?,
@@ -381,23 +381,23 @@ impl Offers {
 }
 
 /// Whether this process has started a session with a remote cluster.
-static LEAVES: AtomicBool = AtomicBool::new(false);
+static HAS_REMOTE_SESSION: AtomicBool = AtomicBool::new(false);
 
 /// Records that handles may leave this machine from now on.
-pub fn let_leave() {
-    LEAVES.store(true, Ordering::Relaxed);
+pub fn note_remote_session() {
+    HAS_REMOTE_SESSION.store(true, Ordering::Relaxed);
 }
 
-fn may_leave() -> bool {
-    static SET_UP: LazyLock<bool> = LazyLock::new(|| std::env::var_os(CLUSTER_VARIABLE).is_some());
-    LEAVES.load(Ordering::Relaxed) || *SET_UP
+fn handles_may_leave_machine() -> bool {
+    static IS_CLUSTER_CONFIGURED: LazyLock<bool> = LazyLock::new(|| std::env::var_os(CLUSTER_VARIABLE).is_some());
+    HAS_REMOTE_SESSION.load(Ordering::Relaxed) || *IS_CLUSTER_CONFIGURED
 }
 
 /// All live mappings of this process. A mapping removes itself when it is dropped.
-static LIVE: Mutex<BTreeMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(BTreeMap::new());
+static LIVE_MAPPINGS: Mutex<BTreeMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(BTreeMap::new());
 
 fn live() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mapping>>>> {
-    LIVE.lock().unwrap_or_else(PoisonError::into_inner)
+    LIVE_MAPPINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Clears the list in the child of a fork, because the mappings belong to the parent's sessions.
@@ -405,8 +405,8 @@ pub fn forget_live() {
     live().clear();
 }
 
-fn listed(mapping: Mapping) -> Arc<Mapping> {
-    handles::begin();
+fn register(mapping: Mapping) -> Arc<Mapping> {
+    handles::enable();
     let mapping = Arc::new(mapping);
     live().entry(mapping.content).or_default().push(Arc::downgrade(&mapping));
     mapping
@@ -433,12 +433,12 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
         let live = live();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
-    let found = nearby(content, range);
+    let found = find_preferred(content, range);
     let found = found.or_else(|| held.iter().find(|mapping| mapping.covers(range)).cloned());
     // Borrowing may need the space that these mappings take.
     drop(held);
     // Also if the lookup fails: `task::run` must then check the task for that failure.
-    handles::begin();
+    handles::enable();
     let mapping = match found {
         // A task does not start before all its arrays are mapped.
         Some(mapping) if context::is_set() && mapping.bytes(range).is_none() => {
@@ -448,52 +448,52 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
         None => borrow(content, range.clone()),
     };
     let mapping = mapping.and_then(|mapping| mapping.check().map(|()| mapping));
-    mapping.iter().for_each(|mapping| mapping.used.now());
-    task::note(&mapping);
+    mapping.iter().for_each(|mapping| mapping.last_used.touch());
+    task::record_lookup(&mapping);
     mapping
 }
 
 /// Like [`map_blob`], for the encoded reference that stands for a large result.
-pub fn lend_string(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
+pub fn map_encoded_reference(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
     let Some(reference) = BlobRef::from_bytes(reference) else {
         let message = "the reference to a stored result is malformed: this is a bug in allhands";
         return Err(Cause::Program { message: message.into() });
     };
-    lend(reference)
+    map_blob(reference)
 }
 
 /// Maps the whole blob `reference`.
-pub fn lend(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
+pub fn map_blob(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
     find(reference.content(), &(0..reference.bytes))
 }
 
 fn borrow(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
-    let mapping = borrow_for_now(content, range)?;
-    cache::keep(&mapping);
+    let mapping = borrow_uncached(content, range)?;
+    cache::insert(&mapping);
     Ok(mapping)
 }
 
-fn borrow_for_now(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
+fn borrow_uncached(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
     let LentRange { bytes, file, in_place } = blob_socket::borrow(content, range)?;
     let map = file.map().map_err(|error| Cause::Unlent { message: chain(&error) })?;
     let origin = Origin::Lent(file.file, file.offset, in_place);
-    Ok(listed(Mapping::new(content, bytes, Some(map), origin)))
+    Ok(register(Mapping::new(content, bytes, Some(map), origin)))
 }
 
 /// Maps an array that a task of this process has just stored with its worker. The mapping is not cached.
-pub fn made(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
+pub fn map_new_array(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
     let (content, all) = (reference.content(), 0..reference.bytes);
-    let mapping = match held(content, |_| true) {
+    let mapping = match find_live(content, |_| true) {
         Some(mapping) => mapping,
-        None => borrow_for_now(content, all)?,
+        None => borrow_uncached(content, all)?,
     };
     mapping.made_here.store(true, Ordering::Relaxed);
     Ok(mapping)
 }
 
 /// Finds a live mapping of all of `content` that `cluster` can use.
-pub fn held_for(cluster: ClusterId, content: Content) -> Option<Arc<Mapping>> {
-    held(content, |mapping| match &mapping.origin {
+pub fn find_for_cluster(cluster: ClusterId, content: Content) -> Option<Arc<Mapping>> {
+    find_live(content, |mapping| match &mapping.origin {
         Origin::Put(stored) => stored.cluster() == cluster,
         Origin::Remote(remote) => remote.cluster() == cluster,
         Origin::InPlace { .. } | Origin::Lent(..) => true,
@@ -501,54 +501,54 @@ pub fn held_for(cluster: ClusterId, content: Content) -> Option<Arc<Mapping>> {
 }
 
 /// Finds the live array `id` that a task has left with a remote worker of `cluster`.
-pub fn remote(cluster: ClusterId, id: &BlobId) -> Option<Arc<Mapping>> {
+pub fn find_remote(cluster: ClusterId, id: &BlobId) -> Option<Arc<Mapping>> {
     let named = |bytes| Content::Blob { id: *id, bytes };
     let held: Vec<Arc<Mapping>> = {
         let live = live();
         let named = live.range(named(0)..=named(u64::MAX)).flat_map(|(_, mappings)| mappings);
         named.filter_map(Weak::upgrade).collect()
     };
-    let is_it = |mapping: &&Arc<Mapping>| matches!(&mapping.origin, Origin::Remote(remote) if remote.cluster() == cluster);
-    held.iter().find(is_it).cloned()
+    let is_match = |mapping: &&Arc<Mapping>| matches!(&mapping.origin, Origin::Remote(remote) if remote.cluster() == cluster);
+    held.iter().find(is_match).cloned()
 }
 
-fn held(content: Content, is_it: impl Fn(&Mapping) -> bool) -> Option<Arc<Mapping>> {
+fn find_live(content: Content, is_match: impl Fn(&Mapping) -> bool) -> Option<Arc<Mapping>> {
     let all = 0..content.bytes();
     let held: Vec<Arc<Mapping>> = {
         let live = live();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
-    held.iter().find(|mapping| mapping.covers(&all) && is_it(mapping)).cloned()
+    held.iter().find(|mapping| mapping.covers(&all) && is_match(mapping)).cloned()
 }
 
 thread_local! {
     /// Mappings that `find` prefers on this thread; see `near`.
-    static NEAR: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
+    static PREFERRED: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Runs `read`, and resolves the handles that it decodes to `mappings` first. Another cluster of this process may have the same
 /// content.
 #[inline]
-pub fn near<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
+pub fn with_preferred<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
     struct Restore(Vec<Arc<Mapping>>);
     impl Drop for Restore {
         fn drop(&mut self) {
-            NEAR.set(std::mem::take(&mut self.0));
+            PREFERRED.set(std::mem::take(&mut self.0));
         }
     }
     if mappings.is_empty() {
         return read();
     }
-    let _restore = Restore(NEAR.replace(mappings.to_vec()));
+    let _restore = Restore(PREFERRED.replace(mappings.to_vec()));
     read()
 }
 
-fn nearby(content: Content, range: &Range<u64>) -> Option<Arc<Mapping>> {
-    NEAR.with_borrow(|near| {
-        let is_it = |mapping: &&Arc<Mapping>| {
+fn find_preferred(content: Content, range: &Range<u64>) -> Option<Arc<Mapping>> {
+    PREFERRED.with_borrow(|preferred| {
+        let is_match = |mapping: &&Arc<Mapping>| {
             mapping.covers(range)
                 && (mapping.content == content || mapping.as_blob.get() == Some(&content))
         };
-        near.iter().find(is_it).cloned()
+        preferred.iter().find(is_match).cloned()
     })
 }

@@ -12,7 +12,7 @@ use super::mapping::Mapping;
 use crate::context;
 
 #[derive(Debug, Default)]
-struct Task {
+struct TaskArrays {
     /// Files in place that the task uses. They are checked for changes when it ends.
     in_place: Vec<Arc<Mapping>>,
     /// Its arguments that are blobs.
@@ -20,12 +20,12 @@ struct Task {
     /// Why a handle's array was not found, or has changed.
     failure: Option<Cause>,
     /// The task fails with `failure`, whatever it returns.
-    refused: bool,
+    must_fail: bool,
 }
 
 thread_local! {
-    static TASK: RefCell<Task> = const {
-        RefCell::new(Task { in_place: Vec::new(), lent: Vec::new(), failure: None, refused: false })
+    static TASK: RefCell<TaskArrays> = const {
+        RefCell::new(TaskArrays { in_place: Vec::new(), lent: Vec::new(), failure: None, must_fail: false })
     };
 }
 
@@ -40,19 +40,19 @@ pub fn run<R>(
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
     // A task may run other tasks inline, each with its own state. `run` is called in one place only, so that it is inlined.
-    let outer = handles::is_needed().then(|| TASK.replace(Task { lent, ..Task::default() }));
+    let outer = handles::is_enabled().then(|| TASK.replace(TaskArrays { lent, ..TaskArrays::default() }));
     let ran = run();
     match outer {
-        Some(outer) => end(TASK.replace(outer), ran, is_refused),
-        None if handles::is_needed() => end(TASK.take(), ran, is_refused),
+        Some(outer) => check_after_run(TASK.replace(outer), ran, is_refused),
+        None if handles::is_enabled() => check_after_run(TASK.take(), ran, is_refused),
         // The usual case: this process has never had a handle.
         None => Ok(ran),
     }
 }
 
-fn end<R>(task: Task, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
+fn check_after_run<R>(task: TaskArrays, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
     if let Some(failure) = task.failure
-        && (task.refused || is_refused(&ran))
+        && (task.must_fail || is_refused(&ran))
     {
         return Err(failure);
     }
@@ -62,16 +62,16 @@ fn end<R>(task: Task, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, 
 
 /// The array state of a task that moves between threads.
 #[derive(Debug)]
-pub struct Carried(Task);
+pub struct MovableTaskArrays(TaskArrays);
 
-impl Carried {
+impl MovableTaskArrays {
     /// The state of a task whose blob arguments are `lent`.
     pub fn new(lent: Vec<Arc<Mapping>>) -> Self {
-        Self(Task { lent, ..Task::default() })
+        Self(TaskArrays { lent, ..TaskArrays::default() })
     }
 
     /// Runs a part of the task on this thread.
-    pub fn during<R>(&mut self, run: impl FnOnce() -> R) -> R {
+    pub fn enter<R>(&mut self, run: impl FnOnce() -> R) -> R {
         let outer = TASK.replace(std::mem::take(&mut self.0));
         let ran = run();
         self.0 = TASK.replace(outer);
@@ -83,24 +83,24 @@ impl Carried {
     /// # Errors
     /// As [`run`].
     pub fn end<R>(&mut self, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, Cause> {
-        end(std::mem::take(&mut self.0), ran, is_refused)
+        check_after_run(std::mem::take(&mut self.0), ran, is_refused)
     }
 }
 
 /// Records the result of a handle lookup for the running task.
-pub fn note(found: &Result<Arc<Mapping>, Cause>) {
+pub fn record_lookup(found: &Result<Arc<Mapping>, Cause>) {
     // Outside a task the record would never be read.
     if !context::is_set() {
         return;
     }
     TASK.with_borrow_mut(|task| match found {
         Err(cause) => task.failure = Some(cause.clone()),
-        Ok(mapping) => task.uses(mapping),
+        Ok(mapping) => task.record_use(mapping),
     });
 }
 
-impl Task {
-    fn uses(&mut self, mapping: &Arc<Mapping>) {
+impl TaskArrays {
+    fn record_use(&mut self, mapping: &Arc<Mapping>) {
         if mapping.is_in_place() && !self.in_place.iter().any(|file| Arc::ptr_eq(file, mapping)) {
             self.in_place.push(Arc::clone(mapping));
         }
@@ -108,12 +108,12 @@ impl Task {
 }
 
 /// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place that the value uses.
-pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
+pub fn track_files<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let before = TASK.with_borrow_mut(|task| std::mem::take(&mut task.in_place));
     let value = read();
     TASK.with_borrow_mut(|task| {
         let read = std::mem::replace(&mut task.in_place, before);
-        read.iter().for_each(|mapping| task.uses(mapping));
+        read.iter().for_each(|mapping| task.record_use(mapping));
         (value, read)
     })
 }
@@ -122,16 +122,16 @@ pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
 ///
 /// # Errors
 /// One of the files has changed.
-pub fn uses_again(files: &[Arc<Mapping>]) -> Result<(), Cause> {
+pub fn record_reuse(files: &[Arc<Mapping>]) -> Result<(), Cause> {
     files.iter().try_for_each(|file| file.check())?;
-    TASK.with_borrow_mut(|task| files.iter().for_each(|file| task.uses(file)));
+    TASK.with_borrow_mut(|task| files.iter().for_each(|file| task.record_use(file)));
     Ok(())
 }
 
 /// Makes the task fail with `cause`, or else with the cause of its failed handle lookup.
-pub fn refuse(cause: Option<Cause>) {
+pub fn fail(cause: Option<Cause>) {
     TASK.with_borrow_mut(|task| {
-        task.refused = true;
+        task.must_fail = true;
         if cause.is_some() {
             task.failure = cause;
         }
@@ -140,12 +140,12 @@ pub fn refuse(cause: Option<Cause>) {
 
 /// The content that the argument `bytes` is mapped from, if the argument is a blob.
 #[inline]
-pub fn lent_at(bytes: &[u8]) -> Option<Content> {
-    if !handles::is_needed() {
+pub fn content_of_argument(bytes: &[u8]) -> Option<Content> {
+    if !handles::is_enabled() {
         return None;
     }
     TASK.with_borrow(|task| {
-        let is_it = |mapping: &&Arc<Mapping>| std::ptr::eq(bytes, mapping.all());
-        task.lent.iter().find(is_it).map(|mapping| mapping.content())
+        let is_match = |mapping: &&Arc<Mapping>| std::ptr::eq(bytes, mapping.mapped_bytes());
+        task.lent.iter().find(is_match).map(|mapping| mapping.content())
     })
 }

@@ -27,7 +27,7 @@ pub trait Offering: Debug + Send + Sync {
 }
 
 /// An array stored on another machine.
-pub trait OnWorkers: Any + Debug + Send + Sync {
+pub trait RemoteBlob: Any + Debug + Send + Sync {
     fn reference(&self) -> BlobRef;
 
     /// The cluster that stores the array.

@@ -5,13 +5,13 @@ use std::fmt;
 use allhands_common::limit::JOB_BLOBS_MAX;
 use allhands_common::wire::client::Placement;
 
-use super::{Kind, can_come};
+use super::{Kind, may_connect_later};
 
 /// Most blobs that one error lists.
-const UNPLACED_NAMED_MAX: usize = 4;
+const LISTED_BLOBS_MAX: usize = 4;
 
 /// Why workers do not keep a blob.
-fn why(placement: &Placement) -> &str {
+fn placement_text(placement: &Placement) -> &str {
     match placement {
         Placement::Kept => "the data arrived late, and is stored now",
         Placement::Coming => "the data was still being copied to a worker",
@@ -48,7 +48,7 @@ impl fmt::Display for Kind {
                         .unwrap_or("the coordinator is reachable, but is not the leader");
                     write!(f, "{address}: {cause}{gap}")?;
                 }
-                f.write_str(match can_come(causes) {
+                f.write_str(match may_connect_later(causes) {
                     true => {
                         ". Check that the coordinators run (`allhands status`) and that \
                          ALLHANDS_CLUSTER and ALLHANDS_IDENTITY have the values that `allhands \
@@ -92,7 +92,7 @@ impl fmt::Display for Kind {
                 "the embedded cluster has ended, so its unfinished calls are lost: {cause}. The \
                  next call on the default cluster starts a new one"
             ),
-            Self::Own { what, cause } => write!(f, "cannot {what}: {cause}"),
+            Self::LocalResource { what, cause } => write!(f, "cannot {what}: {cause}"),
             Self::Files { cause } => {
                 write!(f, "cannot send the program's files to the workers: {cause}")
             }
@@ -128,7 +128,7 @@ impl fmt::Display for Kind {
                  time allowed for reconnecting), so its calls were cancelled: run them again. The \
                  lease is 15 s, or what `Cluster::remote(…).lease(…)` sets",
             ),
-            Self::Forgotten => f.write_str(
+            Self::CallForgotten => f.write_str(
                 "the cluster accepted the call but has since lost its record of it: were the \
                  coordinators' directories removed? Run the call again",
             ),
@@ -143,7 +143,7 @@ impl fmt::Display for Kind {
             ),
             Self::Shape(what) => f.write_str(what),
             Self::Data => f.write_str("cannot access a shared array"),
-            Self::Early => f.write_str(
+            Self::HandleBeforeConnect => f.write_str(
                 "cannot send a memory-mapped file to the remote cluster: the call that uses the \
                  file was created before the program connected; create such calls after \
                  `Cluster::connect`",
@@ -152,13 +152,13 @@ impl fmt::Display for Kind {
                 "the call uses a shared array that was put into another cluster: use the same \
                  cluster for `cluster.put` and for the call's `.on(&cluster)`",
             ),
-            Self::Homeless { cluster, others: true } => write!(
+            Self::NoSession { cluster, others: true } => write!(
                 f,
                 "this `Execution` handle belongs to cluster {cluster}, but this process is \
                  connected to another one: connect to that cluster (`Cluster::connect`, or \
                  ALLHANDS_CLUSTER) before the handle is deserialized"
             ),
-            Self::Homeless { others: false, .. } => f.write_str(
+            Self::NoSession { others: false, .. } => f.write_str(
                 "cannot use this `Execution` handle: this process is not connected to a cluster; \
                  connect to the cluster that runs its task (`Cluster::connect`, or \
                  `Cluster::from_env`) before the handle is deserialized",
@@ -191,22 +191,22 @@ impl fmt::Display for Kind {
                      inputs (arrays, large arguments or files), so tasks may fail",
                     blobs.len()
                 )?;
-                for (blob, placement) in blobs.iter().take(UNPLACED_NAMED_MAX) {
-                    write!(f, "; input {blob}: {}", why(placement))?;
+                for (blob, placement) in blobs.iter().take(LISTED_BLOBS_MAX) {
+                    write!(f, "; input {blob}: {}", placement_text(placement))?;
                 }
-                let more = blobs.len().saturating_sub(UNPLACED_NAMED_MAX);
+                let more = blobs.len().saturating_sub(LISTED_BLOBS_MAX);
                 if more > 0 {
                     write!(f, "; and {more} more")?;
                 }
                 write!(f, ". See `allhands blobs`; `allhands cancel {job}` ends the job")
             }
-            Self::OthersJob { job } => write!(
+            Self::ForeignJob { job } => write!(
                 f,
                 "job {job} was opened by another process, and only that process can submit calls \
                  to it: open another job (`Cluster::detached`)"
             ),
             Self::InTask(why) => f.write_str(why),
-            Self::TooManyNamed { function, named, limit } => write!(
+            Self::TooManyDependencies { function, named, limit } => write!(
                 f,
                 "the call of {function} depends on {named} executions (other tasks), but the \
                  limit is {limit}: add intermediate tasks that each combine some of the results"

@@ -28,7 +28,7 @@ pub struct PendingArguments {
 pub struct PendingSegment {
     pub range: TaskRange,
     /// The number of its unfinished tasks.
-    open: u32,
+    unfinished: u32,
     pub arguments: Bytes,
     /// The extra weight of its stored arguments, in bytes.
     stored: usize,
@@ -40,7 +40,7 @@ impl PendingSegment {
     }
 
     /// The average share of `stored` per task.
-    pub fn stored_for_one(&self) -> usize {
+    pub fn stored_per_task(&self) -> usize {
         self.stored / self.range.len().max(1) as usize
     }
 }
@@ -49,7 +49,7 @@ impl PendingArguments {
     pub fn push(&mut self, tasks: u32, arguments: Bytes, stored: usize) {
         let range = TaskRange::new(self.tasks, self.tasks + tasks);
         self.tasks = range.end;
-        let pending = PendingSegment { range, open: tasks, arguments, stored };
+        let pending = PendingSegment { range, unfinished: tasks, arguments, stored };
         self.bytes += pending.bytes();
         self.stored += stored;
         self.segments.push_back(pending);
@@ -87,11 +87,11 @@ impl PendingArguments {
             if pending.range.start >= range.end {
                 break;
             }
-            pending.open = pending.open.saturating_sub(pending.range.intersection(range).len());
+            pending.unfinished = pending.unfinished.saturating_sub(pending.range.intersection(range).len());
             ended += 1;
         }
         for at in (from..ended).rev() {
-            if self.segments[at].open == 0
+            if self.segments[at].unfinished == 0
                 && let Some(gone) = self.segments.remove(at)
             {
                 self.bytes -= gone.bytes();
@@ -112,7 +112,7 @@ impl PendingArguments {
     }
 
     /// The segment that holds a task, for the error of one that has no outcome.
-    pub fn of(&self, task: u32) -> Option<PendingSegment> {
+    pub fn segment_of(&self, task: u32) -> Option<PendingSegment> {
         self.covering(TaskRange::new(task, task.saturating_add(1))).pop()
     }
 }
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn pending_arguments_can_be_looked_up_by_task_index() {
         let pending = three();
-        assert_eq!(pending.of(29).unwrap().range, TaskRange::new(10, 30));
-        assert!(pending.of(60).is_none());
+        assert_eq!(pending.segment_of(29).unwrap().range, TaskRange::new(10, 30));
+        assert!(pending.segment_of(60).is_none());
     }
 }

@@ -6,8 +6,8 @@ use allhands_common::segment::{DONE, Segment, SegmentBuilder};
 
 use super::*;
 
-const RULES: Rules =
-    Rules { hold: false, stop_after: Some(2), errors_count: false, replicas: None };
+const RULES: OutcomeRules =
+    OutcomeRules { hold: false, stop_after: Some(2), errors_count: false, replicas: None };
 
 fn outcomes(tags: &[u16]) -> Outcomes {
     let mut builder = SegmentBuilder::new(1);
@@ -18,21 +18,21 @@ fn outcomes(tags: &[u16]) -> Outcomes {
 #[test]
 fn returned_errors_count_toward_the_failure_limit_only_if_configured() {
     for (errors_count, stopped) in [(false, false), (true, true)] {
-        let inbox = Inbox::new(Rules { errors_count, ..RULES }, Default::default());
+        let inbox = Inbox::new(OutcomeRules { errors_count, ..RULES }, Default::default());
         inbox.deliver(0, TaskRange::new(0, 3), outcomes(&[DONE, FAILED, ERROR]));
-        assert_eq!(inbox.mail().is_stopped(inbox.rules()), stopped);
-        assert!(!inbox.mail().is_over());
+        assert_eq!(inbox.state().is_stopped(inbox.rules()), stopped);
+        assert!(!inbox.state().is_over());
     }
 }
 
 #[test]
 fn task_failure_includes_the_task_arguments() {
     let inbox = Inbox::new(RULES, Default::default());
-    inbox.keep(0, 2, Bytes::from_static(b"first"), 0);
-    inbox.keep(0, 2, Bytes::from_static(b"second"), 0);
+    inbox.add_pending(0, 2, Bytes::from_static(b"first"), 0);
+    inbox.add_pending(0, 2, Bytes::from_static(b"second"), 0);
     inbox.deliver(0, TaskRange::new(0, 2), outcomes(&[DONE, DONE]));
     inbox.deliver(0, TaskRange::new(2, 4), outcomes(&[DONE, ERROR]));
-    let mail = inbox.mail();
+    let mail = inbox.state();
     assert!(mail.arrived[0].arguments.is_empty());
     assert_eq!(mail.arrived[1].arguments[0].arguments, "second");
     assert_eq!(mail.pending_bytes(), 0);
@@ -42,30 +42,30 @@ fn task_failure_includes_the_task_arguments() {
 fn parallel_run_ends_when_all_its_batches_complete_or_one_is_aborted() {
     let complete = || BatchEnd::Complete { rest: None };
     let inbox = Inbox::new(RULES, Default::default());
-    inbox.mail().parts = 2;
-    inbox.mail().sealed = true;
+    inbox.state().parts = 2;
+    inbox.state().sealed = true;
     inbox.end(0, complete());
-    assert!(!inbox.mail().is_over());
+    assert!(!inbox.state().is_over());
     inbox.end(1, complete());
-    assert!(inbox.mail().is_over());
+    assert!(inbox.state().is_over());
 
     let inbox = Inbox::new(RULES, Default::default());
-    inbox.mail().parts = 2;
+    inbox.state().parts = 2;
     inbox.end(0, BatchEnd::Expired);
-    assert!(inbox.mail().is_over());
+    assert!(inbox.state().is_over());
 }
 
 #[test]
 fn waiting_caller_wakes_when_the_result_it_waits_for_arrives() {
     let inbox = Arc::new(Inbox::new(RULES, Default::default()));
-    inbox.mail().parts = 1;
+    inbox.state().parts = 1;
     let other = Arc::clone(&inbox);
-    let waiter = std::thread::spawn(move || other.wait(Wanted::Finished(3), None).finished);
-    while inbox.mail().waiting.is_none() {
+    let waiter = std::thread::spawn(move || other.wait(WaitCondition::Finished(3), None).finished);
+    while inbox.state().waiting.is_none() {
         std::thread::yield_now();
     }
     inbox.deliver(0, TaskRange::new(0, 1), outcomes(&[DONE]));
-    assert!(inbox.mail().waiting.is_some(), "one of three is not enough");
+    assert!(inbox.state().waiting.is_some(), "one of three is not enough");
     inbox.deliver(0, TaskRange::new(1, 3), outcomes(&[DONE, DONE]));
     assert_eq!(waiter.join().unwrap(), 3);
 }

@@ -12,11 +12,11 @@ use allhands_store::in_place::FileInPlace;
 
 use super::*;
 use crate::arrays::mapping::Mapping;
-use crate::inbox::Rules;
+use crate::inbox::OutcomeRules;
 use crate::writer::CALL_BYTES_MAX;
 
 fn outbox() -> Outbox {
-    let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let rules = OutcomeRules { hold: true, stop_after: None, errors_count: false, replicas: None };
     let spec = BatchSpec {
         name: "b".into(),
         functions: Vec::new(),
@@ -33,8 +33,8 @@ fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Notify {
 #[test]
 fn submitting_a_single_task_wakes_the_sending_thread_only_once() {
     let outbox = outbox();
-    assert_eq!(push(&outbox, b"a", true), Notify::Quiet);
-    assert_eq!(outbox.seal(), Notify::Tell);
+    assert_eq!(push(&outbox, b"a", true), Notify::NotNeeded);
+    assert_eq!(outbox.seal(), Notify::Needed);
     let taken = outbox.take();
     assert!(taken.open.is_some() && taken.sealed && !taken.watched);
     assert_eq!(taken.segments.len(), 1);
@@ -43,18 +43,18 @@ fn submitting_a_single_task_wakes_the_sending_thread_only_once() {
 #[test]
 fn only_the_first_of_several_queued_tasks_wakes_the_sending_thread() {
     let outbox = outbox();
-    assert_eq!(push(&outbox, b"a", false), Notify::Tell);
-    assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
+    assert_eq!(push(&outbox, b"a", false), Notify::Needed);
+    assert_eq!(push(&outbox, b"b", false), Notify::NotNeeded);
     let taken = outbox.take();
     assert_eq!((taken.segments[0].tasks, taken.watched), (2, true));
 
-    assert_eq!(push(&outbox, b"c", false), Notify::Quiet);
-    outbox.take_beat();
-    let taken = outbox.take_beat();
+    assert_eq!(push(&outbox, b"c", false), Notify::NotNeeded);
+    outbox.take_at_beat();
+    let taken = outbox.take_at_beat();
     assert_eq!((taken.segments.len(), taken.watched), (1, true));
     // Nothing more: the session sleeps, and is told of the next.
-    assert!(!outbox.take_beat().watched);
-    assert_eq!(push(&outbox, b"d", false), Notify::Tell);
+    assert!(!outbox.take_at_beat().watched);
+    assert_eq!(push(&outbox, b"d", false), Notify::Needed);
 }
 
 #[test]
@@ -65,13 +65,13 @@ fn list_of_data_that_tasks_need_is_sent_together_with_their_arguments() {
     };
     let outbox = outbox();
     _ = push(&outbox, b"a", false);
-    outbox.maps(parts(1), Vec::new());
+    outbox.set_next_needs(parts(1), Vec::new());
     _ = push(&outbox, b"b", false);
     _ = outbox.flush();
     _ = push(&outbox, b"c", false);
     _ = outbox.flush();
     // The next one is of another segment.
-    outbox.maps(parts(2), Vec::new());
+    outbox.set_next_needs(parts(2), Vec::new());
     _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"d"[..]), &[]), true);
     _ = outbox.seal();
     let needs: Vec<_> = outbox.take().segments.into_iter().map(|cut| cut.needs).collect();
@@ -90,9 +90,9 @@ fn full_argument_buffer_wakes_the_sending_thread() {
     outbox.take();
     let task = vec![0; SEGMENT_BYTES_TARGET / 4];
     let notes: Vec<Notify> = (0..4).map(|_| push(&outbox, &task, false)).collect();
-    assert_eq!(notes[3], Notify::Tell);
+    assert_eq!(notes[3], Notify::Needed);
     assert_eq!(outbox.take().segments.len(), 1);
-    assert!(outbox.inbox.mail().pending_bytes() > SEGMENT_BYTES_TARGET);
+    assert!(outbox.inbox.state().pending_bytes() > SEGMENT_BYTES_TARGET);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn stopped_batch_refuses_new_tasks() {
     let outbox = outbox();
     outbox.stop();
     assert_eq!(push(&outbox, b"a", false), Notify::Stopped);
-    let waited = outbox.inbox.wait(crate::inbox::Wanted::End, Some(Duration::ZERO));
+    let waited = outbox.inbox.wait(crate::inbox::WaitCondition::End, Some(Duration::ZERO));
     assert_eq!(waited.pending_bytes(), 0);
 }
 
@@ -158,14 +158,14 @@ fn arrays_used_by_queued_tasks_can_be_looked_up_by_task_indices() {
     let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as KeepAlive];
     assert_eq!(outbox.arrays_of(TaskRange::new(0, 3)), []);
     _ = push(&outbox, b"a", false);
-    outbox.maps(ChunkNeeds::default(), keep(&one));
+    outbox.set_next_needs(ChunkNeeds::default(), keep(&one));
     _ = push(&outbox, b"b", false);
-    outbox.maps(ChunkNeeds::default(), keep(&other));
+    outbox.set_next_needs(ChunkNeeds::default(), keep(&other));
     _ = push(&outbox, b"c", false);
     let named = |start, end| outbox.arrays_of(TaskRange::new(start, end)).len();
     assert_eq!([named(0, 1), named(0, 2), named(0, 3)], [0, 1, 1]);
     outbox.release(TaskRange::new(0, 3));
     assert_eq!(named(0, 3), 0);
-    outbox.all_map(ChunkNeeds::default(), keep(&one));
+    outbox.set_common_needs(ChunkNeeds::default(), keep(&one));
     assert_eq!(named(0, 1), 1, "what all have");
 }

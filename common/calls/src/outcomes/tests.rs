@@ -21,7 +21,7 @@ fn segment() -> Segment {
 
 #[test]
 fn lost_result_fails_only_its_task() {
-    assert_eq!(Outcomes::names(&segment()), [named(1), named(2)]);
+    assert_eq!(Outcomes::large_results(&segment()), [named(1), named(2)]);
     let lost = vec![(named(2).id, Err("nobody has it".into()))];
     let outcomes = Outcomes::received(segment(), lost).unwrap();
     assert_eq!((outcomes.tasks(), outcomes.codec()), (4, 1));
@@ -41,5 +41,5 @@ fn lost_result_fails_only_its_task() {
 fn reading_a_large_result_that_was_not_downloaded_is_an_error() {
     let outcomes = Outcomes::received(segment(), Vec::new()).unwrap();
     let Some((STORED, reference)) = outcomes.value(1) else { panic!("{outcomes:?}") };
-    assert!(matches!(outcomes.stored(reference), Err(StoredError::Gone)));
+    assert!(matches!(outcomes.map_stored(reference), Err(StoredError::Gone)));
 }

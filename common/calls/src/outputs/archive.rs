@@ -22,17 +22,17 @@ const LIST_BYTES_MAX: u64 = 256 << 20;
 
 /// The files and directories of an archive that is yet to be written.
 #[derive(Debug)]
-pub struct Planned {
-    head: Vec<u8>,
+pub struct ArchivePlan {
+    header: Vec<u8>,
     files: Vec<(PathBuf, u64)>,
 }
 
-impl Planned {
+impl ArchivePlan {
     /// Reads the files and directories that have these `paths` below `root`.
     ///
     /// # Errors
     /// One of them cannot be read, or is neither.
-    pub fn of<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
+    pub fn scan<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
         let (mut entries, mut files) = (Vec::new(), Vec::new());
         for path in paths {
             let place = within(root, path);
@@ -44,18 +44,18 @@ impl Planned {
         }
         let mut list = Vec::new();
         codec::encode(&entries, &mut list).map_err(io::Error::other)?;
-        Ok(Self { head: [&(list.len() as u64).to_le_bytes(), &list[..]].concat(), files })
+        Ok(Self { header: [&(list.len() as u64).to_le_bytes(), &list[..]].concat(), files })
     }
 
     /// The length of the archive.
     pub fn bytes(&self) -> u64 {
-        self.head.len() as u64 + self.files.iter().map(|(_, bytes)| bytes).sum::<u64>()
+        self.header.len() as u64 + self.files.iter().map(|(_, bytes)| bytes).sum::<u64>()
     }
 
     /// # Errors
     /// A file has become shorter, or `out` fails.
     pub fn write(&self, out: &mut impl Write) -> io::Result<()> {
-        out.write_all(&self.head)?;
+        out.write_all(&self.header)?;
         self.files.iter().try_for_each(|(place, bytes)| {
             match io::copy(&mut File::open(place)?.take(*bytes), out)? == *bytes {
                 true => Ok(()),
@@ -76,18 +76,18 @@ fn contents(place: &Path) -> io::Result<Option<Contents>> {
              a copy",
         ));
     }
-    let (bytes, digest) = measure(&File::open(place)?)?;
+    let (bytes, digest) = length_and_digest(&File::open(place)?)?;
     Ok(Some(Contents { bytes, digest, is_executable: stat.mode() & 0o100 != 0 }))
 }
 
 /// The length and the digest of a file.
-pub(super) fn measure(file: &File) -> io::Result<(u64, [u8; 16])> {
+pub(super) fn length_and_digest(file: &File) -> io::Result<(u64, [u8; 16])> {
     let mut hasher = blake3::Hasher::new();
     hasher.update_reader(file)?;
-    Ok((hasher.count(), short(hasher.finalize())))
+    Ok((hasher.count(), truncate_hash(hasher.finalize())))
 }
 
-pub(super) fn short(hash: blake3::Hash) -> [u8; 16] {
+pub(super) fn truncate_hash(hash: blake3::Hash) -> [u8; 16] {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
@@ -100,22 +100,22 @@ pub(super) fn entries(archive: &mut dyn Read) -> io::Result<Vec<Entry>> {
 }
 
 /// Reads an archive that is a blob, without holding all of it.
-pub(super) struct Stored {
+pub(super) struct BlobReader {
     mapping: Arc<Mapping>,
-    at: u64,
+    position: u64,
     /// The fetched part that has `at`, and where it begins.
     window: Option<(u64, Map)>,
 }
 
-impl Stored {
+impl BlobReader {
     pub(super) const fn new(mapping: Arc<Mapping>) -> Self {
-        Self { mapping, at: 0, window: None }
+        Self { mapping, position: 0, window: None }
     }
 }
 
-impl Read for Stored {
+impl Read for BlobReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let range = self.at..self.mapping.length().min(self.at + WINDOW_BYTES);
+        let range = self.position..self.mapping.length().min(self.position + WINDOW_BYTES);
         if range.is_empty() {
             return Ok(0);
         }
@@ -126,10 +126,10 @@ impl Read for Stored {
             self.window = loaded.map(|map| (range.start, map));
         }
         let read = match &self.window {
-            Some((start, map)) => (&map[(self.at - start) as usize..]).read(into)?,
+            Some((start, map)) => (&map[(self.position - start) as usize..]).read(into)?,
             None => self.mapping.bytes(&range).unwrap_or_default().read(into)?,
         };
-        self.at += read as u64;
+        self.position += read as u64;
         Ok(read)
     }
 }

@@ -18,12 +18,12 @@ use rustix::io::Errno;
 const DIRECTORY_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// A name in an open directory.
-pub(super) struct Place {
+pub(super) struct Destination {
     directory: OwnedFd,
     name: OsString,
 }
 
-impl Place {
+impl Destination {
     /// Makes the directories above `path`, which lies in the named `output`. A `root` that is not empty stands for `/`.
     pub(super) fn open(root: &Path, output: &Path, path: &Path) -> io::Result<Self> {
         let above = output.parent().ok_or(io::ErrorKind::InvalidFilename)?;
@@ -36,17 +36,17 @@ impl Place {
         let mut names = path.strip_prefix(above).map_err(io::Error::other)?.iter();
         let name = names.next_back().ok_or(io::ErrorKind::InvalidFilename)?.to_owned();
         for name in names {
-            directory = enter(&directory, name)?;
+            directory = open_or_create_directory(&directory, name)?;
         }
         Ok(Self { directory, name })
     }
 
     pub(super) fn make_directory(&self) -> io::Result<()> {
-        enter(&self.directory, &self.name).map(drop)
+        open_or_create_directory(&self.directory, &self.name).map(drop)
     }
 
     /// The file that is here now.
-    pub(super) fn file(&self) -> Option<File> {
+    pub(super) fn existing_file(&self) -> Option<File> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         openat(&self.directory, &self.name, flags, Mode::empty()).ok().map(File::from)
     }
@@ -93,7 +93,7 @@ impl Place {
 }
 
 /// Opens the directory `name` in `directory`, and makes it if need be.
-fn enter(directory: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+fn open_or_create_directory(directory: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let open = || openat(directory, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
     let opened = match open() {
         Err(Errno::NOENT) => match mkdirat(directory, name, Mode::from_raw_mode(0o777)) {

@@ -13,13 +13,13 @@ use super::*;
 /// A program whose only output is the directory `out`.
 struct Program {
     directory: TempDir,
-    receiver: Receiver,
+    receiver: OutputReceiver,
     tasks: u32,
 }
 
 impl Program {
     fn new() -> Self {
-        let (directory, mut receiver) = (tempfile::tempdir().unwrap(), Receiver::default());
+        let (directory, mut receiver) = (tempfile::tempdir().unwrap(), OutputReceiver::default());
         receiver.allow([directory.path().join("out")]);
         receiver.open(BatchId([1; 16]));
         Self { directory, receiver, tasks: 0 }
@@ -36,7 +36,7 @@ impl Program {
     /// Receives the outcome of a new task of `batch`, which claims that these files have `length` more bytes than they do.
     fn receive(&mut self, batch: u8, files: &[(&str, &str)], more: u64) -> Result<(), String> {
         let entry = |(name, text): &(&str, &str)| {
-            let (bytes, digest) = (text.len() as u64 + more, key(text.as_ref()));
+            let (bytes, digest) = (text.len() as u64 + more, path_key(text.as_ref()));
             let file = Some(Contents { bytes, digest, is_executable: false });
             let path = self.path(name).into_os_string().into_encoded_bytes();
             Entry { path, file }

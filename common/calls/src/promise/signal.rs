@@ -7,13 +7,13 @@ use std::time::Instant;
 /// A flag that wakes one thread.
 #[derive(Debug, Default)]
 pub struct Signal {
-    given: Mutex<bool>,
-    bell: Condvar,
+    is_set: Mutex<bool>,
+    condvar: Condvar,
 }
 
 thread_local! {
     /// This thread's signal. The waker is reused, so that a promise registers it only once.
-    static OWN: (Arc<Signal>, Waker) = {
+    static THREAD_SIGNAL: (Arc<Signal>, Waker) = {
         let signal = Arc::<Signal>::default();
         let waker = Waker::from(Arc::clone(&signal));
         (signal, waker)
@@ -22,43 +22,43 @@ thread_local! {
 
 impl Signal {
     /// Calls `wait` with this thread's signal and a waker that gives it.
-    pub fn with_own<R>(wait: impl FnOnce(&Arc<Self>, &Waker) -> R) -> R {
-        let (signal, waker) = OWN.with(|(signal, waker)| (Arc::clone(signal), waker.clone()));
+    pub fn with_current<R>(wait: impl FnOnce(&Arc<Self>, &Waker) -> R) -> R {
+        let (signal, waker) = THREAD_SIGNAL.with(|(signal, waker)| (Arc::clone(signal), waker.clone()));
         wait(&signal, &waker)
     }
 
     /// Sets the flag and wakes the thread.
-    pub fn give(&self) {
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = true;
-        self.bell.notify_one();
+    pub fn notify(&self) {
+        *self.is_set.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        self.condvar.notify_one();
     }
 
     /// Waits for the flag and clears it. Returns `false` if `deadline` passes first.
     pub fn wait(&self, deadline: Option<Instant>) -> bool {
-        let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
-        while !*given {
-            given = match deadline {
-                None => self.bell.wait(given).unwrap_or_else(PoisonError::into_inner),
+        let mut is_set = self.is_set.lock().unwrap_or_else(PoisonError::into_inner);
+        while !*is_set {
+            is_set = match deadline {
+                None => self.condvar.wait(is_set).unwrap_or_else(PoisonError::into_inner),
                 Some(deadline) => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     if left.is_zero() {
                         return false;
                     }
-                    self.bell.wait_timeout(given, left).unwrap_or_else(PoisonError::into_inner).0
+                    self.condvar.wait_timeout(is_set, left).unwrap_or_else(PoisonError::into_inner).0
                 }
             };
         }
-        *given = false;
+        *is_set = false;
         true
     }
 }
 
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
-        self.give();
+        self.notify();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.give();
+        self.notify();
     }
 }

@@ -5,7 +5,7 @@ use std::task::Waker;
 
 /// A value that is set once. Waiters are notified in no particular order.
 #[derive(Debug)]
-pub struct Once<T> {
+pub struct WaitCell<T> {
     value: OnceLock<T>,
     waiters: Mutex<Vec<Waiter>>,
 }
@@ -18,7 +18,7 @@ pub enum Waiter {
 }
 
 impl Waiter {
-    fn go(self) {
+    fn notify(self) {
         match self {
             Self::Wake(waker) => waker.wake(),
             Self::Run(run) => run(),
@@ -35,13 +35,13 @@ impl std::fmt::Debug for Waiter {
     }
 }
 
-impl<T> Default for Once<T> {
+impl<T> Default for WaitCell<T> {
     fn default() -> Self {
         Self { value: OnceLock::new(), waiters: Mutex::default() }
     }
 }
 
-impl<T> Once<T> {
+impl<T> WaitCell<T> {
     fn waiters(&self) -> MutexGuard<'_, Vec<Waiter>> {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -53,22 +53,22 @@ impl<T> Once<T> {
     }
 
     /// Sets the value and notifies the waiters. Later values are dropped.
-    pub fn put(&self, value: T) {
+    pub fn set(&self, value: T) {
         let mut waiters = self.waiters();
         if self.value.set(value).is_err() {
             return;
         }
-        let told = std::mem::take(&mut *waiters);
+        let to_notify = std::mem::take(&mut *waiters);
         drop(waiters);
-        told.into_iter().for_each(Waiter::go);
+        to_notify.into_iter().for_each(Waiter::notify);
     }
 
     /// Registers `waiter`, or notifies it at once if the value is set.
-    pub fn tell(&self, waiter: Waiter) {
+    pub fn add_waiter(&self, waiter: Waiter) {
         let mut waiters = self.waiters();
         if self.value.get().is_some() {
             drop(waiters);
-            return waiter.go();
+            return waiter.notify();
         }
         let is_there = |there: &Waiter| match (there, &waiter) {
             (Waiter::Wake(there), Waiter::Wake(new)) => there.will_wake(new),
@@ -89,26 +89,26 @@ mod tests {
 
     #[test]
     fn once_cell_keeps_its_first_value_and_notifies_each_waiter_exactly_once() {
-        let (once, told) = (Once::default(), Arc::new(AtomicU32::new(0)));
+        let (once, told) = (WaitCell::default(), Arc::new(AtomicU32::new(0)));
         let waiter = || {
             let told = Arc::clone(&told);
             Waiter::Run(Box::new(move || _ = told.fetch_add(1, Ordering::Relaxed)))
         };
-        once.tell(waiter());
-        once.tell(waiter());
+        once.add_waiter(waiter());
+        once.add_waiter(waiter());
         assert_eq!((once.get(), told.load(Ordering::Relaxed)), (None, 0));
-        once.put(7);
-        once.put(8);
+        once.set(7);
+        once.set(8);
         assert_eq!((once.get(), told.load(Ordering::Relaxed)), (Some(&7), 2));
-        once.tell(waiter());
+        once.add_waiter(waiter());
         assert_eq!(told.load(Ordering::Relaxed), 3);
     }
 
     #[test]
     fn same_waker_is_registered_once() {
-        let (once, waker) = (Once::<u8>::default(), Waker::noop());
-        once.tell(Waiter::Wake(waker.clone()));
-        once.tell(Waiter::Wake(waker.clone()));
+        let (once, waker) = (WaitCell::<u8>::default(), Waker::noop());
+        once.add_waiter(Waiter::Wake(waker.clone()));
+        once.add_waiter(Waiter::Wake(waker.clone()));
         assert_eq!(once.waiters().len(), 1);
     }
 }

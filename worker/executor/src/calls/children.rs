@@ -10,11 +10,11 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use allhands_calls::caller::Carrier;
-use allhands_calls::inbox::{Inbox, Mail, Wanted};
-use allhands_calls::outbox::{Outbox, Taken};
+use allhands_calls::inbox::{Inbox, InboxState, WaitCondition};
+use allhands_calls::outbox::{Outbox, OutboxChanges};
 use allhands_calls::outcomes::Outcomes;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, DEPENDENCY_BYTES};
+use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, CallSegment, DEPENDENCY_BYTES};
 use allhands_common::codec;
 use allhands_common::batch_end::BatchEnd;
 use allhands_common::execution::{Awaited, OutcomeReply};
@@ -103,7 +103,7 @@ impl Children {
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
-    fn call(&self, outbox: &Outbox, mut cut: Cut) -> Result<(), BatchEnd> {
+    fn call(&self, outbox: &Outbox, mut cut: CallSegment) -> Result<(), BatchEnd> {
         let tasks = cut.tasks;
         let part = outbox.part;
         let state = self.state();
@@ -202,9 +202,9 @@ impl Children {
     }
 
     /// Blocks the task until `wanted` is available or `timeout` has passed. The task does not resume in between, so it cannot be mistaken for the owner of another task's thread.
-    fn wait_for(self: &Arc<Self>, wanted: Wanted, timeout: Option<Duration>) {
+    fn wait_for(self: &Arc<Self>, wanted: WaitCondition, timeout: Option<Duration>) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        Signal::with_own(|signal, waker| {
+        Signal::with_current(|signal, waker| {
             let Some(on) = self.wants(wanted, waker) else { return };
             if on.is_empty() {
                 // Outcomes already on their way arrive without a request.
@@ -216,17 +216,17 @@ impl Children {
                 let further = signal.wait(deadline).then(|| self.wants(wanted, waker));
                 further.flatten().filter(|on| !on.is_empty())
             };
-            if let Err(error) = tasks::block_while(on, Box::new(move || wakes.give()), wait) {
+            if let Err(error) = tasks::block_while(on, Box::new(move || wakes.notify()), wait) {
                 self.inbox.end(0, BatchEnd::InTask(error.to_string()));
             }
         });
     }
 
     /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the segments to wait for.
-    fn wants(self: &Arc<Self>, wanted: Wanted, waker: &Waker) -> Option<Vec<Awaited>> {
+    fn wants(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
         // Register before checking, so that a later arrival wakes it.
         self.state().waker = Some(waker.clone());
-        let is_there = self.inbox.mail().has(wanted, self.inbox.rules());
+        let is_there = self.inbox.state().can_stop_waiting(wanted, self.inbox.rules());
         (!is_there).then(|| self.ask())
     }
 }
@@ -235,7 +235,7 @@ impl Carrier for Children {
     /// Submits the pending calls of a part.
     fn take(&self, outbox: &Arc<Outbox>) {
         let part = outbox.part;
-        let Taken { open, segments, sealed, cancel, .. } = outbox.take_cut();
+        let OutboxChanges { open, segments, sealed, cancel, .. } = outbox.take_without_cutting();
         if let Some((spec, context)) = open {
             let (given, open, sealed, ended) = (0, 0, false, false);
             let begun = Instant::now();
@@ -263,14 +263,14 @@ impl Carrier for Children {
     fn wait<'a>(
         self: Arc<Self>,
         inbox: &'a Inbox,
-        wanted: Wanted,
+        wanted: WaitCondition,
         timeout: Option<Duration>,
-    ) -> MutexGuard<'a, Mail> {
+    ) -> MutexGuard<'a, InboxState> {
         self.wait_for(wanted, timeout);
-        inbox.mail()
+        inbox.state()
     }
 
-    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool {
+    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
         while self.wants(wanted, waker).is_some() {
             match tasks::is_polled() {
                 Ok(true) => return true,

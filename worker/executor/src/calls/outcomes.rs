@@ -10,7 +10,7 @@ use std::time::Instant;
 use allhands_calls::arrays::mapping;
 use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::signal::Signal;
-use allhands_calls::promise::{Home, FetchedValue, Promise, Reference, Settled, outcome_of};
+use allhands_calls::promise::{OutcomeSource, FetchedValue, Promise, ResultReference, Settled, outcome_of};
 
 use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::TaskId;
@@ -19,8 +19,8 @@ use allhands_common::range::TaskRange;
 use super::{TURN, Worker, prefetch};
 use crate::tasks::{self, TaskCallError};
 
-impl Home for Worker {
-    fn ask(&self, promise: &Arc<Promise>) {
+impl OutcomeSource for Worker {
+    fn request(&self, promise: &Arc<Promise>) {
         ask(promise);
     }
 
@@ -35,25 +35,25 @@ impl Home for Worker {
     fn release(&self, _: TaskId) {}
 
     fn cancel(&self, promise: &Promise) -> bool {
-        let task = promise.of().task;
+        let task = promise.awaited().task;
         tasks::cancel(task.batch, TaskRange::new(task.index, task.index + 1));
         true
     }
 
-    fn fetch(&self, promise: &Arc<Promise>, reference: Reference) {
+    fn fetch(&self, promise: &Arc<Promise>, reference: ResultReference) {
         // The worker puts resident values into the outcomes that it gives.
         let reference = match reference {
-            Reference::Blob(blob) => blob,
-            Reference::Resident(resident) => return promise.put_large(Err(resident.lost_message())),
+            ResultReference::Blob(blob) => blob,
+            ResultReference::Resident(resident) => return promise.put_large(Err(resident.lost_message())),
         };
-        let lent = mapping::lend(reference).map(FetchedValue::Lent);
+        let lent = mapping::map_blob(reference).map(FetchedValue::Lent);
         promise.put_large(lent.map_err(|cause| cause.to_string()));
     }
 }
 
 /// Arranges for `promise` to be settled when its outcome arrives.
 fn ask(promise: &Arc<Promise>) {
-    let (by, of) = (Arc::as_ptr(promise).addr(), promise.of());
+    let (by, of) = (Arc::as_ptr(promise).addr(), promise.awaited());
     if let Some(outcome) = tasks::given_ahead(of.task).as_ref().and_then(outcome_of) {
         return promise.settle(Settled::Outcome(outcome));
     }
@@ -69,7 +69,7 @@ fn ask(promise: &Arc<Promise>) {
 
 /// Withdraws the request of `promise`, which is being dropped.
 fn unask(promise: &Promise) {
-    tasks::unask(std::ptr::from_ref(promise).addr(), promise.of());
+    tasks::unask(std::ptr::from_ref(promise).addr(), promise.awaited());
 }
 
 /// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes. The task gives up its slot
@@ -84,7 +84,7 @@ pub fn park(
 ) -> Result<bool, TaskCallError> {
     prefetch::before_wait(&on);
     let wakes = Arc::clone(signal);
-    tasks::block(on, Box::new(move || wakes.give()), || signal.wait(deadline))
+    tasks::block(on, Box::new(move || wakes.notify()), || signal.wait(deadline))
 }
 
 /// Calls `run` when the outcome of `promise` arrives or this thread's task ends, whichever comes first.
@@ -99,17 +99,17 @@ pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
             }
         })
     };
-    promise.tell(Waiter::Run(call()));
+    promise.add_waiter(Waiter::Run(call()));
     if promise.settled().is_none() {
         // If watching fails, the outcome arrives when a task waits for it.
-        _ = tasks::watch(promise.of(), call());
+        _ = tasks::watch(promise.awaited(), call());
     }
 }
 
 /// Asks whether the outcome of `promise` exists, and waits for the response. The task keeps its slot. A task that only polls could
 /// starve the call that it polls, so it yields now and then.
 pub fn glance(promise: &Arc<Promise>) {
-    Signal::with_own(|signal, waker| {
+    Signal::with_current(|signal, waker| {
         if promise.poll(waker).is_some() {
             return;
         }
@@ -117,10 +117,10 @@ pub fn glance(promise: &Arc<Promise>) {
         let says = Arc::clone(&not_yet);
         let says = move || {
             says.store(true, Ordering::Relaxed);
-            wakes.give();
+            wakes.notify();
         };
         // If the task cannot ask, the outcome stays unknown.
-        if tasks::poll_outcome(promise.of(), Box::new(says)).is_err() {
+        if tasks::poll_outcome(promise.awaited(), Box::new(says)).is_err() {
             return;
         }
         let is_open = || promise.settled().is_none();
@@ -129,7 +129,7 @@ pub fn glance(promise: &Arc<Promise>) {
             signal.wait(None);
         }
         if is_open() && tasks::record_failed_poll() {
-            _ = park(signal, vec![promise.of()], Some(Instant::now() + TURN));
+            _ = park(signal, vec![promise.awaited()], Some(Instant::now() + TURN));
         }
     });
 }

@@ -59,19 +59,19 @@ pub(super) fn before_wait(on: &[Awaited]) {
     let [on] = on else { return };
     let next = with_open(|open| {
         let is_it =
-            |promise: &Weak<Promise>| promise.upgrade().is_some_and(|promise| promise.of() == *on);
+            |promise: &Weak<Promise>| promise.upgrade().is_some_and(|promise| promise.awaited() == *on);
         let Some(at) = open.iter().take(AHEAD).position(is_it) else { return Vec::new() };
         // Earlier calls are not being read in order.
         open.drain(..at);
         let near = open.iter().take(AHEAD).filter_map(Weak::upgrade);
-        let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.comes()).collect();
+        let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.will_arrive()).collect();
         // Request many at once, unless these are the last.
         let due = unasked.len() >= AHEAD / 2 || open.len() <= AHEAD;
         if due { unasked } else { Vec::new() }
     });
     if !next.is_empty() {
-        next.iter().for_each(Promise::ask);
+        next.iter().for_each(Promise::request);
         // If watching fails, the outcomes arrive when the task waits for them.
-        _ = tasks::watch_all(next.iter().map(|promise| promise.of()).collect());
+        _ = tasks::watch_all(next.iter().map(|promise| promise.awaited()).collect());
     }
 }

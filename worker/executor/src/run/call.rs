@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::handles;
 use allhands_calls::arrays::task;
-use allhands_calls::promise::referenced::{self, NamedExecution};
+use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::codec::{self, EncodeError};
 use allhands_common::failure::{Cause, Failed};
@@ -242,7 +242,7 @@ pub(super) fn conclude(
     codec: u8,
     identity: Identity,
     result: Result<CallStatus, Cause>,
-    named: Vec<NamedExecution>,
+    named: Vec<ReferencedExecution>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
@@ -277,13 +277,13 @@ pub(super) fn conclude(
         ERROR if for_good => ERROR_NO_RETRY,
         tag => tag,
     };
-    Completion { tag, named: named.iter().map(|named| named.promise.of().task).collect() }
+    Completion { tag, named: named.iter().map(|named| named.promise.awaited().task).collect() }
 }
 
 /// Encodes the list of arrays that a result refers to.
 #[cold]
 fn write_arrays(
-    named: &[handles::NamedArray],
+    named: &[handles::ReferencedArray],
     status: CallStatus,
     identity: Identity,
     names: &mut Vec<u8>,

@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
 use allhands_calls::arrays::handles;
-use allhands_calls::arrays::task::Carried;
-use allhands_calls::promise::referenced::{self, NamedExecution};
+use allhands_calls::arrays::task::MovableTaskArrays;
+use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 
@@ -34,7 +34,7 @@ pub(super) struct FutureTask {
     waker: Arc<FutureWaker>,
     active: Arc<ActiveLoad>,
     codec: Codec,
-    arrays: Carried,
+    arrays: MovableTaskArrays,
     task: Handle,
     /// The wait for which the task was suspended.
     wait: WaitId,
@@ -76,7 +76,7 @@ fn conclude(
     current: &Current,
     codec: Codec,
     result: Result<CallStatus, Cause>,
-    named: Vec<NamedExecution>,
+    named: Vec<ReferencedExecution>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
@@ -99,10 +99,10 @@ impl FutureTask {
             None => (Vec::new(), strings),
             Some(filled) => (filled.blobs(), filled.strings(&strings[..arity])),
         };
-        let mut arrays = Carried::new(blobs);
+        let mut arrays = MovableTaskArrays::new(blobs);
         let begin = || panics::catch(|| begin(codec, &strings[..arity]));
         Ok(Self {
-            future: arrays.during(begin)?,
+            future: arrays.enter(begin)?,
             waker: Arc::new(FutureWaker {
                 executor: Arc::clone(executor),
                 state: Mutex::new(FutureState::Queued),
@@ -180,7 +180,7 @@ impl FutureTask {
         &mut self,
         current: &Current,
         out: &mut Vec<u8>,
-    ) -> Option<(Result<CallStatus, Cause>, Vec<NamedExecution>)> {
+    ) -> Option<(Result<CallStatus, Cause>, Vec<ReferencedExecution>)> {
         let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
@@ -190,7 +190,7 @@ impl FutureTask {
                 let _runtime = driver::runtime().enter();
                 current.polling(|| future.as_mut().poll(&mut context))
             };
-            let ended = match arrays.during(|| panics::catch(poll)) {
+            let ended = match arrays.enter(|| panics::catch(poll)) {
                 Ok(Poll::Pending) => return None,
                 Ok(Poll::Ready((status, bytes))) => {
                     *out = bytes;

@@ -117,7 +117,7 @@ impl Filled {
                 continue;
             }
             *filler = match StandIn::from_bytes(string) {
-                Some(StandIn::Blob(blob)) => Filler::Lent(mapping::lend(blob)?),
+                Some(StandIn::Blob(blob)) => Filler::Lent(mapping::map_blob(blob)?),
                 Some(StandIn::Outcomes(filling)) => fill(&filling, codec, outcomes, position)?,
                 None => {
                     let message =
@@ -137,7 +137,7 @@ impl Filled {
         for ((place, string), filler) in whole.iter_mut().zip(strings).zip(&self.strings) {
             *place = match filler {
                 Filler::InPlace => string,
-                Filler::Lent(lent) => lent.all(),
+                Filler::Lent(lent) => lent.mapped_bytes(),
                 Filler::Given(bytes) => bytes,
                 Filler::Made(bytes) => bytes,
             };
@@ -167,13 +167,13 @@ fn fill(
         let (tag, theirs, bytes) = outcomes.get(*task)?;
         let plain = filling.is_passthrough && theirs == codec && filling.tasks.len() == 1;
         let blob = match tag {
-            STORED => Some(mapping::lend_string(&bytes)?),
+            STORED => Some(mapping::map_encoded_reference(&bytes)?),
             _ => None,
         };
         match blob {
             Some(blob) if plain => return Ok(Filler::Lent(blob)),
             None if plain => return Ok(Filler::Given(bytes)),
-            Some(blob) => strings.push([&[theirs.byte()], blob.all()].concat()),
+            Some(blob) => strings.push([&[theirs.byte()], blob.mapped_bytes()].concat()),
             None => strings.push([&[theirs.byte()], &bytes[..]].concat()),
         }
     }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use allhands_calls::arrays::blob_socket::{self, BlobStream};
 use allhands_calls::arrays::mapping;
-use allhands_calls::outputs::Receiver;
-use allhands_calls::outputs::archive::Planned;
+use allhands_calls::outputs::OutputReceiver;
+use allhands_calls::outputs::archive::ArchivePlan;
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::OutcomeReply;
 use allhands_common::failure::Cause;
@@ -40,7 +40,7 @@ pub(super) struct Outputs {
     known: BTreeMap<PathBuf, Version>,
     directories_kept: usize,
     /// Takes the outputs of the running task's calls.
-    receiver: Receiver,
+    receiver: OutputReceiver,
     /// Its single calls whose outcomes have not come.
     unread: BTreeSet<BatchId>,
 }
@@ -79,7 +79,7 @@ impl Outputs {
         let first = TaskId { index: given.first, ..given.awaited.task };
         self.unread.remove(&first.batch);
         let outcomes = Segment::parse(given.outcome.bytes.clone()).ok()?;
-        let outcomes = self.receiver.receive(first, outcomes, mapping::lend).ok()?;
+        let outcomes = self.receiver.receive(first, outcomes, mapping::map_blob).ok()?;
         Some(OutcomeReply { outcome: outcomes.bytes().clone().into(), ..given.clone() })
     }
 
@@ -153,7 +153,7 @@ impl Outputs {
         }
         let paths = new.iter().map(|(path, _)| path.as_path());
         let counts = end.has_value && !new.is_empty();
-        let collected = counts.then(|| pack(&Planned::of(root, paths)?, end)).transpose();
+        let collected = counts.then(|| pack(&ArchivePlan::scan(root, paths)?, end)).transpose();
         let kept = self.clear(root, &new, counts && collected.is_ok());
         let restored = kept.and_then(|()| {
             let changed = new.iter().map(|(path, _)| *path).chain(&gone);
@@ -217,8 +217,8 @@ impl Outputs {
     }
 }
 
-fn receiver(site: &Site) -> Receiver {
-    let mut receiver = Receiver::within(site.root.clone().unwrap_or_default());
+fn receiver(site: &Site) -> OutputReceiver {
+    let mut receiver = OutputReceiver::with_root(site.root.clone().unwrap_or_default());
     receiver.allow(site.outputs.iter().cloned());
     receiver
 }
@@ -242,7 +242,7 @@ fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     Ok(all)
 }
 
-fn pack(planned: &Planned, end: &TaskEnd<'_>) -> io::Result<Collected> {
+fn pack(planned: &ArchivePlan, end: &TaskEnd<'_>) -> io::Result<Collected> {
     if planned.bytes() <= INLINE_BYTES_MAX {
         let mut archive = Vec::with_capacity(planned.bytes() as usize);
         return planned.write(&mut archive).map(|()| Collected::Inline(archive));

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use allhands_calls::lookups::argument;
+use allhands_calls::lookups::option_hint;
 use allhands_common::options::variables::{
     LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
 };
@@ -139,7 +139,7 @@ impl Strays {
                     "a task has written {}, which is lost: its worker does not see the program's \
                      directory. To get it back, use {}",
                     shown.display(),
-                    argument("outputs", top, end.is_native)
+                    option_hint("outputs", top, end.is_native)
                 );
                 warnings.push(Warning { about: format!("left {}", about.display()), text });
             }

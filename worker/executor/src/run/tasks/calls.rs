@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use allhands_calls::writer::Cut;
+use allhands_calls::writer::CallSegment;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BatchId;
 use allhands_common::limit::BLOCKED_ON_MAX;
@@ -72,7 +72,7 @@ pub struct Called {
     pub spec: BatchSpec,
     /// The context of `map_with`, or empty.
     pub context: Bytes,
-    pub cut: Cut,
+    pub cut: CallSegment,
     /// Arrays that the arguments and the context refer to.
     pub arrays: Vec<BlobRef>,
 }
@@ -132,7 +132,7 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
         held.state.calls.open.push_back(batch);
     }
     let Called { call, mut spec, context, cut, arrays } = called;
-    let Cut { tasks, segment, dependencies, .. } = cut;
+    let CallSegment { tasks, segment, dependencies, .. } = cut;
     let call = call.unwrap_or_else(|| call_number(batch));
     let own = Variables::from(spec.options.clone());
     let is_set = |name: &String| own.iter().any(|(other, _)| other == name);
