@@ -57,7 +57,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(600);
 pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
     // Blobs that tasks map are open files too.
-    open_files::allow(u64::MAX);
+    open_files::raise_limit(u64::MAX);
     ensure!(
         command.user_ids.is_none() || rustix::process::geteuid().is_root(),
         "cannot use --user-ids: only root may change users; start the worker as root, or leave the flag out"

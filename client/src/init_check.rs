@@ -47,7 +47,7 @@ pub(crate) fn executor_arguments() -> Result<Vec<OsString>> {
     if SCRIPT.get().is_none() {
         libraries::record_loaded();
         command_line::set(&arguments);
-        env_snapshot::follow();
+        env_snapshot::enable();
     }
     Ok(arguments)
 }

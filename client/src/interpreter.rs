@@ -36,7 +36,7 @@ pub use allhands_executor::last_error::{note_failed_call, note_verbatim as note_
 pub use allhands_executor::program::{CallFn, CallStatus, Codec};
 pub use allhands_executor::tasks::retire;
 pub use allhands_executor::{is_executor, store_pieces, workspace};
-pub use allhands_os::observe::follow_loader;
+pub use allhands_os::observe::observe_new_libraries;
 pub use allhands_os::variables;
 pub use allhands_session::data_plane::trees;
 pub use allhands_session::plan::{Plan, exit_with};

@@ -15,12 +15,12 @@ pub(crate) fn named_by_variables() -> (Vec<OsString>, Vec<OsString>, Vec<(String
 
 #[pyfunction]
 pub(crate) fn is_of_machine(name: &[u8]) -> bool {
-    variables::is_of_machine(name)
+    variables::is_machine_specific(name)
 }
 
 #[pyfunction]
 pub(crate) fn assignments() -> usize {
-    variables::assignments()
+    variables::assigned_count()
 }
 
 #[pyfunction]
@@ -65,7 +65,7 @@ pub(crate) fn skip_listing() {
 
 #[pyfunction]
 pub(crate) fn follow_loader() {
-    interpreter::follow_loader();
+    interpreter::observe_new_libraries();
 }
 
 #[pyfunction]

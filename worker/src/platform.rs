@@ -8,6 +8,6 @@ pub fn of_this_machine() -> Platform {
     Platform {
         arch: std::env::consts::ARCH.to_owned(),
         os: std::env::consts::OS.to_owned(),
-        glibc: glibc::of_this_machine(),
+        glibc: glibc::installed_version(),
     }
 }

@@ -63,7 +63,7 @@ pub const EVENTS_MAX: usize = 1024;
 
 const _: () = assert!(
     PIECES_MAX <= allhands_os::cell::SLOTS
-        && allhands_common::limit::WIDE_PIECES_MAX <= allhands_os::cell::WIDE,
+        && allhands_common::limit::WIDE_PIECES_MAX <= allhands_os::cell::WIDE_SLOTS,
     "PIECES_MAX exceeds the number of task ranges that fit in an executor's shared memory"
 );
 

@@ -204,11 +204,11 @@ pub async fn run(
 
 fn allow_files_for(slots: u32) {
     let files = FILES_OF_EXECUTOR * u64::from(slots) + FILES_OF_REST;
-    let files_max = open_files::allow(files);
+    let files_max = open_files::raise_limit(files);
     if files_max < files {
         tracing::warn!(
             "{slots} slots need about {files} open files, but the limit is {files_max}: {}",
-            open_files::RAISE
+            open_files::RAISE_ADVICE
         );
     }
 }

@@ -135,7 +135,7 @@ impl Workspace {
                 laid_out().flat_map(covered_packages).enumerate().map(|(number, from)| {
                     let to = directory.join(format!("covered/{number}"));
                     make_directories(&to)?;
-                    binds.push(Bind { kind: Kind::IfThere, from, to: to.clone() });
+                    binds.push(Bind { kind: Kind::Optional, from, to: to.clone() });
                     Ok(to)
                 });
             let covered = covered.collect::<io::Result<Vec<_>>>()?;

@@ -124,7 +124,7 @@ fn is_machine_variable(name: &str) -> bool {
         Some((start, end)) => name.starts_with(start) && name.ends_with(end),
         None => name == pattern,
     };
-    variables::is_of_machine(name.as_bytes()) || MACHINE_VARIABLES.split(' ').any(is_it)
+    variables::is_machine_specific(name.as_bytes()) || MACHINE_VARIABLES.split(' ').any(is_it)
 }
 
 /// A path as the program would write it.

@@ -211,7 +211,7 @@ fn run_thread(
     timeouts: SessionTimeouts,
     started: mpsc::SyncSender<Result<SessionBlobs, Error>>,
 ) {
-    open_files::allow(open_files::OF_PROGRAM);
+    open_files::raise_limit(open_files::PROGRAM_LIMIT);
     let tell = started.clone();
     let lived = local::run(async move {
         match source {

@@ -9,7 +9,7 @@ use allhands_calls::promise::Promise;
 use allhands_calls::submission::{BatchingKey, Submission};
 use allhands_common::segment::argument_tag;
 use allhands_executor::environment;
-use allhands_os::env_snapshot::Moment;
+use allhands_os::env_snapshot::SnapshotId;
 use allhands_protocol::JobKind;
 
 use crate::cluster::Cluster;
@@ -26,7 +26,7 @@ const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 struct BatchKey {
     entry: &'static Entry,
     patch: Option<Patch>,
-    moment: Option<Moment>,
+    moment: Option<SnapshotId>,
 }
 
 impl BatchingKey for BatchKey {
@@ -74,7 +74,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
         PreparedCall::new(call, cluster, offloader, &KeepAlives::default(), None).map_err(into_error)?;
     let chunk_needs = prepared.chunk_needs.take().filter(|_| !prepared.keep_alives.is_empty());
     let submission = Submission {
-        key: &BatchKey { entry: call.entry, patch: call.patch().cloned(), moment: Moment::now() },
+        key: &BatchKey { entry: call.entry, patch: call.patch().cloned(), moment: SnapshotId::now() },
         function: Some(call.entry),
         codec: call.codec().byte(),
         tag: argument_tag(0, prepared.stand_ins()),

@@ -9,7 +9,7 @@ use allhands_calls::arrays::mapping::Stored;
 use allhands_calls::arrays::task::content_of_argument;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
-use allhands_os::buffer::room_for;
+use allhands_os::buffer::allocate_buffer;
 
 use super::described::rows::{self, Row};
 use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};
@@ -181,7 +181,7 @@ pub(super) fn get_or_encode(
     if is_for_key {
         return Ok(None);
     }
-    let mut bytes = room_for(recognised.bytes + 16);
+    let mut bytes = allocate_buffer(recognised.bytes + 16);
     encode(codec, &mut bytes)?;
     let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
     let value = Original::Arc(recognised.clone).into();

@@ -12,7 +12,7 @@ use allhands_calls::promise::referenced;
 use allhands_common::caching::CacheKey;
 use allhands_common::execution::{Filling, StandIn};
 use allhands_common::segment::ARITY_MAX;
-use allhands_os::buffer::room_for;
+use allhands_os::buffer::allocate_buffer;
 use serde::Serialize;
 
 use super::Arg;
@@ -110,7 +110,7 @@ thread_local! {
 /// Allocates the buffer in advance for a large array of `bytes` bytes and its length prefix.
 fn preallocate(scratch: &mut Vec<u8>, bytes: usize) {
     if bytes >= PREALLOCATE_BYTES_MIN && scratch.capacity() < bytes {
-        *scratch = room_for(size_of::<u64>() + bytes + SPARE_BYTES);
+        *scratch = allocate_buffer(size_of::<u64>() + bytes + SPARE_BYTES);
     }
 }
 

@@ -10,7 +10,7 @@ use std::ptr;
 use std::sync::{Once, OnceLock};
 
 thread_local! {
-    static WORDS: RefCell<String> = const { RefCell::new(String::new()) };
+    static MESSAGE: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// The action for SIGABRT before [`leave`] replaced it.
@@ -18,12 +18,12 @@ static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Has `words` printed if this thread aborts the process while it panics. Call it in a panic hook. Earlier words
 /// stay, up to `bytes_max` in all, because a panic that cannot unwind raises another.
-pub fn leave(words: &str, bytes_max: usize) {
+pub fn record(message: &str, bytes_max: usize) {
     static INSTALLED: Once = Once::new();
     // This fails only while the thread ends.
-    _ = WORDS.try_with(|all| {
+    _ = MESSAGE.try_with(|all| {
         let mut all = all.borrow_mut();
-        all.push_str(words);
+        all.push_str(message);
         let excess = all.ceil_char_boundary(all.len().saturating_sub(bytes_max));
         all.drain(..excess);
     });
@@ -42,17 +42,17 @@ pub fn leave(words: &str, bytes_max: usize) {
 }
 
 /// Drops the words of a panic that was caught.
-pub fn forget() {
-    WORDS.take();
+pub fn clear() {
+    MESSAGE.take();
 }
 
 /// Prints the words, and passes the signal on to the previous action.
 extern "C" fn on_abort(signal: libc::c_int) {
     if std::thread::panicking() {
-        _ = WORDS.try_with(|words| {
-            let Ok(words) = words.try_borrow() else { return };
+        _ = MESSAGE.try_with(|message| {
+            let Ok(message) = message.try_borrow() else { return };
             // SAFETY: the pointer and the length are those of a borrowed string.
-            unsafe { libc::write(libc::STDERR_FILENO, words.as_ptr().cast(), words.len()) };
+            unsafe { libc::write(libc::STDERR_FILENO, message.as_ptr().cast(), message.len()) };
         });
     }
     if let Some(before) = PREVIOUS_ACTION.get() {

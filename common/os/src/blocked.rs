@@ -9,16 +9,16 @@ use crate::proc;
 
 /// A sleep that only another thread of the process can end: it has no time limit, and waits for no file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Asleep {
+pub enum BlockedOn {
     /// On the word at this address: a lock, a channel, or the end of a thread.
     Futex(u64),
     /// In an async runtime that has no timer and no socket.
     Runtime,
 }
 
-impl Asleep {
+impl BlockedOn {
     /// `None` if the thread runs, or may wake without another's help.
-    pub fn of(thread: Pid) -> Option<Self> {
+    pub fn of_thread(thread: Pid) -> Option<Self> {
         let line = read(thread, "syscall")?;
         let mut words = line.split(' ');
         let call: libc::c_long = words.next()?.parse().ok()?;
@@ -34,27 +34,27 @@ impl Asleep {
     /// Whether it waits for a lock in one of the program's statics.
     pub fn is_on_static(self) -> bool {
         static STATICS: LazyLock<Range<u64>> =
-            LazyLock::new(|| proc::own_statics().unwrap_or(0..0));
+            LazyLock::new(|| proc::statics_range().unwrap_or(0..0));
         matches!(self, Self::Futex(address) if STATICS.contains(&address))
     }
 }
 
 /// Whether all threads of this process are [`Asleep`], except those with these names.
-pub fn are_all(except: &[&str]) -> bool {
-    let Some(threads) = proc::ids("self/task") else { return false };
+pub fn are_all_blocked(except: &[&str]) -> bool {
+    let Some(threads) = proc::list_ids("self/task") else { return false };
     threads.into_iter().filter_map(Pid::from_raw).all(|thread| {
-        Asleep::of(thread).is_some()
+        BlockedOn::of_thread(thread).is_some()
             || read(thread, "comm").is_some_and(|name| except.contains(&name.trim_end()))
     })
 }
 
 fn read(thread: Pid, file: &str) -> Option<String> {
-    proc::text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
+    proc::read_text(&format!("self/task/{}/{file}", thread.as_raw_pid()))
 }
 
 /// Whether `file` is an epoll that watches only what tokio itself registers, under the tokens 0 and 1.
 fn is_idle_epoll(file: u64) -> bool {
-    let text = proc::text(&format!("self/fdinfo/{file}")).unwrap_or_default();
+    let text = proc::read_text(&format!("self/fdinfo/{file}")).unwrap_or_default();
     let mut tokens = text.split("data:").skip(1).map(|rest| rest.split_whitespace().next());
     text.contains("tfd:") && tokens.all(|token| matches!(token, Some("0" | "1")))
 }
@@ -66,7 +66,7 @@ mod tests {
 
     use super::*;
 
-    fn sleep_on(lock: &Mutex<()>) -> Asleep {
+    fn sleep_on(lock: &Mutex<()>) -> BlockedOn {
         let (held, (tell, told)) = (lock.lock(), mpsc::channel());
         thread::scope(|scope| {
             scope.spawn(move || {
@@ -74,8 +74,8 @@ mod tests {
                 drop(lock.lock());
             });
             let thread = told.recv().unwrap();
-            let on_it = Asleep::Futex(std::ptr::from_ref(lock).addr() as u64);
-            while Asleep::of(thread) != Some(on_it) {
+            let on_it = BlockedOn::Futex(std::ptr::from_ref(lock).addr() as u64);
+            while BlockedOn::of_thread(thread) != Some(on_it) {
                 thread::yield_now();
             }
             drop(held);
@@ -88,6 +88,6 @@ mod tests {
         static LOCK: Mutex<()> = Mutex::new(());
         assert!(sleep_on(&LOCK).is_on_static());
         assert!(!sleep_on(&Box::new(Mutex::new(()))).is_on_static());
-        assert_eq!(Asleep::of(rustix::thread::gettid()), None);
+        assert_eq!(BlockedOn::of_thread(rustix::thread::gettid()), None);
     }
 }

@@ -6,11 +6,11 @@ const HUGE_BYTES_MIN: usize = 4 << 20;
 /// Returns an empty buffer with capacity for `bytes`. A large one asks for huge pages, because faulting in small pages
 /// takes several times as long as copying the data.
 #[expect(unsafe_code, reason = "how pages are given is said by their address")]
-pub fn room_for(bytes: usize) -> Vec<u8> {
-    let mut room: Vec<u8> = Vec::with_capacity(bytes);
+pub fn allocate_buffer(bytes: usize) -> Vec<u8> {
+    let mut buffer: Vec<u8> = Vec::with_capacity(bytes);
     if bytes >= HUGE_BYTES_MIN {
         let page = rustix::param::page_size();
-        let all = room.spare_capacity_mut();
+        let all = buffer.spare_capacity_mut();
         let before = all.as_ptr().align_offset(page).min(all.len());
         let pages = &mut all[before..];
         let whole = pages.len() / page * page;
@@ -22,5 +22,5 @@ pub fn room_for(bytes: usize) -> Vec<u8> {
         // A system without huge pages uses small ones.
         _ = advised;
     }
-    room
+    buffer
 }

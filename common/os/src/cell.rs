@@ -39,17 +39,17 @@ pub const LANES_MAX: u32 = 256;
 
 /// Extra lanes of each executor, for tasks that resume while all regular lanes are busy. Further such tasks wait for
 /// one of them.
-pub const LANES_BEYOND: u32 = 16;
+pub const EXTRA_LANES: u32 = 16;
 
 /// Most loads of one executor. Short loads queue, so the executor need not wait for a message after each.
 pub const SLOTS: usize = 32;
 
 /// Most loads and most task threads with a wide cell. Only the pages that are used take memory.
-pub const WIDE: usize = 4096;
+pub const WIDE_SLOTS: usize = 4096;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
-const CELL_BYTES: usize = size_of::<Line>() * (1 + SLOTS + (LANES_MAX + LANES_BEYOND) as usize);
-const WIDE_BYTES: usize = size_of::<Line>() * (1 + 2 * WIDE + LANES_BEYOND as usize);
+const CELL_BYTES: usize = size_of::<Line>() * (1 + SLOTS + (LANES_MAX + EXTRA_LANES) as usize);
+const WIDE_BYTES: usize = size_of::<Line>() * (1 + 2 * WIDE_SLOTS + EXTRA_LANES as usize);
 
 /// A cell that cannot be made or mapped.
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +89,7 @@ impl Cell {
     /// # Errors
     /// When there is no memory or no descriptor left.
     pub fn create() -> Result<Self, CellError> {
-        Self::of_length(CELL_BYTES)
+        Self::with_length(CELL_BYTES)
     }
 
     /// Like [`Self::create`], for a wide cell. Programs of earlier releases refuse it.
@@ -97,10 +97,10 @@ impl Cell {
     /// # Errors
     /// As for [`Self::create`].
     pub fn create_wide() -> Result<Self, CellError> {
-        Self::of_length(WIDE_BYTES)
+        Self::with_length(WIDE_BYTES)
     }
 
-    fn of_length(bytes: usize) -> Result<Self, CellError> {
+    fn with_length(bytes: usize) -> Result<Self, CellError> {
         let system = |what| move |error: rustix::io::Errno| CellError::System(what, error.into());
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let memory = rustix::fs::memfd_create(c"allhands-cell", flags).map_err(system("make"))?;
@@ -139,7 +139,7 @@ impl Cell {
         let map = MmapRaw::map_raw(&memory).map_err(|error| CellError::System("map", error))?;
         let slots = match map.len() {
             CELL_BYTES => SLOTS,
-            WIDE_BYTES => WIDE,
+            WIDE_BYTES => WIDE_SLOTS,
             _ => return Err(CellError::NotACell("the file's length is wrong")),
         };
         Ok(Self { map, memory, slots })
@@ -152,7 +152,7 @@ impl Cell {
 
     /// Most task threads.
     pub fn lanes_max(&self) -> u32 {
-        self.lanes().len() as u32 - LANES_BEYOND
+        self.lanes().len() as u32 - EXTRA_LANES
     }
 
     /// Arms the slot of load `sequence` with `tasks` tasks. Worker only, before it announces the load.
@@ -169,12 +169,12 @@ impl Cell {
     pub fn take(&self, sequence: u32, lane: u32, timed: bool) -> Option<u32> {
         let index = self.slot(sequence).take()?;
         let started_us = if timed { monotonic_us() } else { 0 };
-        self.go_on(lane, Running { sequence, index, started_us });
+        self.set_running(lane, Running { sequence, index, started_us });
         Some(index)
     }
 
     /// Notes that `lane` runs nothing. Executor only, when its load has no task left for it.
-    pub fn rest(&self, lane: u32) {
+    pub fn set_idle(&self, lane: u32) {
         self.lane(lane).rest();
     }
 
@@ -182,7 +182,7 @@ impl Cell {
     ///
     /// # Panics
     /// When there is no such lane.
-    pub fn returned(&self, lane: u32) {
+    pub fn set_returned(&self, lane: u32) {
         self.lane(lane).returned();
     }
 
@@ -199,7 +199,7 @@ impl Cell {
     /// # Panics
     /// When there is no such lane.
     #[inline]
-    pub fn go_on(&self, lane: u32, running: Running) {
+    pub fn set_running(&self, lane: u32, running: Running) {
         self.lane(lane).go_on(running);
     }
 
@@ -213,7 +213,7 @@ impl Cell {
 
     /// The thread that runs task `index` of load `sequence`, if the executor says.
     pub fn thread_of(&self, lanes: u32, sequence: u32, index: u32) -> Option<Pid> {
-        let mut lanes = self.lanes().iter().take((lanes + LANES_BEYOND) as usize);
+        let mut lanes = self.lanes().iter().take((lanes + EXTRA_LANES) as usize);
         let thread = lanes.find_map(|lane| lane.thread_of(sequence, index))?;
         Pid::from_raw(i32::try_from(thread).ok()?)
     }
@@ -221,7 +221,7 @@ impl Cell {
     /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the new limit. Returns
     /// the start and end of the range taken back. Called by the worker, and by an executor when one of its tasks
     /// blocks.
-    pub fn lower(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
+    pub fn lower_limit(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
         self.slot(sequence).lower(keep)
     }
 
@@ -232,7 +232,7 @@ impl Cell {
 
     /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may be left out.
     pub fn running(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
-        self.lanes().iter().take((lanes + LANES_BEYOND) as usize).filter_map(Line::running)
+        self.lanes().iter().take((lanes + EXTRA_LANES) as usize).filter_map(Line::running)
     }
 
     #[inline]

@@ -20,11 +20,11 @@ const VARIABLE: &str = "ALLHANDS_COMMAND_LINE";
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
 /// The name and the arguments, with a zero byte between them.
-static LINE: OnceLock<Vec<u8>> = OnceLock::new();
+static COMMAND_LINE: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// Has executors start with this program's name and `arguments`. Only the first call counts.
 pub fn set(arguments: &[OsString]) {
-    LINE.get_or_init(|| {
+    COMMAND_LINE.get_or_init(|| {
         let name = std::env::args_os().next().unwrap_or_default();
         let words = [&name].into_iter().chain(arguments).map(|word| word.as_bytes());
         words.collect::<Vec<_>>().join(&0)
@@ -33,14 +33,14 @@ pub fn set(arguments: &[OsString]) {
 
 /// The bytes that workers must get after those of the executable, if any.
 pub fn appendix() -> Option<&'static [u8]> {
-    LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
+    COMMAND_LINE.get().map(Vec::as_slice).filter(|line| line.len() > VARIABLE_BYTES_MAX)
 }
 
 /// The variable for this program's batches.
 pub fn variable() -> Option<(&'static str, String)> {
     let value = match appendix() {
         Some(line) => format!("@{}", line.len()),
-        None => hex::encode(LINE.get()?),
+        None => hex::encode(COMMAND_LINE.get()?),
     };
     Some((VARIABLE, value))
 }
@@ -49,10 +49,10 @@ pub fn variable() -> Option<(&'static str, String)> {
 ///
 /// # Errors
 /// The command line cannot be read, or the program cannot be started with it.
-pub fn adopt() -> io::Result<()> {
+pub fn reexec_if_needed() -> io::Result<()> {
     let Ok(value) = std::env::var(VARIABLE) else { return Ok(()) };
     let line = match value.strip_prefix('@') {
-        Some(bytes) => appended(bytes.parse().map_err(io::Error::other)?)?,
+        Some(bytes) => read_appendix(bytes.parse().map_err(io::Error::other)?)?,
         None => hex::decode(&value).ok_or(io::ErrorKind::InvalidData)?,
     };
     let mut words = line.split(|byte| *byte == 0).map(OsStr::from_bytes);
@@ -60,7 +60,7 @@ pub fn adopt() -> io::Result<()> {
     Err(Command::new(OWN_EXECUTABLE).arg0(name).args(words).env_remove(VARIABLE).exec())
 }
 
-fn appended(bytes: u32) -> io::Result<Vec<u8>> {
+fn read_appendix(bytes: u32) -> io::Result<Vec<u8>> {
     let (mut file, mut line) = (File::open(OWN_EXECUTABLE)?, Vec::new());
     file.seek(SeekFrom::End(-i64::from(bytes)))?;
     file.read_to_end(&mut line)?;

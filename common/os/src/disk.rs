@@ -64,7 +64,7 @@ pub trait Disk: Debug + Send + Sync {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Renames a file, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Makes a hard link. `from` may be the [path of a descriptor](crate::proc::descriptor).
+    /// Makes a hard link. `from` may be the [path of a descriptor](crate::proc::descriptor_path).
     fn link(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Creates a directory that only its owner may enter, and any missing parents.
     fn make_directory(&self, path: &Path) -> io::Result<()>;
@@ -76,7 +76,7 @@ pub trait Disk: Debug + Send + Sync {
     /// Replaces a file durably and in one step: after a crash it has the old bytes or the new. The crash may leave
     /// [`replacement`] behind.
     fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let new = replacement(path);
+        let new = replacement_path(path);
         _ = self.remove(&new);
         let file = self.create(&new)?;
         file.write_at(bytes, 0)?;
@@ -91,7 +91,7 @@ pub trait Disk: Debug + Send + Sync {
 }
 
 /// Where [`Disk::replace`] writes the new bytes of `path`.
-pub fn replacement(path: &Path) -> PathBuf {
+pub fn replacement_path(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
@@ -144,7 +144,7 @@ impl DiskFile for File {
     fn allocate(&self, bytes: Range<u64>) -> io::Result<()> {
         let mut rest = bytes;
         while !rest.is_empty() {
-            let step = rest.start..rest.end.min(rest.start + ALLOCATED_AT_ONCE);
+            let step = rest.start..rest.end.min(rest.start + ALLOCATE_STEP_BYTES);
             fallocate(self, FallocateFlags::empty(), step.clone())?;
             rest.start = step.end;
         }
@@ -196,7 +196,7 @@ impl DiskFile for File {
 }
 
 /// Space is allocated in steps of this size. A signal undoes an interrupted `fallocate`, so under a profiler one call for a large file would never finish.
-const ALLOCATED_AT_ONCE: u64 = 16 << 20;
+const ALLOCATE_STEP_BYTES: u64 = 16 << 20;
 
 fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Result<()> {
     match bytes.end.saturating_sub(bytes.start) {
@@ -226,7 +226,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("plan.json");
         fs::write(&path, "old and long").unwrap();
-        fs::write(replacement(&path), "half of another").unwrap();
+        fs::write(replacement_path(&path), "half of another").unwrap();
         RealDisk.replace(&path, b"new").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);

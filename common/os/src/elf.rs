@@ -45,10 +45,10 @@ pub fn arch(file: &[u8]) -> Option<&'static str> {
 
 /// What the dynamic loader has to find for a file.
 #[derive(Debug, Default)]
-pub struct Needs {
+pub struct Dependencies {
     pub libraries: Vec<String>,
     /// The name by which others need it.
-    pub name: Option<String>,
+    pub soname: Option<String>,
     /// Directories that are searched before `LD_LIBRARY_PATH`, also for indirect dependencies. They are ignored if there is a `runpath`.
     pub rpath: Vec<String>,
     /// Directories that are searched after `LD_LIBRARY_PATH`, only for direct dependencies.
@@ -60,19 +60,19 @@ pub struct Needs {
 ///
 /// # Errors
 /// As [`glibc_needed`].
-pub fn needs(file: &[u8]) -> Result<Option<Needs>, ElfError> {
-    let Some(dynamic) = Dynamic::of(file)? else { return Ok(None) };
+pub fn dependencies(file: &[u8]) -> Result<Option<Dependencies>, ElfError> {
+    let Some(dynamic) = DynamicSection::parse(file)? else { return Ok(None) };
     let own = MACHINES.iter().map(|(_, name)| *name).find(|name| *name == std::env::consts::ARCH);
     if arch(file) != own {
         return Ok(None);
     }
-    let mut needs = Needs { glibc: glibc_needed(file)?, ..Needs::default() };
-    for entry in (0..dynamic.count).map(|number| dynamic.entries + 16 * number) {
+    let mut needs = Dependencies { glibc: glibc_needed(file)?, ..Dependencies::default() };
+    for entry in (0..dynamic.entry_count).map(|number| dynamic.entries_offset + 16 * number) {
         let text = || dynamic.string(dynamic.u32(entry + 8)?).map(String::from_utf8_lossy);
         match dynamic.u64(entry)? {
             0 => break,
             DT_NEEDED => needs.libraries.push(text()?.into()),
-            DT_SONAME => needs.name = Some(text()?.into()),
+            DT_SONAME => needs.soname = Some(text()?.into()),
             DT_RPATH => needs.rpath.extend(text()?.split(':').map(String::from)),
             DT_RUNPATH => needs.runpath.extend(text()?.split(':').map(String::from)),
             _ => {}
@@ -87,7 +87,7 @@ pub fn needs(file: &[u8]) -> Result<Option<Needs>, ElfError> {
 /// # Errors
 /// When the file is not one that the cluster can run, or damaged.
 pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
-    let Some(dynamic) = Dynamic::of(file)? else {
+    let Some(dynamic) = DynamicSection::parse(file)? else {
         return Ok(None);
     };
     let Some(mut need) = dynamic.offset(DT_VERNEED)? else {
@@ -113,7 +113,7 @@ pub fn glibc_needed(file: &[u8]) -> Result<Option<Version>, ElfError> {
 /// # Errors
 /// As [`glibc_needed`].
 pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
-    let Some(dynamic) = Dynamic::of(file)? else {
+    let Some(dynamic) = DynamicSection::parse(file)? else {
         return Ok(None);
     };
     let Some(mut definition) = dynamic.offset(DT_VERDEF)? else {
@@ -132,12 +132,12 @@ pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
 }
 
 /// The dynamic section of a file.
-struct Dynamic<'a> {
+struct DynamicSection<'a> {
     file: &'a [u8],
     loads: Vec<LoadSegment>,
-    entries: usize,
-    count: usize,
-    strings: usize,
+    entries_offset: usize,
+    entry_count: usize,
+    strings_offset: usize,
 }
 
 /// A loadable segment (`PT_LOAD`).
@@ -147,15 +147,15 @@ struct LoadSegment {
     bytes: u64,
 }
 
-impl<'a> Dynamic<'a> {
-    fn of(file: &'a [u8]) -> Result<Option<Self>, ElfError> {
+impl<'a> DynamicSection<'a> {
+    fn parse(file: &'a [u8]) -> Result<Option<Self>, ElfError> {
         if file.get(..4) != Some(b"\x7fELF") {
             return Err(ElfError::NotElf);
         }
         if file.get(4..6) != Some(&[2, 1]) {
             return Err(ElfError::Unsupported);
         }
-        let mut this = Self { file, loads: Vec::new(), entries: 0, count: 0, strings: 0 };
+        let mut this = Self { file, loads: Vec::new(), entries_offset: 0, entry_count: 0, strings_offset: 0 };
         let (table, size) = (this.checked_offset(this.u64(32)?)?, usize::from(this.u16(54)?));
         for number in 0..usize::from(this.u16(56)?) {
             let header = table + number * size;
@@ -165,24 +165,24 @@ impl<'a> Dynamic<'a> {
                     this.loads.push(LoadSegment { address: this.u64(header + 16)?, offset, bytes });
                 }
                 PT_DYNAMIC => {
-                    (this.entries, this.count) =
+                    (this.entries_offset, this.entry_count) =
                         (this.checked_offset(offset)?, bytes as usize / 16);
                 }
                 _ => {}
             }
         }
-        if this.count == 0 {
+        if this.entry_count == 0 {
             return Ok(None);
         }
-        this.count = this.count.min(file.len() / 16);
-        this.strings = this.offset(DT_STRTAB)?.ok_or(ElfError::Damaged("string table"))?;
+        this.entry_count = this.entry_count.min(file.len() / 16);
+        this.strings_offset = this.offset(DT_STRTAB)?.ok_or(ElfError::Damaged("string table"))?;
         Ok(Some(this))
     }
 
     /// The file offset of the table that the dynamic entry `tag` points to.
     fn offset(&self, tag: u64) -> Result<Option<usize>, ElfError> {
-        for number in 0..self.count {
-            let entry = self.entries + 16 * number;
+        for number in 0..self.entry_count {
+            let entry = self.entries_offset + 16 * number;
             if self.u64(entry)? == tag {
                 return self.file_offset(self.u64(entry + 8)?).map(Some);
             }
@@ -207,7 +207,7 @@ impl<'a> Dynamic<'a> {
     /// The string at this offset of the string table.
     fn string(&self, at: u32) -> Result<&'a [u8], ElfError> {
         let wrong = ElfError::Damaged("name");
-        let text = self.file.get(self.strings + at as usize..).ok_or(wrong)?;
+        let text = self.file.get(self.strings_offset + at as usize..).ok_or(wrong)?;
         Ok(&text[..text.iter().position(|byte| *byte == 0).ok_or(wrong)?])
     }
 
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn running_executable_needs_no_newer_glibc_than_this_machine_has() {
         let needed = glibc_needed(&own()).unwrap();
-        let has = crate::glibc::of_this_machine();
+        let has = crate::glibc::installed_version();
         if cfg!(target_env = "gnu") {
             assert!(needed.unwrap() >= (2, 0) && needed <= has, "{needed:?}, {has:?}");
         } else {
@@ -277,7 +277,7 @@ mod tests {
             file[at] = 0xff;
             _ = glibc_needed(&file);
             _ = glibc_defined(&file);
-            _ = needs(&file);
+            _ = dependencies(&file);
             file[at] = kept;
         }
     }

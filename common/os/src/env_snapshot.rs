@@ -18,12 +18,12 @@ pub const VARIABLE: &str = "ALLHANDS_MOMENT";
 
 /// The number of a state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Moment(usize);
+pub struct SnapshotId(usize);
 
 type Variables = BTreeMap<OsString, OsString>;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct State {
+struct Snapshot {
     /// The differences from [`Moments::first`]. `None` is a removed variable.
     changes: Vec<(OsString, Option<OsString>)>,
     directory: Directory,
@@ -34,28 +34,28 @@ type Directory = Option<(PathBuf, u64, u64)>;
 
 /// All states so far. They are never dropped, because a worker may start an executor for a call at any time.
 #[derive(Debug, Default)]
-struct Moments {
-    first: Variables,
-    states: Vec<Arc<State>>,
-    numbers: BTreeMap<Arc<State>, Moment>,
+struct Snapshots {
+    initial: Variables,
+    states: Vec<Arc<Snapshot>>,
+    numbers: BTreeMap<Arc<Snapshot>, SnapshotId>,
     /// The state of the last call, and the addresses of its variables.
-    last: Option<(Moment, Vec<usize>)>,
+    last: Option<(SnapshotId, Vec<usize>)>,
 }
 
-static MOMENTS: OnceLock<Mutex<Moments>> = OnceLock::new();
+static SNAPSHOTS: OnceLock<Mutex<Snapshots>> = OnceLock::new();
 
-fn moments() -> Option<MutexGuard<'static, Moments>> {
-    Some(MOMENTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
+fn snapshots() -> Option<MutexGuard<'static, Snapshots>> {
+    Some(SNAPSHOTS.get()?.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
 /// Makes [`Moment::now`] work. An interpreter does not call it, because its calls bring their changes themselves.
-pub fn follow() {
-    MOMENTS.get_or_init(|| Mutex::new(Moments { first: variables(), ..Moments::default() }));
+pub fn enable() {
+    SNAPSHOTS.get_or_init(|| Mutex::new(Snapshots { initial: variables(), ..Snapshots::default() }));
 }
 
 /// Whether [`follow`] was called.
-pub fn is_followed() -> bool {
-    MOMENTS.get().is_some()
+pub fn is_enabled() -> bool {
+    SNAPSHOTS.get().is_some()
 }
 
 fn variables() -> Variables {
@@ -67,10 +67,10 @@ fn directory() -> Directory {
     Some((std::env::current_dir().ok()?, status.st_dev, status.st_ino))
 }
 
-impl Moment {
+impl SnapshotId {
     /// The present state. `None` before [`follow`].
     pub fn now() -> Option<Self> {
-        let (mut all, directory) = (moments()?, directory());
+        let (mut all, directory) = (snapshots()?, directory());
         if let Some((last, seen)) = &all.last
             && all.states[last.0].directory == directory
             && addresses().is_some_and(|now| now.eq(seen.iter().copied()))
@@ -78,19 +78,19 @@ impl Moment {
             return Some(*last);
         }
         let seen = addresses().map(Iterator::collect);
-        let Moments { first, states, numbers, last } = &mut *all;
+        let Snapshots { initial, states, numbers, last } = &mut *all;
         let now = variables();
-        let removed = first.keys().filter(|name| !now.contains_key(*name));
+        let removed = initial.keys().filter(|name| !now.contains_key(*name));
         let mut changes: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
-        let set = now.into_iter().filter(|(name, value)| first.get(name) != Some(value));
+        let set = now.into_iter().filter(|(name, value)| initial.get(name) != Some(value));
         changes.extend(set.map(|(name, value)| (name, Some(value))));
-        let state = Arc::new(State { changes, directory });
-        let moment = *numbers.entry(state).or_insert_with_key(|state| {
+        let state = Arc::new(Snapshot { changes, directory });
+        let id = *numbers.entry(state).or_insert_with_key(|state| {
             states.push(Arc::clone(state));
             Self(states.len() - 1)
         });
-        *last = seen.map(|seen| (moment, seen));
-        Some(moment)
+        *last = seen.map(|seen| (id, seen));
+        Some(id)
     }
 
     /// The value of [`VARIABLE`].
@@ -103,9 +103,9 @@ impl Moment {
 pub fn restore(env: &[(String, String)], command: &mut Command) -> bool {
     let named = env.iter().find(|(name, _)| name == VARIABLE);
     let number = named.and_then(|(_, number)| number.parse::<usize>().ok());
-    let (Some(number), Some(all)) = (number, moments()) else { return false };
+    let (Some(number), Some(all)) = (number, snapshots()) else { return false };
     let Some(state) = all.states.get(number) else { return false };
-    command.env_clear().envs(&all.first);
+    command.env_clear().envs(&all.initial);
     for (name, value) in &state.changes {
         match value {
             Some(value) => command.env(name, value),

@@ -36,7 +36,7 @@ pub fn send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::
 ///
 /// # Errors
 /// As [`send`], or the socket's buffer is full.
-pub fn send_now(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
+pub fn try_send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     send_with(socket, message, files, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)
 }
 
@@ -136,9 +136,9 @@ mod tests {
         assert!(receive(&other, 64).is_err());
         let three = [one.as_fd(), one.as_fd(), one.as_fd()];
         assert_eq!(send(&one, b"x", &three).unwrap_err().kind(), io::ErrorKind::InvalidInput);
-        // Without a reader, `send_now` eventually fails instead of blocking.
+        // Without a reader, `try_send` eventually fails instead of blocking.
         let mut sent = 0;
-        while send_now(&one, &[7; 64], &[]).is_ok() {
+        while try_send(&one, &[7; 64], &[]).is_ok() {
             sent += 1;
         }
         assert!(sent > 0);

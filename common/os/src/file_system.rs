@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::statfs;
 
 /// The `statfs` magic numbers of network file systems, and of FUSE and VM shares, which may be backed by a network.
-const SHARED: [u32; 19] = [
+const SHARED_FILE_SYSTEMS: [u32; 19] = [
     0x6969,      // NFS
     0x517b,      // SMB
     0xff53_4d42, // CIFS
@@ -30,11 +30,11 @@ const SHARED: [u32; 19] = [
 
 /// Whether other machines may use `directory`. If `statfs` fails, it counts as local.
 pub fn is_shared(directory: &Path) -> bool {
-    statfs(directory).is_ok_and(|system| SHARED.contains(&(system.f_type as u32)))
+    statfs(directory).is_ok_and(|system| SHARED_FILE_SYSTEMS.contains(&(system.f_type as u32)))
 }
 
 /// Whether `path` is in a system directory, such as `/etc` or `/usr`. This does not allocate.
-pub fn is_of_machine(path: &Path) -> bool {
+pub fn is_system_path(path: &Path) -> bool {
     let top = ["/bin", "/dev", "/etc", "/lib", "/lib64", "/proc", "/run", "/sbin", "/sys", "/usr"];
     top.iter().chain(&["/var/cache", "/var/lib", "/var/run"]).any(|directory| path.starts_with(directory))
 }

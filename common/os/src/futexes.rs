@@ -16,16 +16,16 @@ const BUCKETS: u16 = 4096;
 /// Makes room for thousands of waiting threads, which takes some 30 ms. If the kernel refuses, wake-ups are only slower.
 pub fn grow_table() {
     if is_small() {
-        control(SET_SLOTS, BUCKETS.into());
+        futex_hash_prctl(SET_SLOTS, BUCKETS.into());
     }
 }
 
 /// Older kernels have one large table for all processes, and return an error.
 fn is_small() -> bool {
-    (1..BUCKETS.into()).contains(&control(GET_SLOTS, 0))
+    (1..BUCKETS.into()).contains(&futex_hash_prctl(GET_SLOTS, 0))
 }
 
-fn control(operation: c_ulong, buckets: c_ulong) -> c_int {
+fn futex_hash_prctl(operation: c_ulong, buckets: c_ulong) -> c_int {
     const NONE: c_ulong = 0;
     // SAFETY: the call takes only numbers, and the kernel moves the waiting threads to the new table.
     unsafe { libc::prctl(PR_FUTEX_HASH, operation, buckets, NONE, NONE) }

@@ -13,16 +13,16 @@ const DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu", "/lib64", "/usr/lib64", "/usr/lib", "/lib"];
 
 /// The glibc of this machine; `None` where there is none.
-pub fn of_this_machine() -> Option<Version> {
-    mapped()
+pub fn installed_version() -> Option<Version> {
+    mapped_path()
         .into_iter()
         .chain(DIRECTORIES.map(|directory| PathBuf::from(directory).join("libc.so.6")))
         .find_map(|path| elf::glibc_defined(&std::fs::read(path).ok()?).ok()?)
 }
 
 /// The glibc that this process has mapped, if it is dynamically linked.
-fn mapped() -> Option<PathBuf> {
-    let maps = crate::proc::text("self/maps")?;
+fn mapped_path() -> Option<PathBuf> {
+    let maps = crate::proc::read_text("self/maps")?;
     maps.lines().find_map(|line| {
         let path = &line[line.find('/')?..];
         path.ends_with("/libc.so.6").then(|| PathBuf::from(path))
@@ -34,7 +34,7 @@ mod tests {
     #[test]
     #[cfg(target_env = "gnu")]
     fn local_glibc_version_is_plausible() {
-        let (major, minor) = super::of_this_machine().unwrap();
+        let (major, minor) = super::installed_version().unwrap();
         assert!(major == 2 && (17..100).contains(&minor), "{major}.{minor}");
     }
 }

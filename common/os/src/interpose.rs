@@ -22,7 +22,7 @@ const DT_RELASZ: usize = 8;
 const DT_JMPREL: usize = 23;
 
 /// The kinds of relocations that fill a slot: `GLOB_DAT` and `JUMP_SLOT`.
-const OF_SLOT: [u32; 2] = if cfg!(target_arch = "aarch64") { [1025, 1026] } else { [6, 7] };
+const SLOT_RELOCATIONS: [u32; 2] = if cfg!(target_arch = "aarch64") { [1025, 1026] } else { [6, 7] };
 
 /// A function of the C library, and the one to call in its place.
 #[derive(Debug, Clone, Copy)]
@@ -37,12 +37,12 @@ pub(crate) struct Replacement {
 
 /// Which objects are redirected already.
 #[derive(Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct RedirectState {
     /// How many objects the loader had added and removed by then.
-    changes: Option<(u64, u64)>,
-    bases: Vec<usize>,
+    loader_counts: Option<(u64, u64)>,
+    redirected_bases: Vec<usize>,
     /// How many slots were written.
-    pub(crate) slots: usize,
+    pub(crate) slots_written: usize,
 }
 
 #[repr(C)]
@@ -62,8 +62,8 @@ struct Object<'a> {
 ///
 /// # Safety
 /// Each replacement must accept the arguments of the function that it replaces, and have its effect.
-pub(crate) unsafe fn redirect(replacements: &[Replacement], done: &mut Done) {
-    for Replacement { name, original, .. } in replacements.iter().filter(|_| done.changes.is_none())
+pub(crate) unsafe fn redirect(replacements: &[Replacement], state: &mut RedirectState) {
+    for Replacement { name, original, .. } in replacements.iter().filter(|_| state.loader_counts.is_none())
     {
         // SAFETY: the name ends with a zero byte.
         let address = unsafe { libc::dlsym(libc::RTLD_DEFAULT, name.as_ptr()) };
@@ -71,30 +71,30 @@ pub(crate) unsafe fn redirect(replacements: &[Replacement], done: &mut Done) {
         // SAFETY: this only forgets the error for a name that the library lacks.
         unsafe { libc::dlerror() };
     }
-    while let Some(changes) = changes().filter(|changes| Some(*changes) != done.changes) {
+    while let Some(changes) = loader_counts().filter(|changes| Some(*changes) != state.loader_counts) {
         // The loader lists an object before it has filled its slots. This waits for a `dlopen` on another thread.
         // SAFETY: the record is valid for writing.
         unsafe { libc::dladdr(std::ptr::null(), MaybeUninit::uninit().as_mut_ptr()) };
         // A new object may have the address of a removed one.
-        done.bases.retain(|_| done.changes.is_some_and(|(_, removed)| removed == changes.1));
-        for_objects(|info| {
+        state.redirected_bases.retain(|_| state.loader_counts.is_some_and(|(_, removed)| removed == changes.1));
+        for_each_object(|info| {
             let (base, count) = (info.dlpi_addr as usize, info.dlpi_phnum.into());
             let is_settled = (info.dlpi_adds, info.dlpi_subs) == changes;
-            if is_settled && !done.bases.contains(&base) {
+            if is_settled && !state.redirected_bases.contains(&base) {
                 // SAFETY: the loader passes so many headers, and keeps the object during this call.
                 let headers = unsafe { std::slice::from_raw_parts(info.dlpi_phdr, count) };
-                done.slots += Object { base, headers }.redirect(replacements).unwrap_or(0);
-                done.bases.push(base);
+                state.slots_written += Object { base, headers }.redirect(replacements).unwrap_or(0);
+                state.redirected_bases.push(base);
             }
             is_settled
         });
-        done.changes = Some(changes);
+        state.loader_counts = Some(changes);
     }
 }
 
-fn changes() -> Option<(u64, u64)> {
+fn loader_counts() -> Option<(u64, u64)> {
     let mut changes = None;
-    for_objects(|info| {
+    for_each_object(|info| {
         changes = Some((info.dlpi_adds, info.dlpi_subs));
         false
     });
@@ -102,7 +102,7 @@ fn changes() -> Option<(u64, u64)> {
 }
 
 /// Calls `visit` for each loaded object, until it returns `false`. Meanwhile the loader adds and removes none.
-pub(crate) fn for_objects<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
+pub(crate) fn for_each_object<Visit: FnMut(&dl_phdr_info) -> bool>(mut visit: Visit) {
     unsafe extern "C" fn call<Visit: FnMut(&dl_phdr_info) -> bool>(
         info: *mut dl_phdr_info,
         _: usize,
@@ -126,7 +126,7 @@ impl Object<'_> {
         })
     }
 
-    fn has(&self, address: usize) -> bool {
+    fn contains(&self, address: usize) -> bool {
         self.segments(PT_LOAD).any(|segment| segment.contains(&address))
     }
 
@@ -142,7 +142,7 @@ impl Object<'_> {
     /// Likewise an address. glibc has added the base to it, unless the section is read-only.
     fn address(&self, tag: usize) -> Option<usize> {
         let value = self.entry(tag)?;
-        [value, self.base.wrapping_add(value)].into_iter().find(|address| self.has(*address))
+        [value, self.base.wrapping_add(value)].into_iter().find(|address| self.contains(*address))
     }
 
     /// Returns how many slots it has written.
@@ -167,7 +167,7 @@ impl Object<'_> {
             replacement.is_some_and(|it| self.write(self.base.wrapping_add(relocation.offset), it))
         };
         let relocations = tables.into_iter().flatten().flatten();
-        Some(relocations.filter(|it| OF_SLOT.contains(&it.kind)).filter(redirect).count())
+        Some(relocations.filter(|it| SLOT_RELOCATIONS.contains(&it.kind)).filter(redirect).count())
     }
 
     fn write(&self, slot: usize, replacement: &Replacement) -> bool {
@@ -175,12 +175,12 @@ impl Object<'_> {
         // SAFETY: a slot is an aligned word, which others read and write as a whole.
         let value = unsafe { AtomicUsize::from_ptr(with_exposed_provenance_mut(slot)) };
         // Until its first call, a slot may lead to the object's own code that asks the loader.
-        let is_bound = |address| address == original || self.has(address);
+        let is_bound = |address| address == original || self.contains(address);
         // In an executable that is not relocatable, the "original" may be a jump through this very slot.
         if original == 0
-            || self.has(original)
+            || self.contains(original)
             || !is_bound(value.load(Ordering::Relaxed))
-            || replacement.is_for_own_object && !self.has(replacement.address)
+            || replacement.is_for_own_object && !self.contains(replacement.address)
         {
             return false;
         }

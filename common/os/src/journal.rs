@@ -17,7 +17,7 @@ const BYTES_MAX: usize = 2 << 20;
 pub struct Journal {
     /// A record is added once in each period.
     period: AtomicU64,
-    records: AtomicUsize,
+    seen_count: AtomicUsize,
     has_dropped: AtomicBool,
     /// A hash table, which stays less than half full: the hash of each known record with its period.
     seen: [AtomicU64; (2 * RECORDS_MAX).next_power_of_two()],
@@ -43,7 +43,7 @@ impl Journal {
     }
 
     /// Lets each record be added again, if `period` is another than the last.
-    pub fn enter(&self, period: impl Hash) {
+    pub fn set_period(&self, period: impl Hash) {
         self.period.store(hash(period), Relaxed);
     }
 
@@ -60,7 +60,7 @@ impl Journal {
     }
 
     fn try_add(&self, tag: u8, parts: &[&[u8]]) -> Option<()> {
-        if self.is_known(hash((self.period(), tag, parts)).max(1)) {
+        if self.check_and_mark_seen(hash((self.period(), tag, parts)).max(1)) {
             return Some(());
         }
         let bytes = || parts.iter().copied().flatten();
@@ -74,15 +74,15 @@ impl Journal {
     }
 
     /// From now on the record is known, if there is room.
-    fn is_known(&self, hash: u64) -> bool {
+    fn check_and_mark_seen(&self, hash: u64) -> bool {
         let (before, after) = self.seen.split_at(hash as usize % self.seen.len());
-        for its in after.iter().chain(before) {
-            if its.load(Relaxed) == 0 && self.records.load(Relaxed) >= RECORDS_MAX {
+        for slot in after.iter().chain(before) {
+            if slot.load(Relaxed) == 0 && self.seen_count.load(Relaxed) >= RECORDS_MAX {
                 break;
-            } else if its.compare_exchange(0, hash, Relaxed, Relaxed).is_ok() {
-                self.records.fetch_add(1, Relaxed);
+            } else if slot.compare_exchange(0, hash, Relaxed, Relaxed).is_ok() {
+                self.seen_count.fetch_add(1, Relaxed);
                 break;
-            } else if its.load(Relaxed) == hash {
+            } else if slot.load(Relaxed) == hash {
                 return true;
             }
         }
@@ -100,17 +100,17 @@ impl Journal {
 
     /// Whether records have been added that were not taken.
     #[inline]
-    pub fn has_news(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         self.start.load(Relaxed) != self.end.load(Relaxed)
     }
 
     /// Takes the oldest record, if it is complete. Only one thread at a time may call it.
     pub fn take(&self) -> Option<(u8, Vec<u8>)> {
-        if self.records.load(Relaxed) >= RECORDS_MAX {
+        if self.seen_count.load(Relaxed) >= RECORDS_MAX {
             self.seen.iter().for_each(|hash| hash.store(0, Relaxed));
-            self.records.store(0, Relaxed);
+            self.seen_count.store(0, Relaxed);
         }
-        let start = Some(self.start.load(Relaxed)).filter(|_| self.has_news())?;
+        let start = Some(self.start.load(Relaxed)).filter(|_| self.has_pending())?;
         let tag = Some(self.byte(start).swap(0, Acquire)).filter(|tag| *tag != 0)?;
         let bytes = (start + 1..).map(|at| self.byte(at).swap(0, Relaxed));
         let bytes: Vec<u8> = bytes.take_while(|byte| *byte != 0).collect();
@@ -138,12 +138,12 @@ mod tests {
         let take = || std::iter::from_fn(|| journal.take()).collect::<Vec<_>>();
         // The third passes the end of the ring.
         for period in 0..3 {
-            journal.enter(period);
+            journal.set_period(period);
             std::thread::scope(|scope| (0..4).for_each(|_| _ = scope.spawn(|| add(1000))));
             let taken = take();
             assert_eq!((taken.len(), BTreeSet::from_iter(&taken).len()), (1000, 1000));
             assert!(taken.iter().all(|(tag, bytes)| *tag == 1 && bytes.ends_with(&long)));
-            assert!(!journal.has_news() && !journal.take_dropped());
+            assert!(!journal.has_pending() && !journal.take_dropped());
         }
         (0..RECORDS_MAX).for_each(|n| journal.add(2, &[n.to_string().as_bytes()]));
         assert_eq!((take().len(), journal.take_dropped()), (RECORDS_MAX, false));

@@ -4,13 +4,13 @@ use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use crate::interpose::for_objects;
+use crate::interpose::for_each_object;
 
 /// The paths by which the loader has opened the libraries, in its order.
 #[expect(unsafe_code, reason = "only the loader knows which name has led to a file")]
 pub fn libraries() -> Vec<PathBuf> {
     let mut all = Vec::new();
-    for_objects(|info| {
+    for_each_object(|info| {
         if !info.dlpi_name.is_null() {
             // SAFETY: a name ends with a zero byte, and stays during this call.
             let name = unsafe { CStr::from_ptr(info.dlpi_name) }.to_bytes();

@@ -15,7 +15,7 @@ const ZFS_CACHE: &str = "/proc/spl/kstat/zfs/arcstats";
 pub fn cores() -> u32 {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = u32::try_from(cores).unwrap_or(u32::MAX);
-    Allocation::of(variable).cores.map_or(cores, |given| cores.min(given))
+    SlurmAllocation::from_variables(numeric_variable).cores.map_or(cores, |given| cores.min(given))
 }
 
 /// How much memory it may use.
@@ -23,13 +23,13 @@ pub fn memory_bytes() -> u64 {
     let machine = sysinfo();
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
     // A group without a limit has `max`, or a number larger than any machine's memory.
-    let limits = own_limits().into_iter().filter_map(|file| limit(&file, text));
-    limits.chain(Allocation::of(variable).memory_bytes).fold(all, u64::min)
+    let limits = own_limit_files().into_iter().filter_map(|file| limit(&file, read_text));
+    limits.chain(SlurmAllocation::from_variables(numeric_variable).memory_bytes).fold(all, u64::min)
 }
 
 /// The memory of the machine, or of the control group that has least left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct MemoryStatus {
     /// The lowest limit; 0 if it is unknown.
     pub total_bytes: u64,
     /// With the caches that the kernel can drop.
@@ -40,29 +40,29 @@ pub struct Room {
 
 /// Reads how much memory is left.
 #[derive(Debug)]
-pub struct Gauge {
-    limits: Vec<PathBuf>,
+pub struct MemoryGauge {
+    limit_files: Vec<PathBuf>,
 }
 
-impl Gauge {
+impl MemoryGauge {
     #[expect(clippy::new_without_default, reason = "it reads files")]
     pub fn new() -> Self {
-        Self { limits: own_limits() }
+        Self { limit_files: own_limit_files() }
     }
 
-    pub fn read(&self) -> Room {
-        self.read_with(text)
+    pub fn read(&self) -> MemoryStatus {
+        self.read_with(read_text)
     }
 
-    fn read_with(&self, text: impl Fn(&Path) -> String) -> Room {
+    fn read_with(&self, text: impl Fn(&Path) -> String) -> MemoryStatus {
         let machine = text("/proc/meminfo".as_ref());
         let bytes = |name| field(&machine, name).unwrap_or(0) << 10;
         let (total_bytes, free_bytes) = (bytes("MemTotal:"), bytes("MemAvailable:"));
         let free_bytes = free_bytes + spare_zfs_bytes(&text(ZFS_CACHE.as_ref()));
-        let mut room = Room { total_bytes, free_bytes, may_swap: bytes("SwapFree:") > 0 };
+        let mut status = MemoryStatus { total_bytes, free_bytes, may_swap: bytes("SwapFree:") > 0 };
         let number = |file: &Path| text(file).trim().parse::<u64>().ok();
-        for file in &self.limits {
-            room.may_swap = room.may_swap && !is_swap_used_up(file, number);
+        for file in &self.limit_files {
+            status.may_swap = status.may_swap && !is_swap_used_up(file, number);
             let Some(limit) = limit(file, &text).filter(|limit| *limit < total_bytes) else {
                 continue;
             };
@@ -73,10 +73,10 @@ impl Gauge {
             let stat = text(&file.with_file_name("memory.stat"));
             let cached: u64 = caches.iter().filter_map(|name| field(&stat, name)).sum();
             let used = number(&file.with_file_name(used)).unwrap_or(0).saturating_sub(cached);
-            room.total_bytes = room.total_bytes.min(limit);
-            room.free_bytes = room.free_bytes.min(limit.saturating_sub(used));
+            status.total_bytes = status.total_bytes.min(limit);
+            status.free_bytes = status.free_bytes.min(limit.saturating_sub(used));
         }
-        room
+        status
     }
 }
 
@@ -119,11 +119,11 @@ fn spare_zfs_bytes(statistics: &str) -> u64 {
 pub fn out_of_memory_kills() -> u64 {
     static FILE: LazyLock<PathBuf> = LazyLock::new(|| {
         let names = ["memory.events", "memory.oom_control"];
-        let groups = own_limits().into_iter();
+        let groups = own_limit_files().into_iter();
         let mut files = groups.flat_map(|limit| names.map(|name| limit.with_file_name(name)));
         files.find(|file| file.exists()).unwrap_or_else(|| "/proc/vmstat".into())
     });
-    field(&text(&FILE), "oom_kill").unwrap_or(0)
+    field(&read_text(&FILE), "oom_kill").unwrap_or(0)
 }
 
 /// The number after `name`, in a file of the kernel that has one on each line.
@@ -134,23 +134,23 @@ pub(crate) fn field(text: &str, name: &str) -> Option<u64> {
     })
 }
 
-fn text(file: &Path) -> String {
+fn read_text(file: &Path) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
 
-fn own_limits() -> Vec<PathBuf> {
-    limits(&text("/proc/self/cgroup".as_ref()), &text("/proc/self/mountinfo".as_ref()))
+fn own_limit_files() -> Vec<PathBuf> {
+    limit_files(&read_text("/proc/self/cgroup".as_ref()), &read_text("/proc/self/mountinfo".as_ref()))
 }
 
 /// The allocation of this process's Slurm job.
 #[derive(Debug, PartialEq)]
-struct Allocation {
+struct SlurmAllocation {
     cores: Option<u32>,
     memory_bytes: Option<u64>,
 }
 
-impl Allocation {
-    fn of(variable: impl Fn(&str) -> Option<u64>) -> Self {
+impl SlurmAllocation {
+    fn from_variables(variable: impl Fn(&str) -> Option<u64>) -> Self {
         let cores = variable("SLURM_CPUS_ON_NODE");
         let of_cores = || Some(variable("SLURM_MEM_PER_CPU")?.saturating_mul(cores?));
         let of_gpus =
@@ -164,12 +164,12 @@ impl Allocation {
 }
 
 /// Reads a positive number. To Slurm, 0 means everything.
-fn variable(name: &str) -> Option<u64> {
+fn numeric_variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok().filter(|number| *number > 0)
 }
 
 /// The memory limit files of a process's control groups and their ancestors, from its `cgroup` and `mountinfo` in `/proc`.
-fn limits(groups: &str, mounts: &str) -> Vec<PathBuf> {
+fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for group in groups.lines() {
         let mut parts = group.splitn(3, ':').skip(1);
@@ -179,15 +179,15 @@ fn limits(groups: &str, mounts: &str) -> Vec<PathBuf> {
             "memory" => ("cgroup", "memory.limit_in_bytes"),
             _ => continue,
         };
-        let mount = mounts.lines().filter_map(Mount::of).find(|mount| {
-            mount.system == system
+        let mount = mounts.lines().filter_map(Mount::parse).find(|mount| {
+            mount.fs_type == system
                 && (controllers.is_empty() || mount.options.contains(controllers))
         });
         let Some(mount) = mount else { continue };
         // Groups above the mount's root are not visible.
         let inner = Path::new(path).strip_prefix(mount.root).ok();
         let inner = inner.filter(|inner| !inner.starts_with("..")).unwrap_or_else(|| Path::new(""));
-        files.extend(inner.ancestors().map(|group| Path::new(mount.at).join(group).join(file)));
+        files.extend(inner.ancestors().map(|group| Path::new(mount.mount_point).join(group).join(file)));
     }
     files
 }
@@ -196,20 +196,20 @@ fn limits(groups: &str, mounts: &str) -> Vec<PathBuf> {
 struct Mount<'a> {
     /// The directory of the file system that is mounted.
     root: &'a str,
-    at: &'a str,
-    system: &'a str,
+    mount_point: &'a str,
+    fs_type: &'a str,
     options: &'a str,
 }
 
 impl<'a> Mount<'a> {
-    fn of(line: &'a str) -> Option<Self> {
+    fn parse(line: &'a str) -> Option<Self> {
         let (mount, system) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
         let mut system = system.split(' ');
         Some(Self {
             root: mount.next()?,
-            at: mount.next()?,
-            system: system.next()?,
+            mount_point: mount.next()?,
+            fs_type: system.next()?,
             options: system.nth(1)?,
         })
     }
@@ -226,7 +226,7 @@ mod tests {
                          41 36 0:37 / /sys/fs/cgroup/devices rw - cgroup cgroup rw,devices\n";
 
     fn files(groups: &str, mounts: &str) -> Vec<String> {
-        limits(groups, mounts).iter().map(|file| file.display().to_string()).collect()
+        limit_files(groups, mounts).iter().map(|file| file.display().to_string()).collect()
     }
 
     #[test]
@@ -262,8 +262,8 @@ mod tests {
             })
         };
         let read = |files: &[&str]| {
-            let room = Gauge { limits: files.iter().map(Into::into).collect() }.read_with(text);
-            (room.total_bytes, room.free_bytes)
+            let status = MemoryGauge { limit_files: files.iter().map(Into::into).collect() }.read_with(text);
+            (status.total_bytes, status.free_bytes)
         };
         assert_eq!(read(&["/2/a/memory.max"]), (8192, 6144));
         assert_eq!(read(&["/2/a/memory.max", "/2/memory.max"]), (2000, 600));
@@ -271,9 +271,9 @@ mod tests {
     }
 
     /// The room in the group with the file `limit`, on a machine with 6,144 of 8,192 bytes free, and with swap.
-    fn room(limit: &str, files: &[(&str, &str)]) -> Room {
+    fn room(limit: &str, files: &[(&str, &str)]) -> MemoryStatus {
         let machine = [("/proc/meminfo", "MemTotal: 8 kB\nMemAvailable: 6 kB\nSwapFree: 1 kB\n")];
-        Gauge { limits: vec![limit.into()] }.read_with(|file| {
+        MemoryGauge { limit_files: vec![limit.into()] }.read_with(|file| {
             let found = files.iter().chain(&machine).find(|one| file == Path::new(one.0));
             found.map_or("", |one| one.1).into()
         })
@@ -283,11 +283,11 @@ mod tests {
     fn throttling_limit_counts_and_so_do_the_caches_of_the_kernel_and_of_zfs() {
         for max in ["max", "3000"] {
             let used = [("memory.current", "1900"), ("memory.stat", "slab_reclaimable 300")];
-            let room = room(
+            let status = room(
                 "memory.max",
                 &[("memory.max", max), ("memory.high", "2000"), used[0], used[1]],
             );
-            assert_eq!((room.total_bytes, room.free_bytes), (2000, 400));
+            assert_eq!((status.total_bytes, status.free_bytes), (2000, 400));
         }
         let zfs = "name  type data\nc_min    4    100\nsize     4    1100\nl2_size  4    9\n";
         assert_eq!(room("memory.max", &[(ZFS_CACHE, zfs)]).free_bytes, 7144);
@@ -312,15 +312,15 @@ mod tests {
     fn allocated_cores_and_memory_are_read_from_slurm_variables() {
         let of = |set: &[(&str, u64)]| {
             let set: std::collections::BTreeMap<_, _> = set.iter().copied().collect();
-            Allocation::of(|name| set.get(name).copied())
+            SlurmAllocation::from_variables(|name| set.get(name).copied())
         };
         let node = of(&[("SLURM_CPUS_ON_NODE", 8), ("SLURM_MEM_PER_NODE", 2000)]);
-        assert_eq!(node, Allocation { cores: Some(8), memory_bytes: Some(2000 << 20) });
+        assert_eq!(node, SlurmAllocation { cores: Some(8), memory_bytes: Some(2000 << 20) });
         let each = of(&[("SLURM_CPUS_ON_NODE", 8), ("SLURM_MEM_PER_CPU", 500)]);
         assert_eq!(each.memory_bytes, Some(4000 << 20));
         let each = of(&[("SLURM_GPUS_ON_NODE", 2), ("SLURM_MEM_PER_GPU", 500)]);
         assert_eq!(each.memory_bytes, Some(1000 << 20));
-        assert_eq!(of(&[]), Allocation { cores: None, memory_bytes: None });
+        assert_eq!(of(&[]), SlurmAllocation { cores: None, memory_bytes: None });
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::sync::{Mutex, OnceLock};
 use libc::{AT_FDCWD, O_ACCMODE, O_APPEND, O_EXCL, O_RDONLY, O_TRUNC, O_WRONLY};
 use rustix::fs::{CWD, readlinkat_raw};
 
-use crate::interpose::{self, Done, Replacement};
+use crate::interpose::{self, RedirectState, Replacement};
 
 /// What a call is about. A relative path begins at the working directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,15 +29,15 @@ pub enum Call<'a> {
     /// It searches for this pattern of the shell.
     Searches(&'a [u8]),
     /// It starts a command.
-    Starts,
+    StartsCommand,
     /// That command has this argument.
-    Passes(&'a [u8]),
+    PassesArgument(&'a [u8]),
     /// That command runs this code, as `sh -c` does.
-    Runs(&'a [u8]),
+    RunsCode(&'a [u8]),
     /// The executable opens a shared library by this name or path.
-    Loads(&'a [u8]),
+    LoadsLibrary(&'a [u8]),
     /// The executable has read a variable that is not set.
-    Lacks(&'a [u8]),
+    ReadsUnsetVariable(&'a [u8]),
 }
 
 /// It may be called in a signal handler, in an allocator or after `vfork`. So it must not allocate, lock or panic.
@@ -57,7 +57,7 @@ enum Shape {
     Open,
     OpenAt,
     /// Likewise the mode of `fopen`.
-    Stream,
+    Fopen,
     Create,
     /// The file at the first path gets the second.
     Link,
@@ -84,12 +84,12 @@ const ARGUMENTS_MAX: usize = 100;
 /// Longest path that is observed. Its buffer is on the caller's stack, and in hexadecimal it must fit into a log line.
 pub const PATH_BYTES_MAX: usize = 1536;
 
-static WATCH: OnceLock<Watch> = OnceLock::new();
+static OBSERVATION: OnceLock<Observation> = OnceLock::new();
 
-struct Watch {
+struct Observation {
     observer: Observer,
     replacements: Vec<Replacement>,
-    done: Mutex<Done>,
+    redirected: Mutex<RedirectState>,
 }
 
 thread_local! {
@@ -117,7 +117,7 @@ macro_rules! replacements {
 
 /// Calls `observer` from now on; without `of_files`, only for libraries and variables. Returns whether that is possible: not in
 /// a static executable.
-pub fn start(observer: Observer, of_files: bool) -> bool {
+pub fn start(observer: Observer, with_files: bool) -> bool {
     let mut replacements = replacements![
         c"dlopen" => Shape::Load,
         c"getenv" => Shape::Variable,
@@ -128,7 +128,7 @@ pub fn start(observer: Observer, of_files: bool) -> bool {
         c"__fxstatat" c"__fxstatat64" => Shape::CheckAt { path: 2 },
         c"open" c"open64" c"__open_2" c"__open64_2" => Shape::Open,
         c"openat" c"openat64" c"__openat_2" c"__openat64_2" => Shape::OpenAt,
-        c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Stream,
+        c"fopen" c"fopen64" c"freopen" c"freopen64" => Shape::Fopen,
         c"creat" c"creat64" => Shape::Create,
         c"link" c"rename" => Shape::Link,
         c"linkat" c"renameat" c"renameat2" => Shape::LinkAt,
@@ -139,19 +139,19 @@ pub fn start(observer: Observer, of_files: bool) -> bool {
         c"posix_spawn" c"posix_spawnp" => Shape::Execute { arguments: 4 },
         c"popen" c"system" => Shape::Shell,
     ];
-    replacements.retain(|replacement| of_files || replacement.is_for_own_object);
-    let watch = WATCH.get_or_init(|| Watch { observer, replacements, done: Mutex::default() });
-    follow_loader();
-    watch.done.lock().is_ok_and(|done| done.slots > 0)
+    replacements.retain(|replacement| with_files || replacement.is_for_own_object);
+    let observation = OBSERVATION.get_or_init(|| Observation { observer, replacements, redirected: Mutex::default() });
+    observe_new_libraries();
+    observation.redirected.lock().is_ok_and(|redirected| redirected.slots_written > 0)
 }
 
 /// Observes the libraries too that were loaded since the last call. It is cheap if there are none.
-pub fn follow_loader() {
-    let Some(watch) = WATCH.get().filter(|_| !cfg!(target_feature = "crt-static")) else { return };
+pub fn observe_new_libraries() {
+    let Some(observation) = OBSERVATION.get().filter(|_| !cfg!(target_feature = "crt-static")) else { return };
     // A process may fork while another thread has the lock.
-    if let Ok(mut done) = watch.done.try_lock() {
+    if let Ok(mut redirected) = observation.redirected.try_lock() {
         // SAFETY: each replacement passes its arguments on to the original, and returns its result.
-        unsafe { interpose::redirect(&watch.replacements, &mut done) };
+        unsafe { interpose::redirect(&observation.replacements, &mut redirected) };
     }
 }
 
@@ -166,7 +166,7 @@ pub fn unobserved<T>(work: impl FnOnce() -> T) -> T {
 /// # Safety
 /// The arguments must be valid for the original, which must have this shape.
 unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> usize {
-    let observer = WATCH.get().filter(|_| !IS_UNOBSERVED.get()).map(|watch| watch.observer);
+    let observer = OBSERVATION.get().filter(|_| !IS_UNOBSERVED.get()).map(|observation| observation.observer);
     if let Some(observer) = observer {
         // SAFETY: as the caller has promised.
         unobserved(|| unsafe { report(shape, arguments, observer) });
@@ -178,10 +178,10 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
     // SAFETY: as the caller has promised. A function ignores the registers beyond its arguments.
     let result = unsafe { original(a, b, c, d, e, f) };
     match (shape, observer) {
-        (Shape::Load, _) if result != 0 => follow_loader(),
+        (Shape::Load, _) if result != 0 => observe_new_libraries(),
         (Shape::Variable, Some(observer)) if result == 0 => {
             // SAFETY: `getenv` has read this name.
-            unsafe { text(a) }.into_iter().for_each(|it| unobserved(|| observer(Call::Lacks(it))));
+            unsafe { c_string(a) }.into_iter().for_each(|it| unobserved(|| observer(Call::ReadsUnsetVariable(it))));
         }
         _ => {}
     }
@@ -193,7 +193,7 @@ unsafe fn call(original: &AtomicUsize, shape: Shape, arguments: Arguments) -> us
 #[inline(never)]
 unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Option<()> {
     // SAFETY: the shape says which arguments are strings.
-    let string = |at: usize| unsafe { text(arguments[at]) };
+    let string = |at: usize| unsafe { c_string(arguments[at]) };
     let path_at =
         |at: usize, note: &dyn Fn(&[u8])| resolve(arguments[at - 1] as c_int, string(at)?, note);
     let open = |path: &[u8], flags: c_int| {
@@ -213,7 +213,7 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         Shape::CheckAt { path } => path_at(path, &|path| observer(Call::Checks(path)))?,
         Shape::Open => open(string(0)?, arguments[1] as c_int),
         Shape::OpenAt => path_at(1, &|path| open(path, arguments[2] as c_int))?,
-        Shape::Stream => match string(1)? {
+        Shape::Fopen => match string(1)? {
             mode if mode.contains(&b'x') => open(string(0)?, O_WRONLY | O_EXCL),
             [b'w', ..] => open(string(0)?, O_WRONLY | O_TRUNC),
             mode if mode[0] == b'a' || mode.contains(&b'+') => {
@@ -233,21 +233,21 @@ unsafe fn report(shape: Shape, arguments: Arguments, observer: Observer) -> Opti
         Shape::ListAt => resolve(arguments[0] as c_int, b".", &|path| observer(Call::Lists(path)))?,
         Shape::Search => observer(Call::Searches(string(0)?)),
         Shape::Execute { arguments: at } => {
-            observer(Call::Starts);
+            observer(Call::StartsCommand);
             let list = Some(with_exposed_provenance::<usize>(arguments[at]));
             let list = list.filter(|list| !list.is_null())?;
             // SAFETY: the list ends with a null pointer, and nothing after that is read.
             let all = (0..ARGUMENTS_MAX).map(|at| unsafe { *list.wrapping_add(at) });
             // SAFETY: the others are strings.
-            let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { text(it) });
+            let all = all.take_while(|it| *it != 0).filter_map(|it| unsafe { c_string(it) });
             let mut is_code = false;
             for argument in all {
-                observer(if is_code { Call::Runs(argument) } else { Call::Passes(argument) });
+                observer(if is_code { Call::RunsCode(argument) } else { Call::PassesArgument(argument) });
                 is_code = matches!(argument, [b'-', b'c'] | [b'-', b'a'..=b'z', .., b'c']);
             }
         }
-        Shape::Shell => [Call::Starts, Call::Runs(string(0)?)].into_iter().for_each(observer),
-        Shape::Load => observer(Call::Loads(string(0)?)),
+        Shape::Shell => [Call::StartsCommand, Call::RunsCode(string(0)?)].into_iter().for_each(observer),
+        Shape::Load => observer(Call::LoadsLibrary(string(0)?)),
         Shape::Variable => {}
     }
     Some(())
@@ -274,7 +274,7 @@ fn resolve(directory: c_int, path: &[u8], note: &dyn Fn(&[u8])) -> Option<()> {
 ///
 /// # Safety
 /// Any other pointer must be that of a string which stays for `'a`.
-unsafe fn text<'a>(address: usize) -> Option<&'a [u8]> {
+unsafe fn c_string<'a>(address: usize) -> Option<&'a [u8]> {
     let start = Some(with_exposed_provenance::<c_char>(address)).filter(|it| !it.is_null())?;
     // SAFETY: as the caller has promised.
     Some(unsafe { CStr::from_ptr(start) }.to_bytes()).filter(|text| !text.is_empty())
@@ -343,8 +343,8 @@ mod tests {
             | Call::Reads(what)
             | Call::Writes(what)
             | Call::Lists(what)
-            | Call::Passes(what)
-            | Call::Lacks(what)) = call
+            | Call::PassesArgument(what)
+            | Call::ReadsUnsetVariable(what)) = call
             else {
                 return;
             };

@@ -18,32 +18,32 @@ const VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
 /// The limit for a program that shares arrays, each of which is a file. A higher one would slow down code that closes
 /// every possible descriptor.
-pub const OF_PROGRAM: u64 = 1 << 16;
+pub const PROGRAM_LIMIT: u64 = 1 << 16;
 
-static STARTED_WITH: OnceLock<u64> = OnceLock::new();
+static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
 
 /// Raises the limit to `wanted`, or as far as allowed. Returns the resulting limit.
-pub fn allow(wanted: u64) -> u64 {
+pub fn raise_limit(wanted: u64) -> u64 {
     let (now, limit) = limits();
     let more = wanted.min(limit.maximum.unwrap_or(u64::MAX));
     if now >= more || setrlimit(Resource::Nofile, Rlimit { current: Some(more), ..limit }).is_err()
     {
         return now;
     }
-    STARTED_WITH.get_or_init(|| now);
+    ORIGINAL_LIMIT.get_or_init(|| now);
     more
 }
 
 /// Passes the original limit to an executor, for [`take_back`].
-pub fn hand_on(command: &mut Command) {
-    match STARTED_WITH.get() {
+pub fn pass_original_limit(command: &mut Command) {
+    match ORIGINAL_LIMIT.get() {
         Some(limit) => command.env(VARIABLE, limit.to_string()),
         None => command.env_remove(VARIABLE),
     };
 }
 
 /// In an executor: restores the limit that its worker was started with.
-pub fn take_back() {
+pub fn restore_limit() {
     let limit = std::env::var(VARIABLE).ok().and_then(|limit| limit.parse().ok());
     if let Some(limit) = limit {
         // Lowering the limit never fails.
@@ -59,13 +59,13 @@ pub fn advice(error: &(dyn Error + 'static)) -> String {
         cause == Some(Errno::MFILE.raw_os_error())
     });
     match is_limit {
-        true => format!("; the limit for this process is {}: {RAISE}", limits().0),
+        true => format!("; the limit for this process is {}: {RAISE_ADVICE}", limits().0),
         false => String::new(),
     }
 }
 
 /// Advice on raising the limit.
-pub const RAISE: &str = "raise the open-file limit with `ulimit -Hn NUMBER` as root, or with \
+pub const RAISE_ADVICE: &str = "raise the open-file limit with `ulimit -Hn NUMBER` as root, or with \
      LimitNOFILE= in a systemd service";
 
 /// The soft limit, and the pair of soft and hard limit.
@@ -84,10 +84,10 @@ mod tests {
         let (current, limit) = limits();
         let before = current - 1;
         setrlimit(Resource::Nofile, Rlimit { current: Some(before), ..limit }).unwrap();
-        assert_eq!(allow(before + 1), before + 1);
+        assert_eq!(raise_limit(before + 1), before + 1);
         assert_eq!(limits().0, before + 1);
         let mut command = Command::new("sh");
-        hand_on(&mut command);
+        pass_original_limit(&mut command);
         let mut variables = command.get_envs();
         let value = before.to_string();
         assert!(

@@ -33,7 +33,7 @@ pub fn spawn<T: Send + 'static>(
 }
 
 /// Counts this thread, which becomes an executor, and the main thread, which is another one in a test.
-pub fn adopt() {
+pub fn register_initial() {
     let is_main = rustix::thread::gettid() == rustix::process::getpid();
     STARTED.fetch_add(if is_main { 1 } else { 2 }, Ordering::SeqCst);
 }

@@ -40,7 +40,7 @@ impl Printer {
     pub fn start() -> io::Result<Self> {
         let (queue, queued) = channel::<Queued>();
         let print = move || {
-            let mut lines = Lines::default();
+            let mut lines = PartialLines::default();
             for (piece, done) in queued {
                 print(piece.is_error, &lines.add(piece));
                 done();
@@ -69,9 +69,9 @@ impl Drop for Printer {
 
 /// The unfinished line of each stream.
 #[derive(Debug, Default)]
-struct Lines(BTreeMap<(u64, bool), Vec<u8>>);
+struct PartialLines(BTreeMap<(u64, bool), Vec<u8>>);
 
-impl Lines {
+impl PartialLines {
     /// Returns what can be printed now.
     fn add(&mut self, Piece { stream, is_error, is_last, bytes }: Piece) -> Vec<u8> {
         let mut all = self.0.remove(&(stream, is_error)).unwrap_or_default();
@@ -107,9 +107,9 @@ fn print(is_error: bool, mut bytes: &[u8]) {
             // A reader that has left wants no more.
             Err(Errno::PIPE) => return,
             Err(cause) => {
-                static TOLD: Once = Once::new();
+                static WARNED: Once = Once::new();
                 let text = format!("allhands: lines that tasks have printed are lost: {cause}\n");
-                return TOLD.call_once(|| _ = write(error.as_fd(), text.as_bytes()));
+                return WARNED.call_once(|| _ = write(error.as_fd(), text.as_bytes()));
             }
         }
         bytes = &bytes[end..];
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn unfinished_line_waits_for_its_end_while_other_streams_go_on() {
-        let mut lines = Lines::default();
+        let mut lines = PartialLines::default();
         let mut add = |stream, text: &str, is_last| {
             let piece = Piece { stream, is_error: stream == 3, is_last, bytes: text.into() };
             String::from_utf8(lines.add(piece)).unwrap()

@@ -13,14 +13,14 @@ const NICENESS: i32 = 10;
 /// Puts the calling thread below its process's main thread. Threads and processes that it starts inherit that.
 pub fn lower() {
     // On Linux a niceness belongs to one thread. A sandbox may refuse the calls, which costs only the precedence.
-    if let Some(low) = low() {
+    if let Some(low) = target_niceness() {
         _ = setpriority_process(Some(gettid()), low);
     }
 }
 
 /// Does the same for all threads of the process group that `leader` leads, unless the leader is that low already.
 pub fn lower_group(leader: Pid) {
-    if let Some(low) = low()
+    if let Some(low) = target_niceness()
         && getpriority_process(Some(leader)).is_ok_and(|niceness| niceness < low)
     {
         _ = setpriority_pgrp(Some(leader), low);
@@ -32,7 +32,7 @@ pub fn can_lower_other_users() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_NICE))
 }
 
-fn low() -> Option<i32> {
+fn target_niceness() -> Option<i32> {
     Some((getpriority_process(Some(getpid())).ok()? + NICENESS).min(19))
 }
 

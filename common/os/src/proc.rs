@@ -12,34 +12,34 @@ use rustix::param::{clock_ticks_per_second, page_size};
 pub const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
 /// The text of a file below `/proc`. Names of processes and paths in it need not be UTF-8.
-pub(crate) fn text(file: &str) -> Option<String> {
+pub(crate) fn read_text(file: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&fs::read(format!("/proc/{file}")).ok()?).into_owned())
 }
 
 /// The ids that a directory below `/proc` lists.
-pub(crate) fn ids(directory: &str) -> Option<Vec<i32>> {
+pub(crate) fn list_ids(directory: &str) -> Option<Vec<i32>> {
     let entries = fs::read_dir(format!("/proc/{directory}")).ok()?.flatten();
     Some(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
 /// The ids of all processes.
 pub fn processes() -> Option<Vec<i32>> {
-    ids("")
+    list_ids("")
 }
 
 /// The id of the process or thread that was started last.
-pub fn newest_id() -> Option<i32> {
-    text("loadavg")?.split_whitespace().last()?.parse().ok()
+pub fn last_pid() -> Option<i32> {
+    read_text("loadavg")?.split_whitespace().last()?.parse().ok()
 }
 
 /// The kernel's random id of this boot, or nothing.
 pub fn boot_id() -> String {
-    text("sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+    read_text("sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
 }
 
 /// The lowest port that the kernel gives to sockets which ask for any.
 pub fn first_ephemeral_port() -> Option<u16> {
-    text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()
+    read_text("sys/net/ipv4/ip_local_port_range")?.split_whitespace().next()?.parse().ok()
 }
 
 /// The user ids and the group ids that exist in this process's user namespace. `None` if the kernel has no such namespaces.
@@ -49,12 +49,12 @@ pub fn mapped_ids() -> Option<[Vec<Range<u64>>; 2]> {
         let first = numbers.next()??;
         Some(first..first + numbers.nth(1)??)
     };
-    let read = |file| Some(text(file)?.lines().filter_map(range).collect());
+    let read = |file| Some(read_text(file)?.lines().filter_map(range).collect());
     Some([read("self/uid_map")?, read("self/gid_map")?])
 }
 
 /// A path of an open file, which is a link to its name.
-pub fn descriptor(file: BorrowedFd<'_>) -> PathBuf {
+pub fn descriptor_path(file: BorrowedFd<'_>) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
@@ -75,7 +75,7 @@ pub fn status(process: i32) -> Option<File> {
 
 /// Makes the kernel kill this process sooner for lack of memory: as if it used so many more thousandths of the machine's.
 pub fn raise_oom_score(by: i32) {
-    let own = text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
+    let own = read_text("self/oom_score_adj").and_then(|text| text.trim().parse().ok());
     _ = fs::write("/proc/self/oom_score_adj", (own.unwrap_or(0) + by).min(1000).to_string());
 }
 
@@ -86,15 +86,15 @@ fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> 
 }
 
 /// The addresses from the start of this executable's data to the start of the heap.
-pub(crate) fn own_statics() -> Option<Range<u64>> {
-    let stat = text("self/stat")?;
+pub(crate) fn statics_range() -> Option<Range<u64>> {
+    let stat = read_text("self/stat")?;
     let mut fields = fields_from(&stat, 45)?;
     Some(fields.next()?.parse().ok()?..fields.nth(1)?.parse().ok()?)
 }
 
 /// The addresses of the variables with which this process was started.
-pub(crate) fn own_variables() -> Option<Range<usize>> {
-    let stat = text("self/stat")?;
+pub(crate) fn environment_range() -> Option<Range<usize>> {
+    let stat = read_text("self/stat")?;
     let mut fields = fields_from(&stat, 50)?;
     Some(fields.next()?.parse().ok()?..fields.next()?.parse().ok()?)
 }
@@ -118,8 +118,8 @@ pub struct Stat {
 }
 
 impl Stat {
-    pub fn of(process: i32) -> Option<Self> {
-        Self::parse(&text(&format!("{process}/stat"))?)
+    pub fn read(process: i32) -> Option<Self> {
+        Self::parse(&read_text(&format!("{process}/stat"))?)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -132,14 +132,14 @@ impl Stat {
 
 /// The resident memory that is neither a file's nor shared memory.
 pub fn private_bytes(process: i32) -> Option<u64> {
-    let text = text(&format!("{process}/statm"))?;
+    let text = read_text(&format!("{process}/statm"))?;
     let mut pages = text.split(' ').skip(1).map(|field| field.parse::<u64>().ok());
     Some(pages.next()??.saturating_sub(pages.next()??) * page_size() as u64)
 }
 
 /// Like [`private_bytes`], with pages divided among the forks that share them. The kernel walks all pages for it.
-pub fn share_bytes(process: i32) -> Option<u64> {
-    let text = text(&format!("{process}/smaps_rollup"))?;
+pub fn proportional_bytes(process: i32) -> Option<u64> {
+    let text = read_text(&format!("{process}/smaps_rollup"))?;
     Some(crate::machine::field(&text, "Pss_Anon:")? << 10)
 }
 

@@ -25,19 +25,19 @@ pub const DUMP_SIGNAL: c_int = libc::SIGWINCH;
 /// The same, and the thread never goes on: its process is about to be killed. A real-time signal that libraries leave alone.
 pub const FINAL_DUMP_SIGNAL: c_int = 59;
 
-pub const BEGUN: u8 = 1;
-pub const ENDED: u8 = 0;
+pub const BEGIN_MARK: u8 = 1;
+pub const END_MARK: u8 = 0;
 
 /// How long a copy may live.
-const COPY_SECONDS: u32 = 5;
+const FORK_TIMEOUT_SECONDS: u32 = 5;
 
 /// Returns the stack of the calling thread.
-pub type Describe = fn() -> String;
+pub type FormatStack = fn() -> String;
 
-static OUTPUT: OnceLock<(File, Option<Describe>)> = OnceLock::new();
+static OUTPUT: OnceLock<(File, Option<FormatStack>)> = OnceLock::new();
 
 /// The latest copy. It is reaped when the next is made.
-static COPY: AtomicI32 = AtomicI32::new(0);
+static LAST_FORK: AtomicI32 = AtomicI32::new(0);
 
 /// Where the worker has made the file, for the executor that has `socket`.
 pub fn path(socket: &Path) -> PathBuf {
@@ -45,7 +45,7 @@ pub fn path(socket: &Path) -> PathBuf {
 }
 
 /// Installs the signal handlers, which write into `file`. Only the first call counts. Returns the descriptor that is written to.
-pub fn install_handlers(file: File, describe: Option<Describe>) -> RawFd {
+pub fn install_handlers(file: File, describe: Option<FormatStack>) -> RawFd {
     let (file, _) = OUTPUT.get_or_init(|| {
         for signal in [DUMP_SIGNAL, FINAL_DUMP_SIGNAL] {
             // SAFETY: the handler has the right signature, and in this process makes only system calls. `signal` restarts the
@@ -63,7 +63,7 @@ pub fn has_handlers() -> bool {
 }
 
 /// Sends `signal` to a thread, if that belongs to `process`. Returns whether it does.
-pub fn ask(process: Pid, thread: Pid, signal: c_int) -> bool {
+pub fn request_dump(process: Pid, thread: Pid, signal: c_int) -> bool {
     let [process, thread, signal] =
         [process.as_raw_pid(), thread.as_raw_pid(), signal].map(c_long::from);
     // SAFETY: the call takes three numbers.
@@ -76,8 +76,8 @@ extern "C" fn handle(signal: c_int) {
     // SAFETY: the pointer is to this thread's own variable.
     let before = unsafe { *errno };
     match OUTPUT.get() {
-        Some((file, Some(describe))) => describe_in_copy(file, *describe),
-        Some((file, None)) => _ = rustix::io::write(file, &[ENDED]),
+        Some((file, Some(describe))) => dump_in_fork(file, *describe),
+        Some((file, None)) => _ = rustix::io::write(file, &[END_MARK]),
         None => {}
     }
     if signal == FINAL_DUMP_SIGNAL {
@@ -89,8 +89,8 @@ extern "C" fn handle(signal: c_int) {
     unsafe { *errno = before };
 }
 
-fn describe_in_copy(mut file: &File, describe: Describe) {
-    let earlier = COPY.swap(0, Ordering::Relaxed);
+fn dump_in_fork(mut file: &File, describe: FormatStack) {
+    let earlier = LAST_FORK.swap(0, Ordering::Relaxed);
     if earlier > 0 {
         // SAFETY: it is a child that nobody else waits for, so the id is still its own.
         unsafe { libc::kill(earlier, libc::SIGKILL) };
@@ -102,16 +102,16 @@ fn describe_in_copy(mut file: &File, describe: Describe) {
     // task. The copy shares no private memory, and never returns from here.
     let copy = unsafe { libc::syscall(libc::SYS_clone, NONE, NONE, NONE, NONE, NONE) };
     if copy != 0 {
-        return COPY.store(copy as i32, Ordering::Relaxed);
+        return LAST_FORK.store(copy as i32, Ordering::Relaxed);
     }
     // SAFETY: the default action needs no handler.
     unsafe { libc::signal(libc::SIGALRM, libc::SIG_DFL) };
     // SAFETY: it has no preconditions.
-    unsafe { libc::alarm(COPY_SECONDS) };
+    unsafe { libc::alarm(FORK_TIMEOUT_SECONDS) };
     // If the allocator is locked, this hangs before `BEGUN`, and the worker asks again.
     drop(black_box(Vec::<u8>::with_capacity(64 << 10)));
-    _ = file.write_all(&[BEGUN]);
-    _ = file.write_all(&[describe().as_bytes(), &[ENDED]].concat());
+    _ = file.write_all(&[BEGIN_MARK]);
+    _ = file.write_all(&[describe().as_bytes(), &[END_MARK]].concat());
     // SAFETY: it ends the copy without running the program's exit handlers.
     unsafe { libc::_exit(0) }
 }

@@ -10,10 +10,10 @@ use std::sync::LazyLock;
 use crate::proc;
 
 /// Where the kernel has put the variables with which this process was started.
-static INHERITED: LazyLock<Range<usize>> = LazyLock::new(|| proc::own_variables().unwrap_or(0..0));
+static INHERITED_ADDRESSES: LazyLock<Range<usize>> = LazyLock::new(|| proc::environment_range().unwrap_or(0..0));
 
 /// Whether a worker keeps its own value of this variable, whatever the program does with it.
-pub fn is_of_machine(name: &[u8]) -> bool {
+pub fn is_machine_specific(name: &[u8]) -> bool {
     const NAMES: [&str; 9] = [
         "GLIBC_TUNABLES",
         "HOME",
@@ -57,15 +57,15 @@ pub(crate) fn addresses() -> Option<impl Iterator<Item = usize>> {
 }
 
 /// How many variables were assigned since the start. It is cheap, and changes when an inherited one is.
-pub fn assignments() -> usize {
-    strings().into_iter().flatten().filter(|string| !INHERITED.contains(&string.addr())).count()
+pub fn assigned_count() -> usize {
+    strings().into_iter().flatten().filter(|string| !INHERITED_ADDRESSES.contains(&string.addr())).count()
 }
 
 /// The variables that this process has set, even to the value that they had. Those [of the machine](is_of_machine) are left out.
 #[expect(unsafe_code, reason = "std does not tell where a variable is")]
 pub fn assigned() -> Vec<(OsString, OsString)> {
     let all: Vec<_> = strings().into_iter().flatten().collect();
-    let mut new: Vec<_> = all.iter().filter(|one| !INHERITED.contains(&one.addr())).collect();
+    let mut new: Vec<_> = all.iter().filter(|one| !INHERITED_ADDRESSES.contains(&one.addr())).collect();
     // To set the title of the process moves all variables, and so does restoring a saved copy. Then only changed values count.
     let first = (new.len() == all.len()).then(inherited);
     let first: Option<BTreeSet<&[u8]>> =
@@ -78,7 +78,7 @@ pub fn assigned() -> Vec<(OsString, OsString)> {
         // SAFETY: as in `strings`. Each string ends with a zero byte.
         let bytes = unsafe { CStr::from_ptr(*string) }.to_bytes();
         let (name, value) = bytes.split_at(bytes.iter().position(|byte| *byte == b'=')?);
-        let is_own = !is_of_machine(name) && first.as_ref().is_none_or(|it| !it.contains(bytes));
+        let is_own = !is_machine_specific(name) && first.as_ref().is_none_or(|it| !it.contains(bytes));
         is_own.then(|| (OsStr::from_bytes(name).into(), OsStr::from_bytes(&value[1..]).into()))
     };
     new.into_iter().filter_map(split).collect()

@@ -37,7 +37,7 @@ pub enum Kind {
     Writable = b'w',
     ReadOnly = b'r',
     /// Writable, and left out if it is gone or out of reach.
-    IfThere = b'i',
+    Optional = b'i',
 }
 
 /// Describes a view in the existing `directory`.
@@ -64,24 +64,24 @@ pub fn describe(directory: &Path, binds: &[Bind]) -> io::Result<()> {
 pub fn enter(setup_dir: &Path) -> io::Result<()> {
     let (binds, directory) = (fs::read(setup_dir.join("binds"))?, std::env::current_dir());
     let is_root = geteuid().is_root();
-    unshare(is_root).map_err(cannot("make a mount namespace".into()))?;
+    unshare(is_root).map_err(with_context("make a mount namespace".into()))?;
     let (view, root) = (setup_dir.join("view"), setup_dir.join("view/in"));
     // Later mounts of the host still propagate into the view. The view is unbindable, so that binding one of its ancestors does not copy it.
     mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)
         .and_then(|()| mount_bind(&view, &view))
         .and_then(|()| mount_change(&view, MountPropagationFlags::UNBINDABLE))
         .map_err(io::Error::from)
-        .map_err(cannot("mount".into()))?;
+        .map_err(with_context("mount".into()))?;
     let fields: Vec<&[u8]> = binds.split(|byte| *byte == 0).collect();
     for [kind, from, to] in fields.as_chunks().0 {
         let [from, to] = [from, to].map(|path| Path::new(OsStr::from_bytes(path)));
         let target = root.join(to.strip_prefix("/").unwrap_or(to));
         match bind(from, &target, *kind == [Kind::ReadOnly as u8]) {
             // An empty file must not stand in for it.
-            Err(_) if *kind == [Kind::IfThere as u8] => {
+            Err(_) if *kind == [Kind::Optional as u8] => {
                 _ = fs::remove_file(&target).or_else(|_| fs::remove_dir(&target));
             }
-            bound => bound.map_err(cannot(format!("mount {}", to.display())))?,
+            bound => bound.map_err(with_context(format!("mount {}", to.display())))?,
         }
     }
     std::env::set_current_dir(&root)?;
@@ -131,6 +131,6 @@ fn bind(from: &Path, target: &Path, is_read_only: bool) -> io::Result<()> {
     Ok(())
 }
 
-fn cannot(what: String) -> impl FnOnce(io::Error) -> io::Error {
+fn with_context(what: String) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {what}: {error}"))
 }

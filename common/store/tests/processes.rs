@@ -44,7 +44,7 @@ fn child_process_claims_tasks_through_memory_shared_with_its_parent() {
     assert!(status.success());
     assert_eq!(cell.taken(1), (5, 1000));
     assert_eq!(cell.running(1).next(), Some(Running { sequence: 1, index: 4, started_us: 0 }));
-    assert_eq!(cell.lower(1, |_, _| 0), (5, 1000));
+    assert_eq!(cell.lower_limit(1, |_, _| 0), (5, 1000));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Gives tasks the calling program's working directory, locale, time zone, log level, and the variables that it has set.
 //!
-//! These travel as environment variables. Executors of an embedded cluster get the program's whole [`Moment`] instead.
+//! These travel as environment variables. Executors of an embedded cluster get the program's whole [`SnapshotId`] instead.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ use allhands_common::options::variables::{
     FILES_TREE, LIBRARIES_TREE, libraries_variable, root_variable,
 };
 use allhands_common::wire::note::{ECHO_VARIABLE, Level, Line};
-use allhands_os::env_snapshot::{self, Moment};
+use allhands_os::env_snapshot::{self, SnapshotId};
 use allhands_os::{command_line, hex, variables};
 use allhands_store::tree::stamp;
 use log::{LevelFilter, Log, Metadata, Record};
@@ -106,11 +106,11 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
         all.push((STACK, STACK_OF_MAIN.to_string()));
         all.extend(command_line::variable());
     } else {
-        all.extend(Moment::now().map(|now| (env_snapshot::VARIABLE, now.value())));
+        all.extend(SnapshotId::now().map(|now| (env_snapshot::VARIABLE, now.value())));
     }
     let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
     // An interpreter's calls bring their changes themselves.
-    let assigned = (elsewhere && env_snapshot::is_followed()).then(assigned);
+    let assigned = (elsewhere && env_snapshot::is_enabled()).then(assigned);
     all.chain(assigned.into_iter().flatten()).collect()
 }
 

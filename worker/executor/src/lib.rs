@@ -79,7 +79,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     let Some((worker, socket)) = parent_worker() else {
         return false;
     };
-    if let Err(error) = command_line::adopt() {
+    if let Err(error) = command_line::reexec_if_needed() {
         exit_with(EXIT_CANNOT_RUN, &format!("cannot start the program with its command line: {error}"));
     }
     ENTERED.store(true, Ordering::Relaxed);
@@ -90,7 +90,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     _ = rustix::process::setrlimit(Resource::Core, none);
     raise_oom_score();
-    open_files::take_back();
+    open_files::restore_limit();
     environment::install();
     allhands_os::c_output::buffer_lines();
     program::set(program);

@@ -41,7 +41,7 @@ pub fn install() {
         std::panic::set_hook(Box::new(move |info| {
             // On another thread of a task, a long backtrace may push the message out of the quoted output.
             if IN_TASK.get() || crate::is_executor() {
-                abort_message::leave(&words(info), STDERR_TAIL_BYTES_MAX);
+                abort_message::record(&words(info), STDERR_TAIL_BYTES_MAX);
             }
             if IN_TASK.get() { note(info) } else { before(info) }
         }));
@@ -86,7 +86,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .unwrap_or_else(|| NO_STRING.to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
-    abort_message::forget();
+    abort_message::clear();
     let noted = PANIC_SITE.take();
     let unknown = || {
         "an unknown place (on another thread, or the program has replaced the panic hook)"

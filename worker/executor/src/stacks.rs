@@ -6,13 +6,13 @@ use std::os::fd::RawFd;
 use std::path::Path;
 
 use allhands_os::cell::Cell;
-use allhands_os::stack::{self, Describe};
+use allhands_os::stack::{self, FormatStack};
 use rustix::process::Pid;
 
 use crate::panics;
 
 /// Answers the worker that has `socket`. Returns `None` if its file for stacks cannot be opened.
-pub(crate) fn serve_requests(socket: &Path, describe: Option<Describe>) -> Option<RawFd> {
+pub(crate) fn serve_requests(socket: &Path, describe: Option<FormatStack>) -> Option<RawFd> {
     Some(stack::install_handlers(File::options().append(true).open(stack::path(socket)).ok()?, describe))
 }
 

@@ -144,7 +144,7 @@ fn note(call: Call<'_>) {
 
 /// For an interpreter: a task has read a variable that is not set.
 pub fn note_variable(name: &[u8]) {
-    note(Call::Lacks(name));
+    note(Call::ReadsUnsetVariable(name));
 }
 
 /// For an interpreter: the program's own code depends on whether this file exists.
@@ -253,7 +253,7 @@ impl Workspace {
             lock(&self.strays).scan(&self.site, &end, &mut warnings);
             collected
         });
-        observe::follow_loader();
+        observe::observe_new_libraries();
         lines.extend(warnings.into_iter().map(|Warning { about, text }| {
             // The field comes last, and must not be cut off.
             Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(WARNING_TOPIC_FIELD, &about)])

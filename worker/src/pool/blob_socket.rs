@@ -79,7 +79,7 @@ pub(super) async fn serve(
             received = receiving => received,
             Ok(()) = crowded.changed() => {
                 // If the send fails, the previous notice is still unread, which is enough.
-                _ = fd_passing::send_now(&blob_socket, RELEASE_MAPPED_BLOBS, &[]);
+                _ = fd_passing::try_send(&blob_socket, RELEASE_MAPPED_BLOBS, &[]);
                 continue;
             }
         };
@@ -245,7 +245,7 @@ fn send_reply(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result
     let mut message = Vec::new();
     codec::encode(reply, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = file.into_iter().map(AsFd::as_fd).collect();
-    fd_passing::send_now(to, &message, &files).map(drop)
+    fd_passing::try_send(to, &message, &files).map(drop)
 }
 
 #[cfg(test)]

@@ -154,7 +154,7 @@ impl PoolConfig {
             }
             Launch::Stored(stored) => stored.command(spawn, tmpdir),
         };
-        open_files::hand_on(&mut command);
+        open_files::pass_original_limit(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
             // The user's setting for the whole program takes precedence.

@@ -191,7 +191,7 @@ impl ExecutorHandle {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
         let mut taken = theirs.map(|load| {
-            let (from, to) = self.cell.lower(load.sequence, |next, limit| match share {
+            let (from, to) = self.cell.lower_limit(load.sequence, |next, limit| match share {
                 Share::All => next,
                 Share::Half => next + limit.saturating_sub(next) / 2,
             });
@@ -243,7 +243,7 @@ impl ExecutorHandle {
     pub(super) fn condemn(&self, kill_reason: KillReason) {
         self.kill_reason.replace(Some(kill_reason));
         for load in self.loads.borrow().iter() {
-            self.cell.lower(load.sequence, |next, _| next);
+            self.cell.lower_limit(load.sequence, |next, _| next);
         }
     }
 

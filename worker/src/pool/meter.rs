@@ -8,9 +8,9 @@ mod descendants;
 use std::time::Duration;
 
 use allhands_agent::{ExecutorSample, Sample};
-use allhands_os::machine::Gauge;
+use allhands_os::machine::MemoryGauge;
 use allhands_os::priority;
-use allhands_os::proc::{Stat, private_bytes, share_bytes};
+use allhands_os::proc::{Stat, private_bytes, proportional_bytes};
 use rustix::process::Pid;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
@@ -113,7 +113,7 @@ impl Meter {
 
 #[derive(Debug)]
 struct Reader {
-    gauge: Gauge,
+    gauge: MemoryGauge,
     descendants: Descendants,
     computing: Computing,
     pause: Duration,
@@ -127,7 +127,7 @@ struct Reader {
 impl Reader {
     fn new() -> Self {
         Self {
-            gauge: Gauge::new(),
+            gauge: MemoryGauge::new(),
             descendants: Descendants::new(),
             computing: Computing::default(),
             pause: PAUSE_MIN,
@@ -146,9 +146,9 @@ impl Reader {
         let executors = subjects.iter().cloned().map(|(mut sample, id)| {
             let descendants = self.descendants.of(id.as_raw_pid());
             for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
-                let own_share = (!descendants.is_empty()).then(|| share_bytes(process)).flatten();
+                let own_share = (!descendants.is_empty()).then(|| proportional_bytes(process)).flatten();
                 sample.memory_bytes += own_share.or_else(|| private_bytes(process)).unwrap_or(0);
-                sample.cpu_us += Stat::of(process).map_or(0, |stat| stat.cpu_us);
+                sample.cpu_us += Stat::read(process).map_or(0, |stat| stat.cpu_us);
             }
             sample
         });

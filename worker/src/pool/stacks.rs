@@ -9,7 +9,7 @@ use std::time::Duration;
 use allhands_agent::ExecutorEvent;
 use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::usage::STACK_BYTES_MAX;
-use allhands_os::stack::{self, BEGUN, ENDED, FINAL_DUMP_SIGNAL, DUMP_SIGNAL};
+use allhands_os::stack::{self, BEGIN_MARK, END_MARK, FINAL_DUMP_SIGNAL, DUMP_SIGNAL};
 use tokio::time::{Instant, sleep};
 
 use super::handle::ExecutorHandle;
@@ -57,7 +57,7 @@ pub(super) async fn take(
         // A timeout waits for this file.
         let is_wanted = last || !handle.is_killed();
         let signal = if last { FINAL_DUMP_SIGNAL } else { DUMP_SIGNAL };
-        if !is_wanted || !stack::ask(handle.process.get()?, thread()?, signal) {
+        if !is_wanted || !stack::request_dump(handle.process.get()?, thread()?, signal) {
             return None;
         }
         if read_until(file, BEGIN_MAX, |bytes| !bytes.is_empty()).await.is_none() {
@@ -66,7 +66,7 @@ pub(super) async fn take(
         // Otherwise the stack may be that of the next task.
         thread()?;
         let bytes = read_until(file, END_MAX, |bytes| {
-            bytes.contains(&ENDED) || bytes.len() == READ_BYTES_MAX
+            bytes.contains(&END_MARK) || bytes.len() == READ_BYTES_MAX
         })
         .await?;
         let text = tidy(&bytes);
@@ -95,8 +95,8 @@ async fn read_until(
 /// The text of a stack, without Python's heading and the frames of our package's runner.
 fn tidy(bytes: &[u8]) -> String {
     const OURS: [&str; 2] = ["allhands/_runner.py", "allhands/_wrapper.py"];
-    let text = bytes.split(|byte| *byte == ENDED).next().unwrap_or_default();
-    let text = String::from_utf8_lossy(text.strip_prefix(&[BEGUN]).unwrap_or(text));
+    let text = bytes.split(|byte| *byte == END_MARK).next().unwrap_or_default();
+    let text = String::from_utf8_lossy(text.strip_prefix(&[BEGIN_MARK]).unwrap_or(text));
     let lines = text.lines().filter(|line| !line.starts_with("Stack (most recent"));
     let lines = lines.take_while(|line| !OURS.iter().any(|file| line.contains(file)));
     let lines: Vec<&str> = lines

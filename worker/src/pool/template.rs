@@ -156,7 +156,7 @@ impl Template {
         let mut state = self.0.lock().await;
         let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
         let process = server.child.as_ref()?.id();
-        let response = match fd_passing::send_now(&server.socket, request, files) {
+        let response = match fd_passing::try_send(&server.socket, request, files) {
             Ok(_) => timeout(RESPONSE_TIMEOUT, server.read_response()).await.ok().and_then(Result::ok),
             Err(_) => None,
         };
@@ -207,5 +207,5 @@ impl Drop for Server {
 }
 
 fn parent_of(process: Pid) -> Option<u32> {
-    Stat::of(process.as_raw_pid())?.parent.try_into().ok()
+    Stat::read(process.as_raw_pid())?.parent.try_into().ok()
 }

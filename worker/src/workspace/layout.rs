@@ -173,7 +173,7 @@ impl<'a> Layout<'a> {
             }
         }
         let kind = match is_own {
-            true if is_in_opened => Kind::IfThere,
+            true if is_in_opened => Kind::Optional,
             true => Kind::Writable,
             false => Kind::ReadOnly,
         };

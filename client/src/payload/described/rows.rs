@@ -6,7 +6,7 @@
 
 use std::any::{Any, TypeId, type_name};
 
-use allhands_os::buffer::room_for;
+use allhands_os::buffer::allocate_buffer;
 use bytemuck::Pod;
 
 use super::{F32, F64, I8, I16, I32, I64, I128, ROW, Tag, U8, U16, U32, U64, U128, put_count};
@@ -79,7 +79,7 @@ impl<'a> Row<'a> {
 
     /// The encoding of a value that is only this row.
     pub(crate) fn encoded(self) -> Vec<u8> {
-        let mut out = room_for(HEAD_BYTES_MAX + self.bytes.len());
+        let mut out = allocate_buffer(HEAD_BYTES_MAX + self.bytes.len());
         self.write(&mut out);
         out
     }

@@ -357,7 +357,7 @@ impl Mapping {
 
 /// The path of an open file, for messages.
 fn path_of(file: &OwnedFd) -> PathBuf {
-    let link = allhands_os::proc::descriptor(std::os::fd::AsFd::as_fd(file));
+    let link = allhands_os::proc::descriptor_path(std::os::fd::AsFd::as_fd(file));
     std::fs::read_link(&link).unwrap_or(link)
 }
 

@@ -77,7 +77,7 @@ impl Destination {
                 _ = fchmod(&file, Mode::from_raw_mode(stat.st_mode & 0o777));
             }
             let link = |name: &OsStr| {
-                let path = proc::descriptor(file.as_fd());
+                let path = proc::descriptor_path(file.as_fd());
                 linkat(CWD, path, &self.directory, name, AtFlags::SYMLINK_FOLLOW)
             };
             match is_nameless {

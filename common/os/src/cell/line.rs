@@ -75,9 +75,9 @@ impl Line {
         let current = self.word.load(Acquire);
         let started_us = self.started_us.load(Acquire);
         // Otherwise `started_us` may belong to another task, and this one could seem overdue.
-        let is_of_it = self.word.load(Relaxed) == current;
+        let is_same_task = self.word.load(Relaxed) == current;
         let (sequence, number) = split(current);
-        let index = number.checked_sub(1).filter(|_| is_of_it)?;
+        let index = number.checked_sub(1).filter(|_| is_same_task)?;
         Some(Running { sequence, index, started_us })
     }
 

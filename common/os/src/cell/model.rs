@@ -12,7 +12,7 @@ use loom::thread::{self, JoinHandle};
 use self::line::Line;
 use super::Running;
 
-fn beside<T: 'static>(line: &Arc<Line>, work: fn(&Line) -> T) -> JoinHandle<T> {
+fn spawn_with<T: 'static>(line: &Arc<Line>, work: fn(&Line) -> T) -> JoinHandle<T> {
     let line = Arc::clone(line);
     thread::spawn(move || work(&line))
 }
@@ -22,7 +22,7 @@ fn each_task_is_either_taken_once_or_given_back() {
     loom::model(|| {
         let slot = Arc::new(Line::default());
         slot.arm(3);
-        let lanes = [beside(&slot, Line::take), beside(&slot, Line::take)];
+        let lanes = [spawn_with(&slot, Line::take), spawn_with(&slot, Line::take)];
         let (start, end) = slot.lower(|_, _| 1);
         let taken = lanes.into_iter().filter_map(|lane| lane.join().unwrap());
         let mut all: Vec<u32> = taken.chain(start..end).collect();
@@ -40,7 +40,7 @@ fn no_task_seems_to_have_started_earlier_than_it_has() {
     }
     loom::model(|| {
         let lane = Arc::new(Line::default());
-        let worker = beside(&lane, Line::running);
+        let worker = spawn_with(&lane, Line::running);
         lane.go_on(task(0));
         lane.returned();
         lane.go_on(task(1));
@@ -56,7 +56,7 @@ fn no_task_seems_to_have_started_earlier_than_it_has() {
 fn whoever_sees_a_task_sees_its_thread() {
     loom::model(|| {
         let lane = Arc::new(Line::default());
-        let worker = beside(&lane, |lane| lane.thread_of(1, 0));
+        let worker = spawn_with(&lane, |lane| lane.thread_of(1, 0));
         lane.set_thread(7);
         lane.go_on(Running { sequence: 1, index: 0, started_us: 0 });
         assert!(worker.join().unwrap().is_none_or(|thread| thread == 7));

@@ -39,7 +39,7 @@ fn withdrawal_of_tasks_from_an_executor_affects_only_the_given_group_of_tasks() 
     worker.arm(1, 1);
     worker.arm(2, 2);
     assert_eq!(executor.take(2, 0, false), Some(0));
-    assert_eq!(worker.lower(2, |_, _| 0), (1, 2));
+    assert_eq!(worker.lower_limit(2, |_, _| 0), (1, 2));
     assert_eq!((executor.take(1, 0, false), executor.take(2, 0, false)), (Some(0), None));
 }
 
@@ -49,9 +49,9 @@ fn worker_can_withdraw_a_task_only_before_the_executor_starts_it() {
     worker.arm(1, 10);
     executor.take(1, 0, false);
     executor.take(1, 0, false);
-    assert_eq!(worker.lower(1, |_, _| 8), (8, 10));
-    assert_eq!(worker.lower(1, |_, _| 0), (2, 8));
-    assert_eq!(worker.lower(1, |_, _| 5), (2, 2), "a limit never rises");
+    assert_eq!(worker.lower_limit(1, |_, _| 8), (8, 10));
+    assert_eq!(worker.lower_limit(1, |_, _| 0), (2, 8));
+    assert_eq!(worker.lower_limit(1, |_, _| 5), (2, 2), "a limit never rises");
     assert_eq!(executor.take(1, 0, false), None);
 }
 
@@ -66,7 +66,7 @@ fn worker_sees_in_shared_memory_which_task_each_executor_thread_runs_and_since_w
     assert_eq!(running[0], Running { sequence: 5, index: 0, started_us: 0 });
     assert_eq!((running[1].sequence, running[1].index), (5, 1));
     assert!(running[1].started_us >= before);
-    executor.rest(3);
+    executor.set_idle(3);
     assert_eq!(worker.running(4).count(), 1);
 }
 
@@ -79,10 +79,10 @@ fn concurrent_reader_never_sees_a_task_with_the_start_time_of_another() {
     std::thread::scope(|scope| {
         let taking = scope.spawn(|| {
             while let Some(index) = executor.take(1, 0, true) {
-                executor.rest(0);
+                executor.set_idle(0);
                 // An older one, that had waited.
-                executor.go_on(0, Running { sequence: 2, index, started_us: 1 });
-                executor.rest(0);
+                executor.set_running(0, Running { sequence: 2, index, started_us: 1 });
+                executor.set_idle(0);
             }
         });
         while !taking.is_finished() {
@@ -112,7 +112,7 @@ fn each_task_is_either_run_or_withdrawn_exactly_once_under_contention() {
         let mut keep = TASKS;
         while keep > TASKS / 2 {
             keep -= 97;
-            let (first, end) = worker.lower(1, |_, _| keep);
+            let (first, end) = worker.lower_limit(1, |_, _| keep);
             for index in first..end {
                 seen[index as usize].fetch_add(1, Ordering::Relaxed);
             }

@@ -66,7 +66,7 @@ impl Store {
         // Link first, so that nothing is evicted in vain.
         let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
         let linked = self.shared.layout.incoming(number);
-        if let Err(error) = self.shared.disk.link(&proc::descriptor(file), &linked) {
+        if let Err(error) = self.shared.disk.link(&proc::descriptor_path(file), &linked) {
             tracing::debug!(target: LOG_TARGET, blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
             return Ok(None);
         }

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use allhands_os::elf::{self, Needs};
+use allhands_os::elf::{self, Dependencies};
 
 use crate::map;
 
@@ -64,7 +64,7 @@ impl Loader {
         Self { of_interpreter: Vec::new(), library_path, of_system }
     }
 
-    pub(super) fn set_interpreter(&mut self, path: &Path, needs: &Needs) {
+    pub(super) fn set_interpreter(&mut self, path: &Path, needs: &Dependencies) {
         self.of_interpreter = handed_down(path, needs, &[]);
     }
 
@@ -78,7 +78,7 @@ impl Loader {
 
     /// The libraries of the file at `path`. `rpath` is from [`handed_down`]. A library that is not found may be loaded by its
     /// package first, or never be needed.
-    pub(super) fn find(&self, path: &Path, needs: &Needs, rpath: &[LibraryLocation]) -> Vec<LibraryLocation> {
+    pub(super) fn find(&self, path: &Path, needs: &Dependencies, rpath: &[LibraryLocation]) -> Vec<LibraryLocation> {
         let runpath = expanded(path, &needs.runpath);
         let rpath = rpath.iter().chain(&self.of_interpreter).filter(|_| needs.runpath.is_empty());
         let directories = rpath.chain(&self.library_path).chain(&runpath).chain(&self.of_system);
@@ -95,7 +95,7 @@ impl Loader {
 }
 
 /// The `RPATH` that the libraries of the file at `path` inherit, if that file has `inherited` one.
-pub(super) fn handed_down(path: &Path, needs: &Needs, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
+pub(super) fn handed_down(path: &Path, needs: &Dependencies, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
     let mut all = if needs.runpath.is_empty() { expanded(path, &needs.rpath) } else { Vec::new() };
     all.retain(|directory| !inherited.contains(directory));
     all.extend_from_slice(inherited);
@@ -131,7 +131,7 @@ pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
     while let Some(name) = names.pop() {
         let has_name = |path: &&PathBuf| {
             path.ends_with(&name)
-                || needs_of(path).is_some_and(|it| it.name.as_ref() == Some(&name))
+                || needs_of(path).is_some_and(|it| it.soname.as_ref() == Some(&name))
         };
         if let Some(at) = others.iter().position(has_name) {
             let path = others.remove(at);
@@ -148,10 +148,10 @@ fn is_of_machine(name: &str) -> bool {
 }
 
 /// What the file needs; `None` if this machine could not load it.
-pub(super) fn needs_of(path: &Path) -> Option<Needs> {
+pub(super) fn needs_of(path: &Path) -> Option<Dependencies> {
     let file = File::open(path).ok()?;
     let bytes = map::map(file.as_fd(), 0, file.metadata().ok()?.len()).ok()?;
-    elf::needs(&bytes).ok()?
+    elf::dependencies(&bytes).ok()?
 }
 
 #[cfg(test)]
@@ -169,14 +169,14 @@ mod tests {
             directory
         });
         let file = all.path().join("module.so");
-        let found = |library_path: &[OsString], needs: &Needs, above: &Needs| {
+        let found = |library_path: &[OsString], needs: &Dependencies, above: &Dependencies| {
             let rpath = handed_down(&file, needs, &handed_down(&file, above, &[]));
             let found = Loader::new(library_path).find(&file, needs, &rpath);
             found.first().map(|library| library.path.parent().unwrap().to_owned())
         };
-        let plain = || Needs { libraries: vec!["libsolve.so".into()], ..Needs::default() };
-        let old = || Needs { rpath: vec!["$ORIGIN/rpath".into()], ..plain() };
-        let new = Needs { runpath: vec!["$ORIGIN/runpath".into()], ..old() };
+        let plain = || Dependencies { libraries: vec!["libsolve.so".into()], ..Dependencies::default() };
+        let old = || Dependencies { rpath: vec!["$ORIGIN/rpath".into()], ..plain() };
+        let new = Dependencies { runpath: vec!["$ORIGIN/runpath".into()], ..old() };
         let set = [variable.clone().into()];
         assert_eq!(found(&set, &old(), &plain()), Some(rpath.clone()));
         assert_eq!(found(&set, &plain(), &old()), Some(rpath));

@@ -15,7 +15,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use allhands_os::cell::LANES_BEYOND;
+use allhands_os::cell::EXTRA_LANES;
 
 use super::futures::FutureTask;
 use super::load::{Load, LoadExit};
@@ -47,7 +47,7 @@ struct State {
     awake: VecDeque<Box<FutureTask>>,
     /// Number of threads waiting for a lane to resume their task.
     resuming: u32,
-    /// Free lanes, including the extra ones. `LANES_BEYOND` are left when all regular lanes are taken.
+    /// Free lanes, including the extra ones. `EXTRA_LANES` are left when all regular lanes are taken.
     free: Vec<u32>,
     /// When a lane was last returned, an extra lane was granted, or the first resuming task began to wait.
     moved: Instant,
@@ -113,13 +113,13 @@ impl ActiveLoad {
 impl State {
     /// Number of threads without a lane.
     const fn idle(&self, lanes: u32) -> u32 {
-        let taken = lanes + LANES_BEYOND - self.free.len() as u32;
+        let taken = lanes + EXTRA_LANES - self.free.len() as u32;
         self.threads.saturating_sub(taken)
     }
 
     /// Whether a regular lane is free.
     const fn has_room(&self) -> bool {
-        self.free.len() > LANES_BEYOND as usize
+        self.free.len() > EXTRA_LANES as usize
     }
 
     /// Whether a woken future could get a lane, but no thread is idle to run it.
@@ -131,7 +131,7 @@ impl State {
 impl Lanes {
     /// Starts with all lanes free and no threads.
     pub(super) fn new(lanes: u32, main: Option<ThreadId>) -> Self {
-        let free = (0..lanes + LANES_BEYOND).rev().collect();
+        let free = (0..lanes + EXTRA_LANES).rev().collect();
         Self {
             state: Mutex::new(State {
                 waiting: VecDeque::new(),
@@ -248,7 +248,7 @@ impl Lanes {
     fn give_back(&self, mut state: MutexGuard<'_, State>, lane: u32) {
         if self.must_yield() {
             state.moved = Instant::now();
-            if state.free.len() < LANES_BEYOND as usize {
+            if state.free.len() < EXTRA_LANES as usize {
                 // An extra lane was in use.
                 self.ahead.fetch_sub(1, Ordering::Relaxed);
             }
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn tasks_that_resume_at_the_same_time_each_get_a_different_permit_to_run() {
         let (lanes, _) = taken();
-        let all: Vec<_> = (0..LANES_BEYOND)
+        let all: Vec<_> = (0..EXTRA_LANES)
             .map(|_| {
                 let lanes = Arc::clone(&lanes);
                 thread::spawn(move || lanes.resume())
@@ -418,13 +418,13 @@ mod tests {
         let mut lanes: Vec<u32> = all.into_iter().map(|one| one.join().unwrap()).collect();
         lanes.sort_unstable();
         lanes.dedup();
-        assert_eq!(lanes.len(), LANES_BEYOND as usize);
+        assert_eq!(lanes.len(), EXTRA_LANES as usize);
     }
 
     #[test]
     fn task_resuming_after_a_wait_may_exceed_the_concurrency_limit() {
         let (lanes, lane) = taken();
-        let beyond: Vec<u32> = (0..LANES_BEYOND).map(|_| lanes.resume()).collect();
+        let beyond: Vec<u32> = (0..EXTRA_LANES).map(|_| lanes.resume()).collect();
         assert!(lanes.must_yield() && !beyond.contains(&lane));
         // All lanes are taken now: the next one waits for the first that is given back.
         let last = {
@@ -442,6 +442,6 @@ mod tests {
         }
         assert!(!lanes.must_yield() && !lanes.state().has_room(), "as many as there should be");
         give(&lanes, lane);
-        assert_eq!(lanes.state().free.len(), 1 + LANES_BEYOND as usize);
+        assert_eq!(lanes.state().free.len(), 1 + EXTRA_LANES as usize);
     }
 }

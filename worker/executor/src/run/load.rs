@@ -279,7 +279,7 @@ impl Load {
             false => tasks(),
         }
         current.leave(executor);
-        executor.cell.rest(current.lane());
+        executor.cell.set_idle(current.lane());
         context::clear();
         (worked, current.lane())
     }
@@ -363,7 +363,7 @@ impl Load {
                 && !(named.is_empty() && self.given.hand_on(self.task(index), codec, outcome))
             {
                 // The rest of the chain would lack its input.
-                executor.cell.lower(self.sequence, |next, _| next);
+                executor.cell.lower_limit(self.sequence, |next, _| next);
             }
             let urgency = self.batch.urgency(tag);
             executor.outcomes.push(self.sequence, index, codec, outcome, named, run_us, urgency);
@@ -512,7 +512,7 @@ impl Load {
             self.end_late(&current, codec, ended, &mut out, &names, executor);
         }
         current.leave(executor);
-        executor.cell.rest(current.lane());
+        executor.cell.set_idle(current.lane());
         context::clear();
         current.lane()
     }

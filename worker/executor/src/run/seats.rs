@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
 use allhands_common::wire::executor::{StartedTaskRef, FromExecutor};
-use allhands_os::blocked::Asleep;
+use allhands_os::blocked::BlockedOn;
 use allhands_os::cell::{Running, SLOTS, monotonic_us};
 use allhands_os::own_threads;
 use rustix::process::Pid;
@@ -60,7 +60,7 @@ pub(super) struct State {
     waits: BTreeMap<WaitId, Vec<Awaited>>,
     last_wait: WaitId,
     /// Set if the task is blocked because its own thread is [stuck](super::stalls) on this.
-    pub(super) stuck: Option<Asleep>,
+    pub(super) stuck: Option<BlockedOn>,
     pub(super) calls: Calls,
     /// Outcomes that its futures await, whichever task requested them first.
     pub(super) awaited: BTreeSet<Awaited>,
@@ -411,7 +411,7 @@ impl Held<'_> {
     }
 
     /// Blocks the task, whose own thread is stuck `on` something.
-    pub(super) fn stick(&mut self, on: Asleep) {
+    pub(super) fn stick(&mut self, on: BlockedOn) {
         self.state.stuck = Some(on);
         if self.block(false).is_err() {
             self.state.stuck = None;
@@ -516,7 +516,7 @@ impl Held<'_> {
         self.be_present();
         let StartedTaskRef { sequence, position: index } = self.task;
         crate::stacks::enter(cell, lane, || self.state.thread);
-        cell.go_on(lane, Running { sequence, index, started_us });
+        cell.set_running(lane, Running { sequence, index, started_us });
         outcomes.say(FromExecutor::Resumed { task: self.task });
     }
 }

@@ -9,7 +9,7 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use allhands_common::wire::executor::StartedTaskRef;
-use allhands_os::blocked::{self, Asleep};
+use allhands_os::blocked::{self, BlockedOn};
 use allhands_os::own_threads;
 
 use super::seats::Seat;
@@ -65,7 +65,7 @@ impl Stalls {
 #[derive(Default)]
 struct Seen {
     /// Tasks that seem stuck for the first time.
-    suspects: BTreeMap<StartedTaskRef, Asleep>,
+    suspects: BTreeMap<StartedTaskRef, BlockedOn>,
     has_freed: bool,
     /// Tasks that count as stuck.
     stuck: Vec<(Arc<Seat>, u32)>,
@@ -102,7 +102,7 @@ fn watch(executor: &Arc<Executor>) {
 }
 
 /// Blocks the `suspects` that are still asleep.
-fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, Asleep>) -> Seen {
+fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> Seen {
     let (mut seen, mut are_all_asleep) = (Seen::default(), None);
     for (seat, place) in executor.seats.running(usize::MAX) {
         let Some(mut held) = seat.try_hold(executor, place) else {
@@ -111,9 +111,9 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, Asleep>) -
         };
         if held.lane().is_some()
             && executor.stalls.any_waits()
-            && let Some(on) = Asleep::of(held.state.thread)
+            && let Some(on) = BlockedOn::of_thread(held.state.thread)
             && (on.is_on_static()
-                || *are_all_asleep.get_or_insert_with(|| blocked::are_all(&SERVANTS)))
+                || *are_all_asleep.get_or_insert_with(|| blocked::are_all_blocked(&SERVANTS)))
         {
             if suspects.get(&held.task) == Some(&on) {
                 held.stick(on);
@@ -132,7 +132,7 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, Asleep>) -
 /// Resumes the tasks that are no longer stuck.
 fn revive(executor: &Arc<Executor>, stuck: &[(Arc<Seat>, u32)]) {
     for mut held in stuck.iter().filter_map(|(seat, place)| seat.try_hold(executor, *place)) {
-        if held.state.stuck.is_some_and(|on| Asleep::of(held.state.thread) != Some(on)) {
+        if held.state.stuck.is_some_and(|on| BlockedOn::of_thread(held.state.thread) != Some(on)) {
             held.unstick();
         }
     }

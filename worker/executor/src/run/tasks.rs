@@ -174,7 +174,7 @@ impl Current {
         let held = self.lock(executor);
         let StartedTaskRef { sequence, position: index } = held.task;
         let running = Running { sequence, index, started_us: monotonic_us() };
-        held.lane().into_iter().for_each(|lane| executor.cell.go_on(lane, running));
+        held.lane().into_iter().for_each(|lane| executor.cell.set_running(lane, running));
         done
     }
 }
@@ -413,7 +413,7 @@ pub fn retire() {
 
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn has_returned() {
-    _ = with_task(|held| held.lane().map(|lane| held.executor.cell.returned(lane)));
+    _ = with_task(|held| held.lane().map(|lane| held.executor.cell.set_returned(lane)));
 }
 
 /// The task that runs on this thread, or whose context it has [entered](Token::enter).

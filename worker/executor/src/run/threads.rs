@@ -87,7 +87,7 @@ struct WorkerInput {
 pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
-    own_threads::adopt();
+    own_threads::register_initial();
     let ended = spawn(move || run(link, None, true))?.join();
     ended.unwrap_or_else(|_| {
         Err(io::Error::other(
@@ -221,7 +221,7 @@ impl Executor {
 
     /// Works on a load that this thread has entered, in `lane`.
     fn work(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
-        let give_back_rest = || self.cell.lower(active.load.sequence, |next, _| next);
+        let give_back_rest = || self.cell.lower_limit(active.load.sequence, |next, _| next);
         if self.is_exclusive && !self.lanes.is_main() || self.seats.refuses_load() {
             give_back_rest();
         }
@@ -383,9 +383,9 @@ impl Executor {
 
     /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of the load starts.
     fn rest(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
-        self.cell.rest(lane);
+        self.cell.set_idle(lane);
         if !had_left {
-            self.cell.lower(active.load.sequence, |next, _| next);
+            self.cell.lower_limit(active.load.sequence, |next, _| next);
         }
     }
 

@@ -112,12 +112,12 @@ impl Lookups {
 
     /// Notes that tasks of `batch` run now. The program may have made a file since an earlier batch has missed it.
     pub(super) fn enter(&self, batch: BatchId) {
-        self.journal.enter(batch.0);
+        self.journal.set_period(batch.0);
     }
 
     #[inline]
     pub(super) fn has_news(&self) -> bool {
-        self.journal.has_news()
+        self.journal.has_pending()
     }
 
     fn place<'a>(&self, site: &Site, here: &'a Path) -> Place<'a> {
@@ -142,7 +142,7 @@ impl Lookups {
         };
         let place = self.place(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
         let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
-        let is_of_machine = || file_system::is_of_machine(place.path);
+        let is_of_machine = || file_system::is_system_path(place.path);
         if (place.is_near || site.is_output(place.path) || !is_of_machine() && !is_hidden())
             && !self.ignored.iter().any(|directory| place.path.starts_with(directory))
         {
@@ -180,15 +180,15 @@ impl Lookups {
                 self.search(site, directory, pattern);
             }
             // An interpreter's libraries start commands to learn about the machine, so it tells itself.
-            Call::Starts if self.is_native => self.note_command(site),
-            Call::Passes(argument) => words(argument, b"=").for_each(|word| check(word, CHECKED)),
-            Call::Runs(code) => {
+            Call::StartsCommand if self.is_native => self.note_command(site),
+            Call::PassesArgument(argument) => words(argument, b"=").for_each(|word| check(word, CHECKED)),
+            Call::RunsCode(code) => {
                 let tag = if code.windows(2).any(|it| it == b">>") { MISSED } else { CHECKED };
                 words(code, b" \t\n'\"=<>|;&").for_each(|word| check(word, tag));
             }
-            Call::Loads(path) if path.contains(&b'/') => check(path, MISSED),
-            Call::Loads(name) => self.journal.add(LOADED, &[name]),
-            Call::Lacks(name) if !variables::is_of_machine(name) && !name.contains(&0) => {
+            Call::LoadsLibrary(path) if path.contains(&b'/') => check(path, MISSED),
+            Call::LoadsLibrary(name) => self.journal.add(LOADED, &[name]),
+            Call::ReadsUnsetVariable(name) if !variables::is_machine_specific(name) && !name.contains(&0) => {
                 self.journal.add(LACKED, &[name]);
             }
             _ => {}

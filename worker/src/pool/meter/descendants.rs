@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use allhands_os::proc::{Stat, newest_id, processes};
+use allhands_os::proc::{Stat, last_pid, processes};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::gettid;
@@ -61,7 +61,7 @@ impl Descendants {
         for process in processes {
             let ancestor = before.get(&process).copied().unwrap_or_else(|| {
                 // An orphan keeps its group, and a process with a group of its own keeps its parent.
-                let Stat { parent, group, .. } = Stat::of(process)?;
+                let Stat { parent, group, .. } = Stat::read(process)?;
                 let of_parent = || self.ancestors.get(&parent).or_else(|| before.get(&parent));
                 let direct = [group, parent].into_iter().find(|id| executors.contains(id));
                 direct.or_else(|| *of_parent()?)
@@ -75,7 +75,7 @@ impl Descendants {
 
     /// The known descendants that still exist, then the new processes. `None` if only a listing can tell.
     fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
-        let newest = self.has_counter.then(newest_id)??;
+        let newest = self.has_counter.then(last_pid)??;
         let [from, last] = match self.probed {
             Some(probed) => probed,
             None => [*executors.iter().min()?, *executors.iter().max()?],
@@ -103,10 +103,10 @@ fn is_process(id: i32) -> Option<bool> {
 }
 
 fn has_counter() -> bool {
-    let before = newest_id();
+    let before = last_pid();
     let thread = thread::Builder::new().spawn(|| gettid().as_raw_pid());
     let id = thread.ok().and_then(|thread| thread.join().ok());
-    before < id && id <= newest_id()
+    before < id && id <= last_pid()
 }
 
 #[cfg(test)]
