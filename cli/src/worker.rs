@@ -72,7 +72,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     let scratch = Directory::for_sockets()?;
     if changes_user(command) {
         scratch
-            .let_others_pass()
+            .allow_traversal()
             .context("cannot open the scratch directory to the users of tasks")?;
     }
     // An executor that runs as another user must reach its program and its socket.

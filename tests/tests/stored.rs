@@ -48,7 +48,7 @@ fn main() {
 
 async fn stored_programs_run_as_they_should() {
     let directory = Directory::for_sockets().unwrap();
-    directory.let_others_pass().unwrap();
+    directory.allow_traversal().unwrap();
     let helper = directory.path().join("helper");
     std::fs::copy("/proc/self/exe", &helper).unwrap();
     let id = ProgramId([7; 32]);

@@ -21,7 +21,7 @@ use allhands_common::id::ClusterId;
 use allhands_store::blobs::{OpenStoreError, ReadError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::FileRange;
-use allhands_store::scratch::room_bytes;
+use allhands_store::scratch::usable_bytes;
 use allhands_transfer::node::FetchError as Unfetched;
 use allhands_transfer::store::Hold;
 use tokio::sync::watch;
@@ -89,7 +89,7 @@ impl StorePlace {
     /// # Errors
     /// The free space cannot be determined.
     pub fn temporary(dir: PathBuf, cluster: ClusterId) -> io::Result<Self> {
-        let quota_bytes = room_bytes(&dir)?;
+        let quota_bytes = usable_bytes(&dir)?;
         Ok(Self { dir, cluster, quota_bytes })
     }
 }
@@ -118,9 +118,9 @@ impl Blobs {
     /// Hooks into the store: executors are notified when it is full, and writers wait if space will be freed soon.
     fn install_hooks(&self, store: &Store) {
         let crowded = self.0.crowded.clone();
-        store.when_full(move || crowded.send_replace(()));
+        store.set_full_callback(move || crowded.send_replace(()));
         let blobs = Arc::downgrade(&self.0);
-        store.when_held(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space()));
+        store.set_wait_callback(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space()));
     }
 
     /// Changes whenever executors should drop their cached memory maps.
@@ -142,7 +142,7 @@ impl Blobs {
             return Ok(store.clone());
         }
         let store = Store::open(&place.dir, place.cluster, place.quota_bytes)?;
-        store.collect_what_nobody_holds();
+        store.enable_eager_removal();
         self.install_hooks(&store);
         Ok(opened.insert(store).clone())
     }
@@ -230,11 +230,11 @@ impl Blobs {
             let start = range.start;
             blob.file_range(range).map(|file| Lent { start, file, in_place: None })
         };
-        let _in_use = blob.keep(range.clone());
+        let _in_use = blob.protect(range.clone());
         let window = window::bytes_in(store.quota_bytes());
         let wide = window::around(&range, blob.manifest().bytes(), window);
         // The rest of the window may be evicted at any moment. Lend it only if it is verified, so that no task waits for that.
-        if blob.has_proven(wide.clone())
+        if blob.has_verified(wide.clone())
             && let Ok(lent) = lend(wide)
         {
             return Ok(lent);
@@ -250,7 +250,7 @@ impl Blobs {
             ReadError::Damaged { .. } => {
                 lost("was damaged on the disk of the only machine that had a copy")
             }
-            ReadError::Beyond { .. } | ReadError::Io { .. } | ReadError::Map { .. } => {
+            ReadError::OutOfRange { .. } | ReadError::Io { .. } | ReadError::Map { .. } => {
                 unlent(&error)
             }
         })

@@ -39,7 +39,7 @@ use allhands_os::hex;
 use allhands_store::blobs::Store;
 use allhands_store::tree::shelf::{Item, Key, Shelf};
 use allhands_store::tree::stamp::{self, User};
-use allhands_store::tree::{Listing, Style, digest, scan, within};
+use allhands_store::tree::{Listing, PathStyle, digest, scan, under_root};
 use tokio::sync::{Mutex, broadcast};
 use tokio::time::Instant;
 
@@ -81,7 +81,7 @@ type Place = Option<Copied>;
 pub(crate) struct Copied {
     pub(crate) item: Arc<Item>,
     pub(crate) listing: Arc<Listing>,
-    pub(crate) style: Style,
+    pub(crate) style: PathStyle,
 }
 
 /// What an executor has of its program's files.
@@ -162,7 +162,7 @@ impl Trees {
         };
         let (fetcher, user) = (self.fetcher.clone(), self.users.any());
         tokio::spawn(async move {
-            let Some(tree) = stamp::tree(&stamp) else { return };
+            let Some(tree) = stamp::tree_id(&stamp) else { return };
             let is_shared = blocking(move || stamp::is_shared(&stamp, user)).await;
             let response = ToProgram::Probed { tree, is_shared, workers: 0 };
             fetcher.send(FromWorker::Tree(job, response)).await;
@@ -184,11 +184,11 @@ impl Trees {
         ];
         for (options::Tree { stamp, listing }, variable, what) in all {
             let Some(stamp) = stamp else { continue };
-            let tree = stamp::tree(&stamp).unwrap_or_default();
+            let tree = stamp::tree_id(&stamp).unwrap_or_default();
             let is_laid_out = variable == FILES_TREE || self.paths == PathMode::Same;
             let style = match provided.directory {
-                Some(_) if is_laid_out => Style::Original,
-                Some(_) | None => Style::Relocated,
+                Some(_) if is_laid_out => PathStyle::Original,
+                Some(_) | None => PathStyle::Relocated,
             };
             // With outputs, an equal local copy will not do: what tasks write there would not reach the program.
             let may_be_equal = variable != FILES_TREE || spawn.options.outputs.is_none();
@@ -261,10 +261,10 @@ impl Trees {
         spawn: &Spawn,
         kept: Option<BlobRef>,
         stamp: String,
-        style: Style,
+        style: PathStyle,
         may_be_equal: bool,
     ) -> Result<Place, TreeError> {
-        let (user, tree) = (self.users.of(&spawn.owner)?, stamp::tree(&stamp).unwrap_or_default());
+        let (user, tree) = (self.users.of(&spawn.owner)?, stamp::tree_id(&stamp).unwrap_or_default());
         if blocking(move || stamp::is_shared(&stamp, user)).await {
             return Ok(None);
         }
@@ -272,7 +272,7 @@ impl Trees {
         let listing = Arc::new(download.listing(kept).await?);
         // With the owner, so that no user's program can put files into another's tree. Only `user` may read it.
         let key = digest(&(&spawn.owner, user, &*listing));
-        let key = if style == Style::Relocated { key } else { digest(&(key, style)) };
+        let key = if style == PathStyle::Relocated { key } else { digest(&(key, style)) };
         // Another job may be fetching the same.
         let turn = self.lease(key);
         let _turn = turn.lock().await;
@@ -340,9 +340,9 @@ fn variables(tree: &str, copied: Option<&Copied>, in_place: String) -> [(String,
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),
         Some(Copied { item, listing, style }) => {
-            let in_copy = |directory| within(&item.root(), directory).display().to_string();
+            let in_copy = |directory| under_root(&item.root(), directory).display().to_string();
             let copy = item.root().display().to_string();
-            let root = if *style == Style::Relocated { copy.clone() } else { String::new() };
+            let root = if *style == PathStyle::Relocated { copy.clone() } else { String::new() };
             (root, copy, listing.libraries.iter().map(in_copy).collect::<Vec<_>>().join(":"))
         }
     };

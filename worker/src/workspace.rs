@@ -34,7 +34,7 @@ use allhands_os::hex;
 use allhands_os::view::{self, Bind, Kind};
 use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::User;
-use allhands_store::tree::{Style, is_of_system, within};
+use allhands_store::tree::{PathStyle, is_system_path, under_root};
 
 use crate::trees::{Copied, Provided, blocking};
 use layout::Layout;
@@ -116,7 +116,7 @@ impl Workspace {
         prepare(&directory)?;
         self.directory = Some(Directory::make(directory.clone())?);
         let (root, mut wants) = (directory.join(WORKSPACE_ROOT), Wants::default());
-        let laid_out = || copies.iter().filter(|copied| copied.style == Style::Original);
+        let laid_out = || copies.iter().filter(|copied| copied.style == PathStyle::Original);
         laid_out().try_for_each(|copied| wants.add_tree(copied))?;
         private.iter().try_for_each(|path| wants.add_private(path))?;
         outputs.iter().try_for_each(|path| wants.add_output(path))?;
@@ -217,8 +217,8 @@ fn command_libraries(copies: &[Copied], links: &Path) -> io::Result<Vec<PathBuf>
     let mut directories = Vec::new();
     for Copied { item, listing, .. } in copies {
         for directory in listing.libraries.iter().map(Path::new) {
-            let copy = within(&item.root(), directory);
-            if !is_of_system(directory) {
+            let copy = under_root(&item.root(), directory);
+            if !is_system_path(directory) {
                 directories.push(copy);
                 continue;
             }

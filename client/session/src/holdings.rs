@@ -22,9 +22,9 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::blobs::{Blob, InUse, OpenStoreError, PutError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map};
-use allhands_store::scratch::{Directory, room_bytes};
+use allhands_store::scratch::{Directory, usable_bytes};
 use allhands_transfer::neighbours::{Lender, Lent};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
+use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
 
 use super::Session;
 
@@ -124,7 +124,7 @@ impl Holdings {
     /// Opens an empty store in a temporary directory.
     pub(super) fn open(cluster: ClusterId, session: Arc<Session>) -> Result<Self, OpenError> {
         let directory = Directory::temporary().map_err(OpenError::Directory)?;
-        let quota_bytes = room_bytes(directory.path()).map_err(OpenError::Directory)?;
+        let quota_bytes = usable_bytes(directory.path()).map_err(OpenError::Directory)?;
         let store = Store::open(directory.path(), cluster, quota_bytes)?;
         let inventory = Mutex::default();
         Ok(Self(Arc::new(Shared { store, inventory, session, _directory: directory })))
@@ -189,7 +189,7 @@ impl Holdings {
             Some(file)
         });
         drop(inventory);
-        let stored = if file.is_none() { self.0.store.hold(&blob) } else { None };
+        let stored = if file.is_none() { self.0.store.peek(&blob) } else { None };
         Some(OfferGuard { holdings: self.clone(), blob, stored, file })
     }
 
@@ -213,7 +213,7 @@ impl Shared {
             }
             if inventory.puts_in_progress > 0 {
                 removed.extend(self.store.remove_unused(&blob));
-                if self.store.hold(&blob).is_some() {
+                if self.store.peek(&blob).is_some() {
                     // When the put ends, the blob is either offered or still doomed.
                     inventory.to_remove.insert(blob);
                 }
@@ -289,7 +289,7 @@ impl ReceivedBlob {
     fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let Lent { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
-        blob.gather_beside(bytes, Some(&file.into())).ok()
+        blob.gather_with_file(bytes, Some(&file.into())).ok()
     }
 }
 
@@ -431,7 +431,7 @@ impl ChunkStore for Holdings {
         ChunkStore::read(&self.0.store, blob, chunk)
     }
 
-    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         ChunkStore::write(&self.0.store, blob, chunk, bytes)
     }
 }

@@ -14,7 +14,7 @@ use allhands_os::command_line;
 use allhands_os::proc::OWN_EXECUTABLE;
 use allhands_store::program::builds::Builds;
 use allhands_store::program::compression::compress;
-use allhands_store::program::{chunk_of, encoded, id_of, manifest_of};
+use allhands_store::program::{read_chunk, encode_manifest, id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
 
@@ -101,8 +101,8 @@ impl Executable {
              machine only; this is a bug in allhands";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
         match piece {
-            Piece::Manifest => encoded(manifest),
-            Piece::Chunk(chunk) => chunk_of(&self.file, chunk),
+            Piece::Manifest => encode_manifest(manifest),
+            Piece::Chunk(chunk) => read_chunk(&self.file, chunk),
             Piece::Compressed { chunk, base } => {
                 // A chunk that was compressed without its base decompresses with it all the same.
                 let base = base.and_then(|base| builds.open(base).ok());
@@ -169,7 +169,7 @@ mod tests {
         let manifest = read(Piece::Manifest).unwrap();
         let assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
         for chunk in assembly.missing() {
-            assembly.take(chunk, read(Piece::Chunk(chunk)).unwrap()).unwrap();
+            assembly.add_chunk(chunk, read(Piece::Chunk(chunk)).unwrap()).unwrap();
         }
         assert_eq!(assembly.finish().unwrap().bytes(), bytes);
         assert_eq!(own_id(), Some(id));

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::limit::{RANGE_MS, range_ms};
 use allhands_common::policy::{Policy, Prefer};
-use allhands_store::scratch::room_bytes;
+use allhands_store::scratch::usable_bytes;
 
 use super::Options;
 use super::gather::WINDOW_BYTES;
@@ -70,7 +70,7 @@ impl Window {
             has_grown: false,
             min_tasks: 0,
             is_at_byte_limit: false,
-            disk_budget: room_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2,
+            disk_budget: usable_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2,
             starved: false,
             lap_started_at: None,
             lap_end: 0,

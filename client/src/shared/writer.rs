@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use allhands_calls::arrays::blob_socket;
 use allhands_calls::arrays::blob_socket::BlobStream;
 use allhands_calls::arrays::mapping::{self, Mapping, Stored};
-use allhands_store::pieces::{Pieces, PiecesWriter};
+use allhands_store::pieces::{PiecesReader, PiecesWriter};
 use bytemuck::Pod;
 
 use super::put::Destination;
@@ -92,7 +92,7 @@ impl<T: Pod> ArrayWriter<T> {
         let data = cluster.data().clone();
         let stored = std::thread::Builder::new()
             .name("allhands-writer".into())
-            .spawn(move || Ok(data.put_reader(Pieces::new(reader))?))
+            .spawn(move || Ok(data.put_reader(PiecesReader::new(reader))?))
             .map_err(Error::data)?;
         Self::with_sink(row, Sink::Local { pieces: PiecesWriter::new(writer), stored })
     }

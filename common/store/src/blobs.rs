@@ -56,7 +56,7 @@ mod tests;
 mod verified;
 
 pub use blob::Blob;
-pub use body::Written;
+pub use body::WriteOutcome;
 use body::{Body, ChunkState};
 pub use claim::Claim;
 pub use error::{
@@ -66,47 +66,47 @@ pub use external::link_or_copy;
 pub use gather::GatherError;
 pub use in_use::InUse;
 pub use index::Usage;
-pub(crate) use index::in_blocks;
+pub(crate) use index::round_to_blocks;
 use index::{Index, IndexedBlob};
 use layout::Layout;
 pub use owner::{Owner, ParseOwnerError};
-pub use verified::Verified;
+pub use verified::VerifiedChunk;
 
 /// The blobs in one directory. The directory stays locked while a clone of this or a [`Blob`] exists.
 #[derive(Debug, Clone)]
 pub struct Store {
-    shared: Arc<Shared>,
+    shared: Arc<StoreInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct StoreInner {
     disk: Arc<dyn Disk>,
     layout: Layout,
     index: Mutex<Index>,
     /// Numbers the files in `incoming/`.
-    incoming: AtomicU64,
+    next_incoming: AtomicU64,
     /// Whether an unpinned blob is removed with its last handle.
-    collects: AtomicBool,
-    when_full: WhenFull,
+    removes_unreferenced: AtomicBool,
+    full_callbacks: FullCallbacks,
     /// Held, not read.
     _lock: std::fs::File,
 }
 
 /// Callbacks for a full store.
 #[derive(Default)]
-struct WhenFull {
+struct FullCallbacks {
     /// Called while maps prevent eviction.
-    tell: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    drop_idle_maps: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Returns whether handles that prevent eviction will soon be dropped.
     may_wait: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Drops a claim that is not needed. Returns whether there was one.
     release: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
-impl WhenFull {
+impl FullCallbacks {
     /// Calls `tell`. Returns whether it is set.
-    fn call(&self) -> bool {
-        self.tell.get().inspect(|tell| tell()).is_some()
+    fn notify_map_holders(&self) -> bool {
+        self.drop_idle_maps.get().inspect(|tell| tell()).is_some()
     }
 
     fn release(&self) -> bool {
@@ -118,7 +118,7 @@ impl WhenFull {
     }
 }
 
-impl fmt::Debug for WhenFull {
+impl fmt::Debug for FullCallbacks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("WhenFull")
     }
@@ -136,21 +136,21 @@ pub struct BlobInfo {
     /// The owners that pin it.
     pub owners: Vec<Owner>,
     /// A counter: greater means more recently used.
-    pub used: u64,
+    pub last_use: u64,
 }
 
 /// A removed blob. Dropping this frees its space, which may be slow.
 #[derive(Debug)]
-pub struct Removed {
+pub struct RemovedBlob {
     store: Store,
     file: Option<Arc<dyn DiskFile>>,
     bytes: u64,
 }
 
-impl Drop for Removed {
+impl Drop for RemovedBlob {
     fn drop(&mut self) {
         drop(self.file.take());
-        self.store.lock().freed(self.bytes);
+        self.store.lock().end_freeing(self.bytes);
     }
 }
 
@@ -179,20 +179,20 @@ impl Store {
 
     /// From now on, removes an unpinned blob with its last handle instead of when room is needed. For a store whose
     /// blobs are useful only to the holders of handles.
-    pub fn collect_what_nobody_holds(&self) {
-        self.shared.collects.store(true, Ordering::Relaxed);
+    pub fn enable_eager_removal(&self) {
+        self.shared.removes_unreferenced.store(true, Ordering::Relaxed);
     }
 
     /// Sets a callback that is called repeatedly while a caller waits for room that maps occupy. It should drop maps
     /// that are only kept for later use. Only the first callback is kept.
-    pub fn when_full(&self, tell: impl Fn() + Send + Sync + 'static) {
-        _ = self.shared.when_full.tell.set(Box::new(tell));
+    pub fn set_full_callback(&self, drop_idle_maps: impl Fn() + Send + Sync + 'static) {
+        _ = self.shared.full_callbacks.drop_idle_maps.set(Box::new(drop_idle_maps));
     }
 
     /// Sets a callback that is asked when handles and pins leave no room. It returns whether some will soon be
     /// released, in which case the store waits as it does for maps. Only the first callback is kept.
-    pub fn when_held(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
-        _ = self.shared.when_full.may_wait.set(Box::new(may_wait));
+    pub fn set_wait_callback(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
+        _ = self.shared.full_callbacks.may_wait.set(Box::new(may_wait));
     }
 
     /// Returns a handle on a blob, complete or not. Counts as a use for the eviction order.
@@ -212,19 +212,19 @@ impl Store {
     }
 
     /// As [`Store::get`], but does not count as a use.
-    pub fn hold(&self, id: &BlobId) -> Option<Blob> {
-        let body = self.lock().hold(id, false)?;
-        Some(self.handle(body, None, false))
+    pub fn peek(&self, id: &BlobId) -> Option<Blob> {
+        let body = self.lock().acquire_handle(id, false)?;
+        Some(self.new_handle(body, None, false))
     }
 
     /// A few blobs other than `but` whose manifests contain `chunk`, and its index in each.
-    fn holding(&self, chunk: &ChunkId, but: &BlobId) -> Vec<(Blob, u32)> {
+    fn blobs_with_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(Blob, u32)> {
         let mut index = self.lock();
-        let places = index.places_of(chunk, but);
+        let places = index.locate_chunk(chunk, except);
         let held: Vec<_> =
-            places.into_iter().filter_map(|(id, at)| Some((index.hold(&id, false)?, at))).collect();
+            places.into_iter().filter_map(|(id, at)| Some((index.acquire_handle(&id, false)?, at))).collect();
         drop(index);
-        held.into_iter().map(|(body, at)| (self.handle(body, None, false), at)).collect()
+        held.into_iter().map(|(body, at)| (self.new_handle(body, None, false), at)).collect()
     }
 
     /// Keeps a blob from being evicted until `owner` releases it. Idempotent.
@@ -234,7 +234,7 @@ impl Store {
     pub fn pin(&self, id: &BlobId, owner: Owner) -> Result<(), PinError> {
         let mut index = self.lock();
         let held = index.get(id).ok_or(PinError::Unknown { id: *id })?;
-        if owner.lasts() && !held.owners.contains(&owner) {
+        if owner.is_persistent() && !held.owners.contains(&owner) {
             let path = self.shared.layout.pin(owner, id);
             match self.shared.disk.create(&path) {
                 Ok(_) => {}
@@ -250,10 +250,10 @@ impl Store {
     /// Removes a pin. Returns whether it existed.
     pub fn release(&self, id: &BlobId, owner: Owner) -> bool {
         // If blobs are removed with their last handle, dropping this removes one that only the pin has kept.
-        let _last = self.hold(id);
+        let _last = self.peek(id);
         let mut index = self.lock();
         let released = index.release(id, owner);
-        if released && owner.lasts() {
+        if released && owner.is_persistent() {
             self.remove_pin(id, owner);
         }
         released
@@ -266,20 +266,20 @@ impl Store {
     /// The blob is not complete, or the disk fails.
     pub fn make_durable(&self, id: &BlobId) -> Result<(), SyncError> {
         let incomplete = |source| match source {
-            ReadError::Io { id, path, source } => SyncError::NotNow { id, path, source },
+            ReadError::Io { id, path, source } => SyncError::Transient { id, path, source },
             source => SyncError::Incomplete { id: *id, source },
         };
         let blob = self.get(id).ok_or_else(|| incomplete(ReadError::Gone { id: *id }))?;
         blob.verify().map_err(incomplete)?;
-        let names = |path: &Path| {
+        let sync_directory = |path: &Path| {
             self.shared.disk.sync_directory(path).map_err(|error| (path.to_owned(), error))
         };
         let layout = &self.shared.layout;
         let synced =
-            blob.body.sync().and_then(|()| names(&layout.blobs)).and_then(|()| names(&layout.pins));
+            blob.body.sync().and_then(|()| sync_directory(&layout.blobs)).and_then(|()| sync_directory(&layout.pins));
         let Err((path, source)) = synced else { return Ok(()) };
         if is_shortage(&source) {
-            return Err(SyncError::NotNow { id: *id, path, source });
+            return Err(SyncError::Transient { id: *id, path, source });
         }
         // The kernel may have dropped pages that it could not write, and reports that only once.
         let mut index = self.lock();
@@ -293,7 +293,7 @@ impl Store {
     ///
     /// # Errors
     /// The blob is pinned.
-    pub fn remove(&self, id: &BlobId) -> Result<Option<Removed>, PinError> {
+    pub fn remove(&self, id: &BlobId) -> Result<Option<RemovedBlob>, PinError> {
         let mut index = self.lock();
         let Some(held) = index.get(id) else { return Ok(None) };
         if let Some(owner) = held.owners.first() {
@@ -304,10 +304,10 @@ impl Store {
     }
 
     /// As [`Store::remove`], but only if the blob has no handle either.
-    pub fn remove_unused(&self, id: &BlobId) -> Option<Removed> {
+    pub fn remove_unused(&self, id: &BlobId) -> Option<RemovedBlob> {
         let mut index = self.lock();
         let body = Arc::clone(&index.get(id)?.body);
-        if index.is_free(&body) { self.remove_locked(&mut index, id) } else { None }
+        if index.is_unreferenced(&body) { self.remove_locked(&mut index, id) } else { None }
     }
 
     /// All blobs, in the order of their ids.
@@ -315,17 +315,17 @@ impl Store {
         let index = self.lock();
         let held = |held: &IndexedBlob| {
             let owners = held.owners.iter().copied().collect();
-            (held.body.clone(), held.disk_bytes, owners, held.used)
+            (held.body.clone(), held.disk_bytes, owners, held.last_use)
         };
         let all: Vec<_> = index.blobs().map(held).collect();
         drop(index);
-        let info = |(body, disk_bytes, owners, used): (Arc<Body>, u64, Vec<Owner>, u64)| BlobInfo {
+        let info = |(body, disk_bytes, owners, last_use): (Arc<Body>, u64, Vec<Owner>, u64)| BlobInfo {
             id: body.id,
             bytes: body.manifest.bytes(),
-            present: blob::runs(body.here(), true),
+            present: blob::runs(body.presence(), true),
             disk_bytes,
             owners,
-            used,
+            last_use,
         };
         all.into_iter().map(info).collect()
     }
@@ -342,9 +342,9 @@ impl Store {
 
     fn find(&self, id: &BlobId, partial: bool) -> Option<Blob> {
         let mut index = self.lock();
-        let (body, used) = (index.hold(id, partial)?, index.touch(id));
+        let (body, used) = (index.acquire_handle(id, partial)?, index.touch(id));
         drop(index);
-        Some(self.handle(body, used, partial))
+        Some(self.new_handle(body, used, partial))
     }
 
     /// If the file cannot be removed, the pin comes back at the next start. Its owner then releases it again, or never
@@ -361,27 +361,27 @@ impl Store {
     }
 
     /// Notes that a handle was dropped, and removes the blob if it is to go with its last handle.
-    fn release_handle(&self, body: &Arc<Body>, partial: bool) -> Option<Removed> {
+    fn release_handle(&self, body: &Arc<Body>, partial: bool) -> Option<RemovedBlob> {
         let mut index = self.lock();
         let last = index.release_handle(body, partial);
-        let goes = last && self.shared.collects.load(Ordering::Relaxed);
-        if goes { self.remove_locked(&mut index, &body.id) } else { None }
+        let should_remove = last && self.shared.removes_unreferenced.load(Ordering::Relaxed);
+        if should_remove { self.remove_locked(&mut index, &body.id) } else { None }
     }
 
     /// Removes a blob and its pins. Drop the result only after unlocking the index.
-    fn remove_locked(&self, index: &mut Index, id: &BlobId) -> Option<Removed> {
+    fn remove_locked(&self, index: &mut Index, id: &BlobId) -> Option<RemovedBlob> {
         let held = index.remove(id)?;
-        for owner in held.owners.iter().filter(|owner| owner.lasts()) {
+        for owner in held.owners.iter().filter(|owner| owner.is_persistent()) {
             self.remove_pin(id, *owner);
         }
-        index.going(held.disk_bytes);
-        Some(Removed { store: self.clone(), file: held.body.remove(), bytes: held.disk_bytes })
+        index.begin_freeing(held.disk_bytes);
+        Some(RemovedBlob { store: self.clone(), file: held.body.remove(), bytes: held.disk_bytes })
     }
 
     /// With `used`, must not be called while the index is locked: it locks the blob, which can take long during a renewal.
-    fn handle(&self, body: Arc<Body>, used: Option<u64>, partial: bool) -> Blob {
+    fn new_handle(&self, body: Arc<Body>, used: Option<u64>, partial: bool) -> Blob {
         if let Some(used) = used {
-            body.note_used(used);
+            body.record_use(used);
         }
         Blob::new(self.clone(), body, partial)
     }
@@ -392,8 +392,8 @@ impl Store {
     }
 
     /// Makes the `Body` of a blob in this store's directory.
-    fn body(&self, id: BlobId, manifest: Manifest, chunks: Vec<ChunkState>) -> Arc<Body> {
-        let Shared { disk, layout, .. } = &*self.shared;
+    fn new_body(&self, id: BlobId, manifest: Manifest, chunks: Vec<ChunkState>) -> Arc<Body> {
+        let StoreInner { disk, layout, .. } = &*self.shared;
         Arc::new(Body::new(disk.clone(), layout.blob(&id), id, manifest, chunks))
     }
 }

@@ -41,14 +41,14 @@ impl Buffer {
     }
 
     /// Sets the length, at most a chunk, and returns the bytes. They are not cleared.
-    pub(crate) fn sized(&mut self, bytes: u64) -> &mut [u8] {
+    pub(crate) fn resize(&mut self, bytes: u64) -> &mut [u8] {
         self.bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(CHUNK_BYTES as usize);
         self
     }
 
     /// Reads from `source` until the buffer holds a whole chunk or the source ends.
     pub(crate) fn fill(&mut self, source: &mut impl Read) -> io::Result<()> {
-        let (mut filled, whole) = (0, self.sized(CHUNK_BYTES.into()));
+        let (mut filled, whole) = (0, self.resize(CHUNK_BYTES.into()));
         while filled < whole.len() {
             match source.read(&mut whole[filled..]) {
                 Ok(0) => break,

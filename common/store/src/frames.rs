@@ -22,7 +22,7 @@ pub const DETAILS: u32 = 2;
 /// The payload is a `Report`. Of several, the latest counts.
 pub const REPORT: u32 = 3;
 /// Without a cluster: the payload is the `Summary` that counts if the program leaves no later one.
-pub const INTERIM: u32 = 4;
+pub const INTERIM_SUMMARY: u32 = 4;
 /// Written by an embedded cluster. The payload is the path of the socket on which the program serves queries.
 pub const SOCKET: u32 = 5;
 /// In a [spool](crate::spool): the payload is the owner of its results, and their `Caching`.
@@ -59,7 +59,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The frames of `bytes`, up to the first incomplete or damaged one.
-    pub fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
+    pub fn read_all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || Self::read(bytes).inspect(|one| bytes = &bytes[one.bytes()..]))
     }
 
@@ -90,7 +90,7 @@ pub fn write(
 }
 
 /// Encodes a frame that belongs to no job.
-pub(crate) fn of_pieces(kind: u32, at_ms: u64, [a, b, c]: [&[u8]; 3]) -> Vec<u8> {
+pub(crate) fn encode_pieces(kind: u32, at_ms: u64, [a, b, c]: [&[u8]; 3]) -> Vec<u8> {
     with_header(kind, JobId(0), at_ms, [&[0; HEADER_BYTES], a, b, c].concat())
 }
 

@@ -6,7 +6,7 @@
 //! The file belongs to its user, who may write or truncate it while it is mapped. The map then shows other bytes, and
 //! reading a page beyond the new end raises SIGBUS. So the guarantee is weaker than for blobs: a change is *detected*
 //! ([`FileInPlace::check`], before and after each use), and results computed from it are rejected. An executor that
-//! dies is replaced. A program that reads its own map dies with an explanation ([`crate::map::say_when_cut`]). Two
+//! dies is replaced. A program that reads its own map dies with an explanation ([`crate::map::install_sigbus_handler`]). Two
 //! writes within one tick of the file system's clock (4 ms or less) that keep the length look like one.
 
 use std::collections::BTreeMap;
@@ -36,10 +36,10 @@ pub use copies::Copies;
 pub use error::InPlaceError;
 
 /// Most cached manifests. For 1,024 files of 1 GiB they take 32 MiB.
-const REMEMBERED_FILES_MAX: usize = 1024;
+const CACHED_MANIFESTS_MAX: usize = 1024;
 /// Two ticks of the slowest file system clock. A file that changed this shortly before it was hashed could change again
 /// with the same timestamp. A timestamp further in the future, after the clock was set back, is safe too.
-const TICK_NS: i128 = 20_000_000;
+const SETTLE_TIME_NS: i128 = 20_000_000;
 
 /// A file used in place.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct FileInPlace {
     /// Set once the file was hashed at least `TICK_NS` after its last change. Outlasts the bounded process-wide cache.
     manifest: OnceLock<Arc<Manifest>>,
     /// Of one of [`Copies`].
-    _removal: Option<copies::Removal>,
+    _removal: Option<copies::RemoveOnDrop>,
 }
 
 impl FileInPlace {
@@ -61,7 +61,7 @@ impl FileInPlace {
     /// It cannot be opened, or is no regular file.
     pub fn open(path: &Path) -> Result<Self, InPlaceError> {
         match File::open(path) {
-            Ok(file) => Self::of(file.into(), path),
+            Ok(file) => Self::from_fd(file.into(), path),
             Err(source) => {
                 Err(InPlaceError::Io { path: path.to_owned(), what: "opening it", source })
             }
@@ -72,7 +72,7 @@ impl FileInPlace {
     ///
     /// # Errors
     /// It is no regular file.
-    pub fn of(file: OwnedFd, path: &Path) -> Result<Self, InPlaceError> {
+    pub fn from_fd(file: OwnedFd, path: &Path) -> Result<Self, InPlaceError> {
         let (file, path) = (File::from(file), path.to_owned());
         let stat = stat(&file, &path)?;
         if !FileType::from_raw_mode(stat.stx_mode.into()).is_file() {
@@ -99,7 +99,7 @@ impl FileInPlace {
     pub fn check(&self) -> Result<(), InPlaceError> {
         match identity_of(&stat(&self.file, &self.path)?) == self.identity {
             true => Ok(()),
-            false => Err(self.changed()),
+            false => Err(self.changed_error()),
         }
     }
 
@@ -122,13 +122,13 @@ impl FileInPlace {
         let file = self
             .file
             .try_clone()
-            .map_err(|source| self.io("duplicating the file descriptor", source))?;
+            .map_err(|source| self.io_error("duplicating the file descriptor", source))?;
         Ok(FileRange { file: file.into(), offset: range.start, bytes })
     }
 
     /// A reader of the whole file. It does not map, so a truncated file just ends early.
     pub const fn reader(&self) -> impl Read + Send + '_ {
-        Reader { file: &self.file, at: 0 }
+        Reader { file: &self.file, position: 0 }
     }
 
     /// The file's manifest. Hashes the file the first time, and caches the result in this process by the file's identity.
@@ -141,7 +141,7 @@ impl FileInPlace {
 
     fn manifest_at(&self, now: Timespec) -> Result<Arc<Manifest>, InPlaceError> {
         let cached = self.manifest.get().cloned();
-        if let Some(manifest) = cached.or_else(|| remembered().get(&self.identity).cloned()) {
+        if let Some(manifest) = cached.or_else(|| manifest_cache().get(&self.identity).cloned()) {
             self.check()?;
             return Ok(manifest);
         }
@@ -150,14 +150,14 @@ impl FileInPlace {
         self.check()?;
         // Uses ctime, because anybody can set mtime.
         let since_ns = nanoseconds(now.tv_sec, now.tv_nsec) - self.identity.changed_ns;
-        if since_ns.abs() >= TICK_NS {
-            let mut remembered = remembered();
-            if remembered.len() >= REMEMBERED_FILES_MAX {
+        if since_ns.abs() >= SETTLE_TIME_NS {
+            let mut cache = manifest_cache();
+            if cache.len() >= CACHED_MANIFESTS_MAX {
                 // Evict any one: hashing a file again costs only a second per few gigabytes.
-                remembered.pop_first();
+                cache.pop_first();
             }
-            remembered.insert(self.identity, manifest.clone());
-            drop(remembered);
+            cache.insert(self.identity, manifest.clone());
+            drop(cache);
             _ = self.manifest.set(manifest.clone());
         }
         Ok(manifest)
@@ -172,7 +172,7 @@ impl FileInPlace {
             (manifest.range_of(index), manifest.chunks().get(index as usize))
         else {
             let at = u64::from(index) * u64::from(CHUNK_BYTES);
-            return Err(InPlaceError::Beyond {
+            return Err(InPlaceError::OutOfRange {
                 path: self.path.clone(),
                 bytes: manifest.bytes(),
                 at,
@@ -182,7 +182,7 @@ impl FileInPlace {
         self.read(&range, &mut bytes)?;
         match ChunkId::of(&bytes) == *id {
             true => Ok(bytes.freeze()),
-            false => Err(self.changed()),
+            false => Err(self.changed_error()),
         }
     }
 
@@ -212,11 +212,11 @@ impl FileInPlace {
     }
 
     fn read(&self, range: &Range<u64>, buffer: &mut Buffer) -> Result<(), InPlaceError> {
-        match self.file.read_exact_at(buffer.sized(range.end - range.start), range.start) {
+        match self.file.read_exact_at(buffer.resize(range.end - range.start), range.start) {
             Ok(()) => Ok(()),
             // It was longer when it was opened.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.changed()),
-            Err(source) => Err(self.io("reading it", source)),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.changed_error()),
+            Err(source) => Err(self.io_error("reading it", source)),
         }
     }
 
@@ -225,16 +225,16 @@ impl FileInPlace {
         self.check()?;
         let (bytes, at) = (self.identity.bytes, range.start.max(range.end));
         if at > bytes {
-            return Err(InPlaceError::Beyond { path: self.path.clone(), bytes, at });
+            return Err(InPlaceError::OutOfRange { path: self.path.clone(), bytes, at });
         }
         Ok(range.end.saturating_sub(range.start))
     }
 
-    fn changed(&self) -> InPlaceError {
+    fn changed_error(&self) -> InPlaceError {
         InPlaceError::Changed { path: self.path.clone() }
     }
 
-    fn io(&self, what: &'static str, source: io::Error) -> InPlaceError {
+    fn io_error(&self, what: &'static str, source: io::Error) -> InPlaceError {
         InPlaceError::Io { path: self.path.clone(), what, source }
     }
 }
@@ -242,13 +242,13 @@ impl FileInPlace {
 /// A reader with its own position, independent of other readers of the file.
 struct Reader<'f> {
     file: &'f File,
-    at: u64,
+    position: u64,
 }
 
 impl Read for Reader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.file.read_at(into, self.at)?;
-        self.at += read as u64;
+        let read = self.file.read_at(into, self.position)?;
+        self.position += read as u64;
         Ok(read)
     }
 }
@@ -284,9 +284,9 @@ fn now() -> Timespec {
 }
 
 /// The process-wide cache of manifests.
-fn remembered() -> MutexGuard<'static, BTreeMap<FileRef, Arc<Manifest>>> {
-    static REMEMBERED: Mutex<BTreeMap<FileRef, Arc<Manifest>>> = Mutex::new(BTreeMap::new());
-    REMEMBERED.lock().unwrap_or_else(PoisonError::into_inner)
+fn manifest_cache() -> MutexGuard<'static, BTreeMap<FileRef, Arc<Manifest>>> {
+    static MANIFEST_CACHE: Mutex<BTreeMap<FileRef, Arc<Manifest>>> = Mutex::new(BTreeMap::new());
+    MANIFEST_CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub enum MapError {
         "the file is shorter than expected: it has {bytes} bytes, but bytes {offset}..{end} are \
          needed"
     )]
-    Short {
+    FileTooShort {
         offset: u64,
         end: u64,
         /// The file's length.
@@ -126,13 +126,13 @@ const SIGBUS_MESSAGE: &str = "allhands: SIGBUS: this program read past the end o
      The file behind a shared array was truncated, or a disk has failed. Do not modify a file \
      while a shared array uses it.\n";
 
-/// The SIGBUS action before [`say_when_cut`] replaced it.
+/// The SIGBUS action before [`install_sigbus_handler`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Installs a SIGBUS handler that explains the crash if a mapped file was truncated. The process still dies, because
 /// the map has no bytes to show.
 #[expect(unsafe_code, reason = "signals are the system's only way to say it")]
-pub fn say_when_cut() {
+pub fn install_sigbus_handler() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let mut before = MaybeUninit::uninit();
@@ -188,7 +188,7 @@ fn map_private(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<PrivateM
 
 /// Copies `bytes` into a new file from `offset` on, through a map. Returns whether that worked.
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
-pub(crate) fn fill(file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> bool {
+pub(crate) fn write_through_map(file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> bool {
     let Ok(Some(options)) = options(file, offset, bytes.len() as u64) else { return false };
     // SAFETY: the map lies within the file, which nobody else has seen, and no other thread writes this part of it.
     let Ok(mut pages) = (unsafe { options.map_mut(file.as_raw_fd()) }) else { return false };
@@ -207,7 +207,7 @@ fn options(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Option<MmapO
     let stat = rustix::fs::fstat(file).map_err(|error| system(error.into()))?;
     let length = u64::try_from(stat.st_size).unwrap_or(0);
     if length < end {
-        return Err(MapError::Short { offset, end, bytes: length });
+        return Err(MapError::FileTooShort { offset, end, bytes: length });
     }
     let length = usize::try_from(bytes).map_err(|_| system(io::ErrorKind::OutOfMemory.into()))?;
     let mut options = MmapOptions::new();
@@ -243,9 +243,9 @@ mod tests {
     #[test]
     fn a_file_that_is_too_short_is_not_mapped() {
         let range = FileRange { file: file(b"abc"), offset: 1, bytes: 3 };
-        assert!(matches!(range.map(), Err(MapError::Short { offset: 1, end: 4, bytes: 3 })));
+        assert!(matches!(range.map(), Err(MapError::FileTooShort { offset: 1, end: 4, bytes: 3 })));
         let range = FileRange { file: file(b"abc"), offset: u64::MAX, bytes: 1 };
-        assert!(matches!(range.map(), Err(MapError::Short { .. })));
+        assert!(matches!(range.map(), Err(MapError::FileTooShort { .. })));
     }
 
     #[test]

@@ -66,28 +66,28 @@ impl<W: Write> PiecesWriter<W> {
 
 /// Reads the bytes of a stream of pieces. A missing end marker is an error.
 #[derive(Debug)]
-pub struct Pieces<R> {
+pub struct PiecesReader<R> {
     source: R,
     /// The unread bytes of the current piece.
     left: u32,
     ended: bool,
 }
 
-impl<R: Read> Pieces<R> {
+impl<R: Read> PiecesReader<R> {
     /// `source` must be at the start of a stream.
     pub const fn new(source: R) -> Self {
         Self { source, left: 0, ended: false }
     }
 }
 
-impl<R: Read> Read for Pieces<R> {
+impl<R: Read> Read for PiecesReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if into.is_empty() {
             return Ok(0);
         }
         if self.left == 0 && !self.ended {
             let mut length = [0; LENGTH_BYTES];
-            self.source.read_exact(&mut length).map_err(unfinished)?;
+            self.source.read_exact(&mut length).map_err(explain_early_eof)?;
             self.left = u32::from_le_bytes(length);
             self.ended = self.left == 0;
         }
@@ -96,7 +96,7 @@ impl<R: Read> Read for Pieces<R> {
         }
         let most = into.len().min(self.left as usize);
         match self.source.read(&mut into[..most])? {
-            0 => Err(unfinished(ErrorKind::UnexpectedEof.into())),
+            0 => Err(explain_early_eof(ErrorKind::UnexpectedEof.into())),
             read => {
                 self.left -= u32::try_from(read).unwrap_or(self.left);
                 Ok(read)
@@ -105,7 +105,7 @@ impl<R: Read> Read for Pieces<R> {
     }
 }
 
-fn unfinished(error: io::Error) -> io::Error {
+fn explain_early_eof(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::UnexpectedEof => io::Error::new(
             ErrorKind::UnexpectedEof,
@@ -131,7 +131,7 @@ mod tests {
 
     fn read(stream: &[u8]) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        Pieces::new(stream).read_to_end(&mut bytes).map(|_| bytes)
+        PiecesReader::new(stream).read_to_end(&mut bytes).map(|_| bytes)
     }
 
     #[test]

@@ -23,11 +23,11 @@ use allhands_common::codec;
 use allhands_common::program::ProgramId;
 use bytes::Bytes;
 
-use crate::blobs::Verified;
+use crate::blobs::VerifiedChunk;
 use crate::buffer::Buffer;
 
 /// How many of the newest programs are searched for equal chunks. Each is read and hashed for that.
-const EARLIER_MAX: usize = 4;
+const SEARCHED_PROGRAMS_MAX: usize = 4;
 
 /// The id of the program with this manifest.
 pub fn id_of(manifest: &Manifest) -> ProgramId {
@@ -56,7 +56,7 @@ pub fn manifest_of(file: &File) -> io::Result<Manifest> {
 ///
 /// # Errors
 /// Never in practice: encoding a manifest cannot fail.
-pub fn encoded(manifest: &Manifest) -> io::Result<Bytes> {
+pub fn encode_manifest(manifest: &Manifest) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     codec::encode(manifest, &mut bytes).map_err(io::Error::other)?;
     Ok(bytes.into())
@@ -66,13 +66,13 @@ pub fn encoded(manifest: &Manifest) -> io::Result<Bytes> {
 ///
 /// # Errors
 /// It cannot be read, or there is none.
-pub fn chunk_of(file: &File, chunk: u32) -> io::Result<Bytes> {
+pub fn read_chunk(file: &File, chunk: u32) -> io::Result<Bytes> {
     let mut buffer = Buffer::take();
-    let length = read_up_to(file, buffer.sized(CHUNK_BYTES.into()), offset_of(chunk))?;
+    let length = read_up_to(file, buffer.resize(CHUNK_BYTES.into()), offset_of(chunk))?;
     if length == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    buffer.sized(length as u64);
+    buffer.resize(length as u64);
     Ok(buffer.freeze())
 }
 
@@ -81,7 +81,7 @@ pub fn chunk_of(file: &File, chunk: u32) -> io::Result<Bytes> {
 /// It keeps no file open, because the system refuses to execute a file that is open for writing.
 #[derive(Debug)]
 pub struct Assembly {
-    part: PathBuf,
+    part_path: PathBuf,
     manifest: Arc<Manifest>,
     missing: Mutex<BTreeSet<u32>>,
     /// Locked during a write, so that none is under way once nothing is missing. Readers do not wait for a write that hangs.
@@ -96,7 +96,7 @@ pub enum AssemblyError {
         "the list of chunks received for the executable does not match its hash: the list belongs \
          to another program, or was damaged in transit"
     )]
-    OtherManifest,
+    WrongManifest,
     /// A chunk does not match its hash.
     #[error("chunk {chunk} of the executable does not match its checksum")]
     Damaged { chunk: u32 },
@@ -121,34 +121,34 @@ impl Assembly {
         bytes_max: u64,
     ) -> Result<Self, AssemblyError> {
         let decoded: Manifest =
-            codec::decode(manifest).map_err(|_| AssemblyError::OtherManifest)?;
+            codec::decode(manifest).map_err(|_| AssemblyError::WrongManifest)?;
         let whole = Manifest::new(decoded.bytes(), decoded.chunks().to_vec());
         let manifest = whole.ok().filter(|manifest| id_of(manifest) == program);
-        let manifest = Arc::new(manifest.ok_or(AssemblyError::OtherManifest)?);
+        let manifest = Arc::new(manifest.ok_or(AssemblyError::WrongManifest)?);
         let bytes = manifest.bytes();
         if bytes > bytes_max {
             return Err(AssemblyError::TooLarge { bytes, bytes_max });
         }
-        let part = directory.join(format!("{program}.part"));
+        let part_path = directory.join(format!("{program}.part"));
         let mut options = OpenOptions::new();
-        let file = options.create(true).truncate(false).read(true).write(true).open(&part)?;
+        let file = options.create(true).truncate(false).read(true).write(true).open(&part_path)?;
         let mut wanted: BTreeMap<ChunkId, Vec<u32>> = BTreeMap::new();
         for (index, id) in (0..).zip(manifest.chunks()) {
             wanted.entry(*id).or_default().push(index);
         }
         // First the chunks written before a crash, which are already in place.
-        copy_equal(&file, &file, &mut wanted)?;
+        copy_matching_chunks(&file, &file, &mut wanted)?;
         let newest = list(directory)?.into_iter();
         // One that cannot be opened may just have been removed.
         let earlier = newest.filter_map(|(id, _)| File::open(path(directory, id)).ok());
-        for earlier in earlier.take(EARLIER_MAX) {
+        for earlier in earlier.take(SEARCHED_PROGRAMS_MAX) {
             if !wanted.is_empty() {
-                copy_equal(&earlier, &file, &mut wanted)?;
+                copy_matching_chunks(&earlier, &file, &mut wanted)?;
             }
         }
         file.set_len(bytes)?;
         let missing = Mutex::new(wanted.into_values().flatten().collect());
-        Ok(Self { part, manifest, missing, writing: Mutex::new(()) })
+        Ok(Self { part_path, manifest, missing, writing: Mutex::new(()) })
     }
 
     pub const fn manifest(&self) -> &Arc<Manifest> {
@@ -168,40 +168,40 @@ impl Assembly {
     ///
     /// # Errors
     /// The chunk does not match its hash, or cannot be written.
-    pub fn take(&self, chunk: u32, bytes: Bytes) -> Result<(), AssemblyError> {
+    pub fn add_chunk(&self, chunk: u32, bytes: Bytes) -> Result<(), AssemblyError> {
         let id = self.manifest.chunks().get(chunk as usize);
-        let verified = id.and_then(|id| Verified::check(bytes, id));
+        let verified = id.and_then(|id| VerifiedChunk::check(bytes, id));
         self.write(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
     }
 
-    /// As [`Self::take`], for a chunk that was compressed, perhaps against the program `base` of the same directory.
+    /// As [`Self::add_chunk`], for a chunk that was compressed, perhaps against the program `base` of the same directory.
     ///
     /// # Errors
-    /// As [`Self::take`]. The chunk also counts as damaged if `base` is gone, or is not the sender's.
-    pub fn take_compressed(
+    /// As [`Self::add_chunk`]. The chunk also counts as damaged if `base` is gone, or is not the sender's.
+    pub fn add_compressed_chunk(
         &self,
         chunk: u32,
         compressed: &[u8],
         base: Option<ProgramId>,
     ) -> Result<(), AssemblyError> {
-        let base = base.map(|base| File::open(self.part.with_file_name(base.to_string())));
+        let base = base.map(|base| File::open(self.part_path.with_file_name(base.to_string())));
         let bytes = base.transpose().and_then(|base| {
             compression::decompress(compressed, chunk, self.manifest.bytes(), base.as_ref())
         });
-        self.take(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
+        self.add_chunk(chunk, bytes.map_err(|_| AssemblyError::Damaged { chunk })?)
     }
 
-    /// As [`Self::take`], for a chunk that was hashed already.
+    /// As [`Self::add_chunk`], for a chunk that was hashed already.
     ///
     /// # Errors
     /// The bytes are another chunk, or cannot be written.
-    pub fn write(&self, chunk: u32, bytes: &Verified) -> Result<(), AssemblyError> {
+    pub fn write(&self, chunk: u32, bytes: &VerifiedChunk) -> Result<(), AssemblyError> {
         if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });
         }
         let _turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         if self.lock().contains(&chunk) {
-            let file = OpenOptions::new().write(true).open(&self.part)?;
+            let file = OpenOptions::new().write(true).open(&self.part_path)?;
             file.write_all_at(bytes.bytes(), offset_of(chunk))?;
             drop(file);
             self.lock().remove(&chunk);
@@ -218,8 +218,8 @@ impl Assembly {
             return Ok(None);
         }
         // `finish` may have renamed the file.
-        let file = File::open(&self.part).or_else(|_| File::open(self.part.with_extension("")))?;
-        chunk_of(&file, chunk).map(Some)
+        let file = File::open(&self.part_path).or_else(|_| File::open(self.part_path.with_extension("")))?;
+        read_chunk(&file, chunk).map(Some)
     }
 
     /// Syncs the complete file and renames it to its id. Returns its manifest. Blocks on the disk.
@@ -228,11 +228,11 @@ impl Assembly {
     /// It cannot be written.
     pub fn finish(&self) -> io::Result<Arc<Manifest>> {
         debug_assert!(self.lock().is_empty(), "all of it is there");
-        let file = File::open(&self.part)?;
+        let file = File::open(&self.part_path)?;
         file.set_permissions(Permissions::from_mode(0o555))?;
         file.sync_all()?;
-        fs::rename(&self.part, self.part.with_extension(""))?;
-        if let Some(directory) = self.part.parent() {
+        fs::rename(&self.part_path, self.part_path.with_extension(""))?;
+        if let Some(directory) = self.part_path.parent() {
             File::open(directory)?.sync_all()?;
         }
         Ok(Arc::clone(&self.manifest))
@@ -260,7 +260,7 @@ fn list(directory: &Path) -> io::Result<Vec<(ProgramId, u64)>> {
 }
 
 /// Copies the wanted chunks that `from` has to their positions in `to`, and removes them from `wanted`.
-fn copy_equal(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) -> io::Result<()> {
+fn copy_matching_chunks(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) -> io::Result<()> {
     each_chunk(from, |chunk| {
         for index in wanted.remove(&ChunkId::of(chunk)).unwrap_or_default() {
             to.write_all_at(chunk, offset_of(index))?;
@@ -273,7 +273,7 @@ fn copy_equal(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) 
 /// Reads a file chunk by chunk, until `each` returns false. Returns the bytes read.
 fn each_chunk(file: &File, mut each: impl FnMut(&[u8]) -> io::Result<bool>) -> io::Result<u64> {
     let mut buffer = Buffer::take();
-    buffer.sized(CHUNK_BYTES.into());
+    buffer.resize(CHUNK_BYTES.into());
     let mut at = 0;
     loop {
         let have = read_up_to(file, &mut buffer, at)?;

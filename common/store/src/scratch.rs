@@ -30,8 +30,8 @@ static BOOT_ID: LazyLock<String> =
 const PATH_BYTES_MAX: usize = 80;
 
 /// Modes: for this user only, and traversable by others who know a name inside.
-const OWN: u32 = 0o700;
-const PASSABLE: u32 = 0o711;
+const PRIVATE_MODE: u32 = 0o700;
+const TRAVERSABLE_MODE: u32 = 0o711;
 
 /// A directory that is removed, with all that is in it, when this is dropped.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl Directory {
     /// # Errors
     /// When it cannot be made, or exists already.
     pub fn make(path: PathBuf) -> io::Result<Self> {
-        std::fs::DirBuilder::new().mode(OWN).create(&path)?;
+        std::fs::DirBuilder::new().mode(PRIVATE_MODE).create(&path)?;
         Ok(Self { path, _lock: None, remover: None })
     }
 
@@ -56,7 +56,7 @@ impl Directory {
     /// process has locked or removed it.
     pub(crate) fn take_over(path: PathBuf) -> io::Result<Option<Self>> {
         let Some(lock) = lock(&path)? else { return Ok(None) };
-        lock.set_permissions(Permissions::from_mode(OWN))?;
+        lock.set_permissions(Permissions::from_mode(PRIVATE_MODE))?;
         Ok(Some(Self { path, _lock: Some(lock), remover: None }))
     }
 
@@ -66,7 +66,7 @@ impl Directory {
     /// # Errors
     /// When it cannot be made.
     pub fn temporary() -> io::Result<Self> {
-        Self::among_temporary(&std::env::temp_dir())
+        Self::in_temp_dir(&std::env::temp_dir())
     }
 
     /// As [`Directory::temporary`], for sockets, whose paths must be short. Uses `/tmp` if `TMPDIR` is too long.
@@ -74,10 +74,10 @@ impl Directory {
     /// # Errors
     /// When it cannot be made.
     pub fn for_sockets() -> io::Result<Self> {
-        Self::among_temporary(&short(std::env::temp_dir()))
+        Self::in_temp_dir(&socket_parent(std::env::temp_dir()))
     }
 
-    fn among_temporary(parent: &Path) -> io::Result<Self> {
+    fn in_temp_dir(parent: &Path) -> io::Result<Self> {
         Self::within(parent).map_err(|error| {
             let text = format!(
                 "cannot create a directory in {}: {error}. Set TMPDIR to a writable directory",
@@ -93,15 +93,15 @@ impl Directory {
     /// When it cannot be made.
     pub fn within(parent: &Path) -> io::Result<Self> {
         sweep(parent);
-        Self::locked(parent)
+        Self::create_locked(parent)
     }
 
-    fn locked(parent: &Path) -> io::Result<Self> {
+    fn create_locked(parent: &Path) -> io::Result<Self> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         loop {
             let number = NUMBER.fetch_add(1, Ordering::Relaxed);
             let path = parent.join(format!("{PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
-            match std::fs::DirBuilder::new().mode(OWN).create(&path) {
+            match std::fs::DirBuilder::new().mode(PRIVATE_MODE).create(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 result => result?,
             }
@@ -117,8 +117,8 @@ impl Directory {
     ///
     /// # Errors
     /// When the system refuses.
-    pub fn let_others_pass(&self) -> io::Result<()> {
-        std::fs::set_permissions(&self.path, Permissions::from_mode(PASSABLE))
+    pub fn allow_traversal(&self) -> io::Result<()> {
+        std::fs::set_permissions(&self.path, Permissions::from_mode(TRAVERSABLE_MODE))
     }
 
     pub fn path(&self) -> &Path {
@@ -150,23 +150,23 @@ pub fn reserved_bytes(path: &Path) -> io::Result<u64> {
 ///
 /// # Errors
 /// As [`reserved_bytes`].
-pub fn room_bytes(path: &Path) -> io::Result<u64> {
+pub fn usable_bytes(path: &Path) -> io::Result<u64> {
     Ok(free_bytes(path)?.saturating_sub(reserved_bytes(path)?))
 }
 
 /// The existing files called `name` in this user's other temporary directories beside `own`.
-pub fn beside(own: &Path, name: &str) -> Vec<PathBuf> {
-    let ours = own.parent().map(|parent| ours(parent, file_system::is_shared(parent)));
+pub fn find_in_siblings(own: &Path, name: &str) -> Vec<PathBuf> {
+    let ours = own.parent().map(|parent| own_directories(parent, file_system::is_shared(parent)));
     let others = ours.into_iter().flatten().filter(|other| other != own);
     others.map(|other| other.join(name)).filter(|path| path.exists()).collect()
 }
 
 /// Whether this is the name of such a directory, made since this machine's last boot.
-pub(crate) fn is_own(name: &str) -> bool {
+pub(crate) fn is_scratch_name(name: &str) -> bool {
     name.starts_with(PREFIX) && name.ends_with(&*BOOT_ID)
 }
 
-fn short(parent: PathBuf) -> PathBuf {
+fn socket_parent(parent: PathBuf) -> PathBuf {
     match parent.as_os_str().len() > PATH_BYTES_MAX - 32 {
         true => "/tmp".into(),
         false => parent,
@@ -200,7 +200,7 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Removes the directories of dead processes.
 fn sweep(parent: &Path) {
-    for path in ours(parent, file_system::is_shared(parent)) {
+    for path in own_directories(parent, file_system::is_shared(parent)) {
         if let Ok(Some(_lock)) = lock(&path) {
             _ = std::fs::remove_dir_all(path);
         }
@@ -209,7 +209,7 @@ fn sweep(parent: &Path) {
 
 /// The directories in `parent` that this user's processes made on this machine. `is_shared`: other machines may use
 /// `parent`.
-fn ours(parent: &Path, is_shared: bool) -> Vec<PathBuf> {
+fn own_directories(parent: &Path, is_shared: bool) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
     let ours = entries.filter(|entry| is_ours(entry, is_shared));
     ours.map(|entry| entry.path()).collect()
@@ -251,7 +251,7 @@ mod tests {
             std::fs::create_dir(path).unwrap();
         }
         let _held = lock(&held).unwrap().unwrap();
-        let own = Directory::locked(parent.path()).unwrap();
+        let own = Directory::create_locked(parent.path()).unwrap();
         sweep(parent.path());
         let paths = [left.as_path(), &held, &other, own.path()];
         assert_eq!(paths.map(Path::exists), [false, true, true, true]);
@@ -260,18 +260,18 @@ mod tests {
     #[test]
     fn cleanup_spares_temporary_directories_of_other_machines() {
         let parent = tempfile::tempdir().unwrap();
-        let own = Directory::locked(parent.path()).unwrap();
+        let own = Directory::create_locked(parent.path()).unwrap();
         let theirs = parent.path().join(format!("{PREFIX}7-0-00000000"));
         std::fs::create_dir(&theirs).unwrap();
-        assert_eq!(ours(parent.path(), true), [own.path()]);
-        assert_eq!(ours(parent.path(), false).len(), 2);
+        assert_eq!(own_directories(parent.path(), true), [own.path()]);
+        assert_eq!(own_directories(parent.path(), false).len(), 2);
     }
 
     #[test]
     fn sockets_go_in_tmp_if_the_path_of_the_temporary_directory_is_too_long() {
         let long = PathBuf::from(format!("/{}", "scratch/".repeat(8)));
         assert_eq!(
-            (short(long.clone()), short("/var/tmp".into())),
+            (socket_parent(long.clone()), socket_parent("/var/tmp".into())),
             ("/tmp".into(), "/var/tmp".into())
         );
         let parent = tempfile::tempdir().unwrap();
@@ -283,7 +283,7 @@ mod tests {
     #[test]
     fn temporary_directory_is_removed_when_its_handle_is_dropped() {
         let parent = tempfile::tempdir().unwrap();
-        let directory = Directory::locked(parent.path()).unwrap();
+        let directory = Directory::create_locked(parent.path()).unwrap();
         let path = directory.path().to_owned();
         std::fs::write(path.join("file"), "x").unwrap();
         drop(directory);
@@ -293,9 +293,9 @@ mod tests {
     #[test]
     fn other_users_can_enter_a_temporary_directory_only_when_allowed() {
         let parent = tempfile::tempdir().unwrap();
-        let directory = Directory::locked(parent.path()).unwrap();
+        let directory = Directory::create_locked(parent.path()).unwrap();
         assert_eq!(mode(directory.path()), 0o700);
-        directory.let_others_pass().unwrap();
+        directory.allow_traversal().unwrap();
         assert_eq!(mode(directory.path()), 0o711);
         let named = Directory::make(parent.path().join("d")).unwrap();
         assert_eq!(mode(named.path()), 0o700);

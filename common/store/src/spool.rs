@@ -26,7 +26,7 @@ pub const CACHE_VARIABLE: &str = "ALLHANDS_EXECUTOR_CACHE";
 
 /// An executor keeps its last two files. It fills each for so long that the cache has written its results, unless the cache is so
 /// far behind that it drops results anyway.
-const FILE_TIME: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
+const ROTATION_INTERVAL: Duration = if cfg!(test) { Duration::MAX } else { Duration::from_secs(5) };
 const FILE_BYTES_MAX: usize = if cfg!(test) { 4 << 20 } else { 128 << 20 };
 
 const BATCH_FILE: &str = "batch";
@@ -53,7 +53,7 @@ pub struct Spool {
 
 /// A result that was read from a spool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Spooled<'a> {
+pub struct SpooledResult<'a> {
     pub key: CacheKey,
     pub codec: u8,
     pub value: &'a [u8],
@@ -101,7 +101,7 @@ impl Spool {
     }
 
     /// Discards its results. Executors can still append new ones.
-    pub fn empty(&self) {
+    pub fn clear(&self) {
         for file in self.result_files() {
             // Its executor may have removed it.
             _ = File::options().write(true).truncate(true).open(file);
@@ -120,11 +120,11 @@ impl Spool {
     }
 
     /// Calls `visit` with each intact result.
-    pub fn read(&self, visit: &mut dyn FnMut(Spooled<'_>)) {
+    pub fn read(&self, visit: &mut dyn FnMut(SpooledResult<'_>)) {
         for bytes in self.result_files().filter_map(|path| fs::read(path).ok()) {
-            for frame in Frame::all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT) {
+            for frame in Frame::read_all(&bytes).filter(|frame| frame.kind == frames::SPOOLED_RESULT) {
                 if let Some((key, [codec, value @ ..])) = frame.payload.split_first_chunk() {
-                    visit(Spooled {
+                    visit(SpooledResult {
                         key: CacheKey(*key),
                         codec: *codec,
                         value,
@@ -143,19 +143,19 @@ pub struct Writer {
     file: Option<File>,
     /// The number of that file, when it was begun, and the bytes written to it.
     number: u64,
-    begun: Instant,
+    opened_at: Instant,
     bytes: usize,
 }
 
 impl Writer {
     /// `None` if `batch` has no spool.
-    pub fn of(cache: &Path, batch: BatchId) -> Option<Self> {
+    pub fn for_batch(cache: &Path, batch: BatchId) -> Option<Self> {
         let directory = directory_of(cache, batch);
         directory.is_dir().then(|| Self {
             directory,
             file: None,
             number: 0,
-            begun: Instant::now(),
+            opened_at: Instant::now(),
             bytes: 0,
         })
     }
@@ -168,16 +168,16 @@ impl Writer {
     pub fn append(&mut self, key: &CacheKey, codec: u8, value: &[u8]) -> io::Result<()> {
         let path = |number: u64| self.directory.join(format!("{}-{number}", std::process::id()));
         let file = match &mut self.file {
-            Some(file) if self.bytes < FILE_BYTES_MAX && self.begun.elapsed() < FILE_TIME => file,
+            Some(file) if self.bytes < FILE_BYTES_MAX && self.opened_at.elapsed() < ROTATION_INTERVAL => file,
             file => {
                 _ = fs::remove_file(path(self.number.saturating_sub(1)));
-                (self.number, self.begun, self.bytes) = (self.number + 1, Instant::now(), 0);
+                (self.number, self.opened_at, self.bytes) = (self.number + 1, Instant::now(), 0);
                 file.insert(File::options().create(true).append(true).open(path(self.number))?)
             }
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let payload = [&key.0[..], &[codec], value];
-        let frame = frames::of_pieces(frames::SPOOLED_RESULT, now.as_millis() as u64, payload);
+        let frame = frames::encode_pieces(frames::SPOOLED_RESULT, now.as_millis() as u64, payload);
         self.bytes += frame.len();
         file.write_all(&frame)
     }
@@ -194,7 +194,7 @@ mod tests {
         let caching = Caching { function, version, namespace, max_age_ms: None, refresh: false };
         let spool = Spool::create(cache, BATCH, "ann", &caching).unwrap();
         assert_eq!(spool.batch(), Some(("ann".into(), caching)));
-        (spool, Writer::of(cache, BATCH).unwrap())
+        (spool, Writer::for_batch(cache, BATCH).unwrap())
     }
 
     fn keys(spool: &Spool) -> Vec<u8> {
@@ -217,7 +217,7 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let (spool, mut writer) = create(cache.path());
         writer.append(&CacheKey([1; 32]), 1, b"old").unwrap();
-        spool.empty();
+        spool.clear();
         writer.append(&CacheKey([2; 32]), 1, b"new").unwrap();
         assert_eq!(keys(&spool), [2]);
     }
@@ -230,6 +230,6 @@ mod tests {
         let all: Vec<_> = Spool::all(cache.path()).map(|(id, it)| (id, it.is_owned())).collect();
         assert_eq!(all, [(BATCH, false)]);
         drop(spool);
-        assert!(Writer::of(cache.path(), BATCH).is_none());
+        assert!(Writer::for_batch(cache.path(), BATCH).is_none());
     }
 }

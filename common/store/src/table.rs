@@ -17,7 +17,7 @@ use allhands_os::file_system;
 const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
 /// Under a limit on addresses, the file may grow by one part in this many of it. The rest is the program's.
-const ADDRESSES_SHARE: u64 = 8;
+const ADDRESS_SPACE_DIVISOR: u64 = 8;
 
 /// Most tables in one directory, and most concurrent readers across all processes.
 const TABLES_MAX: u32 = 5;
@@ -42,7 +42,7 @@ pub struct OpenError {
 }
 
 /// Whether the error says that another process holds a lock.
-fn is_held(error: &io::Error) -> bool {
+fn is_lock_conflict(error: &io::Error) -> bool {
     let code = Errno::from_io_error(error);
     matches!(code, Some(Errno::AGAIN | Errno::ACCESS))
 }
@@ -51,12 +51,12 @@ fn is_held(error: &io::Error) -> bool {
 fn map_sizes(limit: Option<u64>, file_bytes: u64) -> [usize; 3] {
     // LMDB wants whole pages, which have at most 1 MiB.
     let most = limit
-        .map_or(u64::MAX, |limit| (file_bytes + limit / ADDRESSES_SHARE).next_multiple_of(1 << 20));
+        .map_or(u64::MAX, |limit| (file_bytes + limit / ADDRESS_SPACE_DIVISOR).next_multiple_of(1 << 20));
     MAP_SIZES.map(|size| size.min(most as usize))
 }
 
 /// Names `ulimit -v` as the cause of an error, if the map has been too small or too large for it.
-pub fn explained(error: heed::Error) -> heed::Error {
+pub fn explain_address_limit(error: heed::Error) -> heed::Error {
     let is_of_map = match &error {
         heed::Error::Io(error) => error.kind() == io::ErrorKind::OutOfMemory,
         error => matches!(error, heed::Error::Mdb(MdbError::MapFull | MdbError::MapResized)),
@@ -92,7 +92,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
         match unsafe { options.open(directory) } {
             Ok(env) => {
                 return match env.read_txn().map(drop) {
-                    Err(heed::Error::Io(error)) if is_held(&error) => {
+                    Err(heed::Error::Io(error)) if is_lock_conflict(&error) => {
                         Err(refusal(PROCESS_ID_TAKEN))
                     }
                     Ok(()) | Err(_) => Ok(env),
@@ -105,7 +105,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
             Err(error) => return Err(failed(error)),
         }
     }
-    Err(failed(explained(refused)))
+    Err(failed(explain_address_limit(refused)))
 }
 
 #[cfg(test)]

@@ -79,15 +79,15 @@ impl Listing {
 
     /// Whether a link leads into the copy even if that has the program's paths. So it is on the way to the libraries of the
     /// program's [system](is_of_system), which never replace those of the worker.
-    pub fn stays_in_copy(&self, link: &Path, target: &Path) -> bool {
+    pub fn must_link_into_copy(&self, link: &Path, target: &Path) -> bool {
         let has_libraries = self.selection.library_path.is_some() || !self.libraries.is_empty();
-        has_libraries && (is_of_system(link) || is_of_system(target))
+        has_libraries && (is_system_path(link) || is_system_path(target))
     }
 }
 
 /// Which paths the links and scripts in a worker's copy of a tree name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub enum Style {
+pub enum PathStyle {
     /// Those in the copy, which is used where it is.
     Relocated,
     /// Those of the program. The copy is used by way of a workspace.
@@ -95,13 +95,13 @@ pub enum Style {
 }
 
 /// Whether the commands of a machine depend on what is at `path`.
-pub fn is_of_system(path: &Path) -> bool {
+pub fn is_system_path(path: &Path) -> bool {
     let directories = ["/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr/lib", "/usr/lib64"];
     directories.iter().any(|directory| path.starts_with(directory))
 }
 
 /// The absolute `path` as it is in the tree at `root`.
-pub fn within(root: &Path, path: impl AsRef<Path>) -> PathBuf {
+pub fn under_root(root: &Path, path: impl AsRef<Path>) -> PathBuf {
     root.join(path.as_ref().strip_prefix("/").unwrap_or_else(|_| path.as_ref()))
 }
 
@@ -117,6 +117,6 @@ fn encoded(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Adds what was tried, and with which file, to an error.
-fn cannot(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+fn error_context(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot {verb} {}: {error}", path.display()))
 }

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 
 use allhands_os::cell::{Cell, Running};
 use allhands_os::priority::lower_group;
-use allhands_store::map::{FileRange, say_when_cut};
+use allhands_store::map::{FileRange, install_sigbus_handler};
 use rustix::process::{Pid, getpriority_process, setpriority_pgrp};
 
 /// Says to a test that it is the other process.
@@ -50,7 +50,7 @@ fn child_process_claims_tasks_through_memory_shared_with_its_parent() {
 #[test]
 fn process_that_reads_a_truncated_memory_mapped_file_dies_with_an_explanation() {
     if is_child() {
-        say_when_cut();
+        install_sigbus_handler();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[1; 8192]).unwrap();
         let range = FileRange { file: file.into(), offset: 0, bytes: 8192 };

@@ -68,7 +68,7 @@ pub trait Lender: Send + Sync + 'static {
 
 impl Lender for Store {
     fn lend(&self, blob: BlobId) -> Option<Lent> {
-        let blob = self.hold(&blob)?;
+        let blob = self.peek(&blob)?;
         let file = blob.lend().unwrap_or_else(|error| {
             tracing::warn!(blob = %blob.id(), error = chain(&error), "cannot share a blob's file with another allhands process on this machine");
             None
@@ -121,7 +121,7 @@ impl Neighbours {
     }
 
     fn fetch_now(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
-        let mut others = scratch::beside(&self.directory, &self.socket);
+        let mut others = scratch::find_in_siblings(&self.directory, &self.socket);
         let mut silent = self.silent();
         silent.retain(|_, asked| asked.elapsed() < AVOIDED);
         others.retain(|socket| !silent.contains_key(socket));
@@ -153,7 +153,7 @@ impl Neighbours {
         };
         let file = lent.file.try_clone().map(File::from).ok()?;
         let blob = self.store.reserve_part(manifest, 0..0).ok()?;
-        let gathered = blob.gather_beside(bytes.clone(), Some(&file));
+        let gathered = blob.gather_with_file(bytes.clone(), Some(&file));
         let in_use = gathered.inspect_err(|error| {
             tracing::debug!(blob = %id, error = chain(error), "cannot copy a blob from another allhands process on this machine");
         });

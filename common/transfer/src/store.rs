@@ -12,7 +12,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-pub use allhands_store::blobs::Verified;
+pub use allhands_store::blobs::VerifiedChunk;
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::ChunkSet;
@@ -62,7 +62,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// The blob is not open any more, or the store cannot be written.
-    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError>;
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError>;
 }
 
 /// The result of reading a chunk.

@@ -16,7 +16,7 @@ use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::wire::history::{Details, Event, Summary};
 use allhands_common::wire::report::Report;
-use allhands_store::frames::{self, DETAILS, Frame, INTERIM, REPORT, SOCKET, SUMMARY};
+use allhands_store::frames::{self, DETAILS, Frame, INTERIM_SUMMARY, REPORT, SOCKET, SUMMARY};
 use serde::{Deserialize, Serialize};
 
 /// Limit on the details of one job, so that it cannot evict all others: some 300,000 attempts.
@@ -175,9 +175,9 @@ impl Journal {
     }
 
     fn take_interim_as_summary(&mut self, id: JobId) -> Option<()> {
-        let bytes = self.frames(id, INTERIM).pop()?.read().ok()?;
+        let bytes = self.frames(id, INTERIM_SUMMARY).pop()?.read().ok()?;
         let job = self.jobs.get_mut(&id).filter(|job| job.brief.is_none())?;
-        job.frames.iter_mut().rfind(|frame| frame.kind == INTERIM)?.kind = SUMMARY;
+        job.frames.iter_mut().rfind(|frame| frame.kind == INTERIM_SUMMARY)?.kind = SUMMARY;
         job.read(&Frame { kind: SUMMARY, ..Frame::read(&bytes)? });
         Some(())
     }
@@ -297,7 +297,7 @@ impl Journal {
     /// already.
     pub(crate) fn extend(&mut self, theirs: Listed, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.missing(theirs) == Some(offset) {
-            let whole = Frame::all(bytes).map(|frame| frame.bytes()).sum();
+            let whole = Frame::read_all(bytes).map(|frame| frame.bytes()).sum();
             let here = self.append(theirs.file, &bytes[..whole])?;
             here.written_ms = here.written_ms.max(theirs.written_ms);
         }
@@ -332,7 +332,7 @@ impl Journal {
     /// Indexes frames that were appended to a file.
     fn index(&mut self, file: FileId, frames: &[u8]) -> &mut Listed {
         let listed = self.files.entry(file).or_insert(Listed { file, bytes: 0, written_ms: 0 });
-        for frame in Frame::all(frames) {
+        for frame in Frame::read_all(frames) {
             let (job, bytes) = (self.jobs.entry(frame.job).or_default(), frame.bytes() as u32);
             job.frames.push(Indexed { file, offset: listed.bytes, bytes, kind: frame.kind });
             job.bytes += u64::from(bytes);

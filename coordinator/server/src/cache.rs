@@ -366,7 +366,7 @@ impl Cache {
         let needs: Vec<BlobRef> = needs.flatten().collect();
         // Do not open the store unless there is a large result.
         let store = if needs.is_empty() { None } else { local_store.store() };
-        let hold = |store: Store| needs.iter().filter_map(|blob| store.hold(&blob.id)).collect();
+        let hold = |store: Store| needs.iter().filter_map(|blob| store.peek(&blob.id)).collect();
         store.map(hold).unwrap_or_default()
     }
 

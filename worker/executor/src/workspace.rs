@@ -35,7 +35,7 @@ use allhands_common::wire::executor::StartedTaskRef;
 use allhands_common::wire::note::{WARNING_TOPIC_FIELD, Level, Line};
 use allhands_os::observe::{self, Call, unobserved};
 use allhands_os::{hex, view};
-use allhands_store::tree::within;
+use allhands_store::tree::under_root;
 
 use crate::program::Program;
 use crate::environment;
@@ -105,7 +105,7 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     let (private, copies) = (list(WORKSPACE_PRIVATE)?, list(WORKSPACE_COPIES)?);
     let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|tree| !tree.is_empty());
     let has_named_files =
-        tree.is_some_and(|tree| copies.iter().any(|path| within(tree.as_ref(), path).exists()));
+        tree.is_some_and(|tree| copies.iter().any(|path| under_root(tree.as_ref(), path).exists()));
     // Of two owners the later counts.
     let owners = [
         (list(WORKSPACE_FOREIGN)?, Owner::Worker),
@@ -175,14 +175,14 @@ fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
     let Some((own, root)) = own().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
         return Ok(());
     };
-    let missing = path.ancestors().take_while(|one| within(root, one).symlink_metadata().is_err());
+    let missing = path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
     let missing: Vec<&Path> = missing.collect();
     let is_private = |directory| own.site.is_output(directory) || lock(&own.strays).watches(directory);
     if !missing.last().and_then(|top| top.parent()).is_some_and(is_private) {
         return Ok(());
     }
-    missing[1..].iter().rev().try_for_each(|directory| fs::create_dir(within(root, directory)))?;
-    let mut file = File::create_new(within(root, path))?;
+    missing[1..].iter().rev().try_for_each(|directory| fs::create_dir(under_root(root, directory)))?;
+    let mut file = File::create_new(under_root(root, path))?;
     file.write_all(text)?;
     // Bytecode and numba's cache are trusted if the time is equal, so each text has a time of its own, between 1980 and 2014.
     let [a, b, c, d, ..] = *blake3::hash(text).as_bytes();

@@ -88,7 +88,7 @@ impl Blobs {
         let mut kept = self.kept();
         let round = kept.round;
         for blob in blobs {
-            let whole = store.hold(&blob.id).filter(Blob::is_complete);
+            let whole = store.peek(&blob.id).filter(Blob::is_complete);
             // The hold prevents eviction until the blob is pinned.
             let is_pinned = whole.is_some_and(|_| store.pin(&blob.id, owner).is_ok());
             if let Some(entry) = kept.blobs.get_mut(&blob.id)
@@ -263,7 +263,7 @@ fn write_through(store: &Store, blob: BlobId, owner: Owner) {
             let done = task::spawn_blocking(move || store.make_durable(&blob)).await;
             let Ok(Err(error)) = done else { return };
             tracing::warn!(%blob, error = chain(&error), "cannot sync a job's blob to disk");
-            if !matches!(error, SyncError::NotNow { .. }) {
+            if !matches!(error, SyncError::Transient { .. }) {
                 return;
             }
             // There is no notification when descriptors become free.

@@ -18,7 +18,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_store::blobs::Blob;
 use allhands_store::map::FileRange;
-use allhands_store::pieces::Pieces;
+use allhands_store::pieces::PiecesReader;
 use rustix::fs::{SealFlags, fcntl_get_seals, fstat};
 use rustix::process::geteuid;
 
@@ -141,7 +141,7 @@ impl Blobs {
     /// stays as long as a [long result](Self::keep) does.
     pub(crate) fn stream(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| full(&error))?;
-        let streamed = store.put_slowly(Pieces::new(File::from(pipe)));
+        let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));
         Ok(self.hold_new(of, streamed.map_err(|error| full(&error))?))
     }
 
@@ -177,7 +177,7 @@ impl Blobs {
         let own = held.and_then(|held| held.blobs.iter_mut().find(|(blob, _)| blob.id() == *id));
         if let Some((_, named)) = own {
             *named = true;
-        } else if let Some(blob) = self.store().ok().and_then(|store| store.hold(id)) {
+        } else if let Some(blob) = self.store().ok().and_then(|store| store.peek(id)) {
             results.add(of, blob, true);
         }
     }

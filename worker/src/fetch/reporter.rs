@@ -81,7 +81,7 @@ impl BlobReporter {
     fn compare(&self, mut listed: Vec<BlobInfo>) -> Vec<FromWorker> {
         listed.retain(|blob| blob.bytes == 0 || !blob.present.is_empty());
         // Pinned blobs come first: their owners may ask for them much later.
-        listed.sort_unstable_by_key(|blob| (blob.owners.is_empty(), std::cmp::Reverse(blob.used)));
+        listed.sort_unstable_by_key(|blob| (blob.owners.is_empty(), std::cmp::Reverse(blob.last_use)));
         listed.truncate(WORKER_BLOBS_MAX);
         let listed: Vec<(BlobRef, bool)> =
             listed.iter().map(|blob| (reference(blob), is_whole(blob))).collect();
@@ -130,10 +130,10 @@ mod tests {
 
     use super::*;
 
-    fn info(number: u8, present: u32, used: u64) -> BlobInfo {
+    fn info(number: u8, present: u32, last_use: u64) -> BlobInfo {
         let (id, bytes) = (BlobId([number; 32]), 2 * u64::from(CHUNK_BYTES));
         let present = (present > 0).then_some(0..present).into_iter().collect();
-        BlobInfo { id, bytes, present, disk_bytes: 0, owners: Vec::new(), used }
+        BlobInfo { id, bytes, present, disk_bytes: 0, owners: Vec::new(), last_use }
     }
 
     const fn id(number: u8) -> BlobId {

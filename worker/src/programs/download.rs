@@ -71,7 +71,7 @@ impl Download {
         let missing = assembly.missing();
         for chunk in missing.iter().copied() {
             let assembly = Arc::clone(&assembly);
-            self.take(Piece::Chunk(chunk), move |bytes| assembly.take(chunk, bytes)).await?;
+            self.take(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes)).await?;
         }
         self.log("the leader", missing.len());
         Ok(blocking(move || Ok(assembly.finish().map(drop)?)).await?)
@@ -123,7 +123,7 @@ impl Download {
         loop {
             let ((bytes, holders), keep) = (self.ask(piece).await?, keep.clone());
             match blocking(move || keep(bytes)).await {
-                Err(AssemblyError::OtherManifest | AssemblyError::Damaged { .. }) if may_repeat => {
+                Err(AssemblyError::WrongManifest | AssemblyError::Damaged { .. }) if may_repeat => {
                     may_repeat = false;
                 }
                 kept => return Ok((kept?, holders)),

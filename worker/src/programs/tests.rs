@@ -21,7 +21,7 @@ fn program(bytes: &[u8]) -> Program {
 /// A piece of the program that these bytes are.
 fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
     match piece {
-        Piece::Manifest => program::encoded(&Manifest::of(bytes).unwrap()).unwrap(),
+        Piece::Manifest => program::encode_manifest(&Manifest::of(bytes).unwrap()).unwrap(),
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }

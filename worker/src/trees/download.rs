@@ -56,7 +56,7 @@ impl<'a> Download<'a> {
             self.ask(vec![LISTING], 0).await?;
         }
         let fetcher = self.trees.fetcher.clone();
-        let (listing, blobs) = read(fetcher, self.blobs[&LISTING], pack::listing).await?;
+        let (listing, blobs) = read(fetcher, self.blobs[&LISTING], pack::decode_listing).await?;
         self.blobs.extend(listing.packs.iter().map(|pack| pack.id).zip(blobs));
         Ok(listing)
     }

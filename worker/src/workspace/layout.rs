@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use allhands_os::view::{Bind, Kind};
 use allhands_store::tree::stamp::{User, may_enter};
-use allhands_store::tree::within;
+use allhands_store::tree::under_root;
 use rustix::process::geteuid;
 
 use super::make_directories;
@@ -126,7 +126,7 @@ impl<'a> Layout<'a> {
     }
 
     fn open(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
-        let place = within(self.root, path);
+        let place = under_root(self.root, path);
         make_directories(&place)?;
         self.give(&place)?;
         if !is_in_opened {
@@ -151,7 +151,7 @@ impl<'a> Layout<'a> {
 
     /// Has `source` show at `path`, as a whole.
     fn put(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
-        let (Source { path: from, stat, is_own }, place) = (source, within(self.root, path));
+        let (Source { path: from, stat, is_own }, place) = (source, under_root(self.root, path));
         if is_in_opened {
             let is_root = self.user.map_or_else(|| geteuid().is_root(), |(user, _)| user == 0);
             let is_copied = !is_own && stat.is_file();
@@ -184,8 +184,8 @@ impl<'a> Layout<'a> {
     fn link(&self, path: &Path, target: &Path) -> io::Result<()> {
         let moves = self.relocates && target.is_absolute();
         symlink(
-            if moves { within(self.root, target) } else { target.into() },
-            within(self.root, path),
+            if moves { under_root(self.root, target) } else { target.into() },
+            under_root(self.root, path),
         )
     }
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-use allhands_store::tree::{Kind, is_of_system, within};
+use allhands_store::tree::{Kind, is_system_path, under_root};
 
 use crate::trees::Copied;
 
@@ -103,7 +103,7 @@ impl Wants {
         let mut unresolved: Vec<_> = roots.map(|(path, kind)| (Path::new(path), *kind)).collect();
         while let Some((path, kind)) = unresolved.pop() {
             let Some(path) = resolve(path, &links, &mut way) else { continue };
-            let copy = within(&root, &path);
+            let copy = under_root(&root, &path);
             if kind == Kind::Empty {
                 self.add(&path, Want::Directory)?;
             } else if copy.canonicalize().is_ok_and(|real| real == copy)
@@ -111,17 +111,17 @@ impl Wants {
             {
                 let inside =
                     links.range(path.clone()..).take_while(|(it, _)| it.starts_with(&path));
-                let followed = inside.filter(|(link, to)| !listing.stays_in_copy(link, to));
+                let followed = inside.filter(|(link, to)| !listing.must_link_into_copy(link, to));
                 unresolved.extend(followed.map(|(link, _)| (link.as_path(), kind)));
             }
         }
         let is_inside = |path: &Path| path.ancestors().skip(1).any(|one| wholes.contains(one));
         for whole in wholes.iter().filter(|whole| !is_inside(whole)) {
-            self.add(whole, Want::Copy(within(&root, whole)))?;
+            self.add(whole, Want::Copy(under_root(&root, whole)))?;
         }
         for link in way.into_iter().filter(|link| !is_inside(link)) {
             // The worker's own `/bin` may be a directory.
-            if !is_of_system(link) || link.components().count() > 2 || !link.exists() {
+            if !is_system_path(link) || link.components().count() > 2 || !link.exists() {
                 self.add(link, Want::Link(links[link].clone()))?;
             }
         }
@@ -138,13 +138,13 @@ impl Wants {
         if wholes.contains(directory) {
             return Ok(());
         }
-        let entries = fs::read_dir(within(root, directory))?.collect::<io::Result<Vec<_>>>()?;
+        let entries = fs::read_dir(under_root(root, directory))?.collect::<io::Result<Vec<_>>>()?;
         if entries.is_empty() {
             self.add(directory, Want::Directory)?;
         }
         for entry in entries {
             let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
-            if is_of_system(&path) {
+            if is_system_path(&path) {
                 continue;
             } else if kind.is_dir() {
                 self.add_rest(root, &path, wholes)?;

@@ -154,7 +154,7 @@ impl DataPlane {
             [&mut trees.python, &mut trees.files, &mut trees.libraries]
         {
             let Some(stamp) = stamp else { continue };
-            let Some(served) = stamp::tree(stamp).and_then(|tree| self.trees.get(tree)) else {
+            let Some(served) = stamp::tree_id(stamp).and_then(|tree| self.trees.get(tree)) else {
                 continue;
             };
             let persisted = served.persisted.get_or_init(|| match served.is_shared(self, stamp) {
@@ -179,9 +179,9 @@ impl ServedTree {
             drop(state);
             let made = self.source.scan().and_then(|scan| match scan.packs.get(&id) {
                 Some(entries) => {
-                    put(plane, pack::of_files(entries).map_err(|error| chain(&error))?)
+                    put(plane, pack::encode_files(entries).map_err(|error| chain(&error))?)
                 }
-                None => put(plane, pack::of_listing(&scan.listing, &[])),
+                None => put(plane, pack::encode_listing(&scan.listing, &[])),
             });
             state = self.state();
             match made {
@@ -221,7 +221,7 @@ impl ServedTree {
             .ok_or_else(|| state.failure.clone().unwrap_or_default())?;
         drop(state);
         let references: Vec<BlobRef> = blobs.iter().map(|(blob, _)| *blob).collect();
-        let (listing, offered) = put(plane, pack::of_listing(&scan.listing, &references))?;
+        let (listing, offered) = put(plane, pack::encode_listing(&scan.listing, &references))?;
         blobs.push((listing, offered));
         for (blob, offered) in blobs {
             let persisted = plane.session().persist(&[], (&[blob], &[offered as KeepAlive]));

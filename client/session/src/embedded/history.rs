@@ -17,7 +17,7 @@ use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{Details, Summary};
 use allhands_common::wire::report::{Exit, Report};
 use allhands_server::{Requester, Recorder, ServerHandle};
-use allhands_store::frames::{self, DETAILS, INTERIM, REPORT, SOCKET, SUMMARY};
+use allhands_store::frames::{self, DETAILS, INTERIM_SUMMARY, REPORT, SOCKET, SUMMARY};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
@@ -180,7 +180,7 @@ fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Res
                     append(frames::write(REPORT, job, now_ms, &lost))?;
                 }
                 let summary = Summary { job, ended_ms: Some(now_ms), ..summary };
-                append(frames::write(INTERIM, job, now_ms, &summary))?;
+                append(frames::write(INTERIM_SUMMARY, job, now_ms, &summary))?;
             }
             Record::Report(report) => {
                 has_report = true;

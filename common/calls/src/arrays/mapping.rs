@@ -21,7 +21,7 @@ use allhands_common::net::host_port::CLUSTER_VARIABLE;
 use allhands_common::wire::client::KeepRequest;
 use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
-use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
+use allhands_store::map::{FileRange, Map, PrivateMap, install_sigbus_handler};
 
 use super::cache::{self, LastUsed};
 use super::transport::{BlobPinner, Offering, RemoteBlob};
@@ -116,7 +116,7 @@ pub fn too_many_pins_message() -> String {
 impl Mapping {
     /// Maps a whole file.
     pub fn in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
-        say_when_cut();
+        install_sigbus_handler();
         let identity = file.identity();
         let mapped = 0..identity.bytes;
         let map = file.map(mapped.clone()).map_err(Error::data)?;
@@ -195,7 +195,7 @@ impl Mapping {
                     source,
                 };
                 let file = file.try_clone().map_err(copying)?;
-                FileInPlace::of(file, &path)?.manifest()?
+                FileInPlace::from_fd(file, &path)?.manifest()?
             }
         };
         Ok(BlobRef { id: manifest.id(), bytes: manifest.bytes() })
@@ -340,7 +340,7 @@ impl Mapping {
                 let now = file
                     .try_clone()
                     .ok()
-                    .and_then(|file| FileInPlace::of(file, Path::new("")).ok());
+                    .and_then(|file| FileInPlace::from_fd(file, Path::new("")).ok());
                 match now.is_some_and(|now| now.identity() == *expected) {
                     true => Ok(()),
                     false => Err(changed(path_of(file))),

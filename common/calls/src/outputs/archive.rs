@@ -10,7 +10,7 @@ use std::sync::Arc;
 use allhands_common::codec;
 use allhands_common::outputs::{Contents, Entry};
 use allhands_store::map::Map;
-use allhands_store::tree::within;
+use allhands_store::tree::under_root;
 
 use crate::arrays::mapping::Mapping;
 
@@ -35,7 +35,7 @@ impl ArchivePlan {
     pub fn scan<'a>(root: &Path, paths: impl Iterator<Item = &'a Path>) -> io::Result<Self> {
         let (mut entries, mut files) = (Vec::new(), Vec::new());
         for path in paths {
-            let place = within(root, path);
+            let place = under_root(root, path);
             let file = contents(&place).map_err(|error| {
                 io::Error::new(error.kind(), format!("cannot send {}: {error}", path.display()))
             })?;

@@ -8,11 +8,11 @@ use allhands_common::blob::{BlobId, Manifest};
 use bytes::Bytes;
 
 use super::Store;
-use super::body::{Body, Written};
-use super::checksums::Hashed;
+use super::body::{Body, WriteOutcome};
+use super::checksums::HashedChunk;
 use super::error::{ReadError, ReserveError, WriteError};
 use super::in_use::InUse;
-use super::verified::Verified;
+use super::verified::VerifiedChunk;
 use crate::buffer::Buffer;
 use crate::map::{FileRange, Map, MapError};
 
@@ -21,19 +21,19 @@ use crate::map::{FileRange, Map, MapError};
 #[derive(Debug, Clone)]
 pub struct Blob {
     pub(super) body: Arc<Body>,
-    hold: Arc<Hold>,
+    guard: Arc<HandleGuard>,
 }
 
 /// Releases the handle when the last clone is dropped.
 #[derive(Debug)]
-struct Hold {
+struct HandleGuard {
     store: Store,
     body: Arc<Body>,
     /// Whether this is a partial handle.
     partial: bool,
 }
 
-impl Drop for Hold {
+impl Drop for HandleGuard {
     fn drop(&mut self) {
         drop(self.store.release_handle(&self.body, self.partial));
     }
@@ -42,7 +42,7 @@ impl Drop for Hold {
 impl Blob {
     /// The index must already count this handle.
     pub(super) fn new(store: Store, body: Arc<Body>, partial: bool) -> Self {
-        Self { body: body.clone(), hold: Arc::new(Hold { store, body, partial }) }
+        Self { body: body.clone(), guard: Arc::new(HandleGuard { store, body, partial }) }
     }
 
     pub fn id(&self) -> BlobId {
@@ -60,12 +60,12 @@ impl Blob {
 
     /// The chunks that are here, as far as is known.
     pub fn present(&self) -> Vec<Range<u32>> {
-        runs(self.body.here(), true)
+        runs(self.body.presence(), true)
     }
 
     /// The chunks that are not here.
     pub fn missing(&self) -> Vec<Range<u32>> {
-        runs(self.body.here(), false)
+        runs(self.body.presence(), false)
     }
 
     /// Allocates space for the chunks that cover the bytes `range`, so they can be written however full the disk gets.
@@ -76,10 +76,10 @@ impl Blob {
     /// There is no room, even after evicting everything possible.
     pub fn reserve(&self, range: Range<u64>) -> Result<InUse, ReserveError> {
         let chunks = self.manifest().chunks_of(range);
-        let bytes = self.body.blocks_of(std::slice::from_ref(&chunks));
-        self.store().waiting_for_room(bytes, || {
+        let bytes = self.body.disk_bytes_of(std::slice::from_ref(&chunks));
+        self.store().retry_while_full(bytes, || {
             let in_use = InUse::new(self, chunks.clone());
-            self.store().take_space(&self.body, chunks.clone()).map(|()| in_use)
+            self.store().allocate_space(&self.body, chunks.clone()).map(|()| in_use)
         })
     }
 
@@ -88,7 +88,7 @@ impl Blob {
     ///
     /// # Errors
     /// The bytes do not match the chunk's hash, or the write fails.
-    pub fn write_chunk(&self, index: u32, bytes: &[u8]) -> Result<Written, WriteError> {
+    pub fn write_chunk(&self, index: u32, bytes: &[u8]) -> Result<WriteOutcome, WriteError> {
         self.body.check_chunk(index, bytes)?;
         self.write_checked(index, bytes)
     }
@@ -97,15 +97,15 @@ impl Blob {
     ///
     /// # Errors
     /// The id is not that of chunk `index`, or the write fails.
-    pub fn write_verified(&self, index: u32, chunk: &Verified) -> Result<Written, WriteError> {
+    pub fn write_verified(&self, index: u32, chunk: &VerifiedChunk) -> Result<WriteOutcome, WriteError> {
         self.body.check_verified(index, chunk)?;
         self.write_checked(index, chunk.bytes())
     }
 
-    fn write_checked(&self, index: u32, bytes: &[u8]) -> Result<Written, WriteError> {
+    fn write_checked(&self, index: u32, bytes: &[u8]) -> Result<WriteOutcome, WriteError> {
         let _in_use = InUse::new(self, index..index + 1);
-        self.store().take_space(&self.body, index..index + 1).map_err(WriteError::NoSpace)?;
-        self.body.write_hashed(index, Hashed::of(bytes))
+        self.store().allocate_space(&self.body, index..index + 1).map_err(WriteError::NoSpace)?;
+        self.body.write_hashed(index, HashedChunk::of(bytes))
     }
 
     /// Reads chunk `index`. Every read checks it for corruption.
@@ -123,7 +123,7 @@ impl Blob {
     /// # Errors
     /// A chunk is missing or damaged. A damaged chunk counts as missing from then on.
     pub fn verify(&self) -> Result<(), ReadError> {
-        self.body.open_proven(0..self.manifest().chunks().len() as u32).map(drop)
+        self.body.open_verified(0..self.manifest().chunks().len() as u32).map(drop)
     }
 
     /// Whether the bytes `range` are here, as far as is known.
@@ -132,12 +132,12 @@ impl Blob {
     }
 
     /// Whether the bytes `range` are here and need no check before they are handed out.
-    pub fn has_proven(&self, range: Range<u64>) -> bool {
-        self.body.has_proven(self.manifest().chunks_of(range))
+    pub fn has_verified(&self, range: Range<u64>) -> bool {
+        self.body.has_verified(self.manifest().chunks_of(range))
     }
 
     /// Protects the chunks that cover the bytes `range` from eviction.
-    pub fn keep(&self, range: Range<u64>) -> InUse {
+    pub fn protect(&self, range: Range<u64>) -> InUse {
         InUse::new(self, self.manifest().chunks_of(range))
     }
 
@@ -146,9 +146,9 @@ impl Blob {
     /// # Errors
     /// A chunk is not here or is damaged, the blob is shorter, or the system refuses.
     pub fn map(&self, range: Range<u64>) -> Result<Map, ReadError> {
-        let length = self.check(&range)?;
-        let file = self.body.open_proven(self.manifest().chunks_of(range.clone()))?;
-        crate::map::map(file.as_fd(), range.start, length).map_err(|source| self.unmapped(source))
+        let length = self.check_range(&range)?;
+        let file = self.body.open_verified(self.manifest().chunks_of(range.clone()))?;
+        crate::map::map(file.as_fd(), range.start, length).map_err(|source| self.map_error(source))
     }
 
     /// Returns the bytes `range` as a read-only descriptor, for another process to map.
@@ -156,8 +156,8 @@ impl Blob {
     /// # Errors
     /// As [`Blob::map`].
     pub fn file_range(&self, range: Range<u64>) -> Result<FileRange, ReadError> {
-        let bytes = self.check(&range)?;
-        let file = self.body.open_proven(self.manifest().chunks_of(range.clone()))?;
+        let bytes = self.check_range(&range)?;
+        let file = self.body.open_verified(self.manifest().chunks_of(range.clone()))?;
         let file = file.as_fd().try_clone_to_owned().map_err(|source| {
             let path = self.body.paths.bytes.clone();
             ReadError::Io { id: self.id(), path, source }
@@ -166,20 +166,20 @@ impl Blob {
     }
 
     pub(super) fn store(&self) -> &Store {
-        &self.hold.store
+        &self.guard.store
     }
 
     /// Checks that `range` is within the blob, and returns its length.
-    fn check(&self, range: &Range<u64>) -> Result<u64, ReadError> {
+    fn check_range(&self, range: &Range<u64>) -> Result<u64, ReadError> {
         let (id, bytes) = (self.id(), self.manifest().bytes());
         let at = range.start.max(range.end);
         if at > bytes {
-            return Err(ReadError::Beyond { id, bytes, at });
+            return Err(ReadError::OutOfRange { id, bytes, at });
         }
         Ok(range.end.saturating_sub(range.start))
     }
 
-    fn unmapped(&self, source: MapError) -> ReadError {
+    fn map_error(&self, source: MapError) -> ReadError {
         ReadError::Map { id: self.id(), source }
     }
 }

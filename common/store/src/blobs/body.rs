@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
 use allhands_os::disk::{Access, Disk, DiskFile, is_shortage};
 
-use super::checksums::{Checksums, Hashed};
+use super::checksums::{Checksums, HashedChunk};
 use super::entry;
 use super::error::{ReadError, WriteError};
 use super::layout::Paths;
-use super::verified::Verified;
+use super::verified::VerifiedChunk;
 use crate::buffer::Buffer;
 use crate::mapped;
 use crate::threads;
@@ -55,9 +55,9 @@ pub(super) struct Body {
     writing: Mutex<()>,
     state: Mutex<State>,
     /// Signalled when writing or freeing a chunk, or renewing the file, has finished.
-    written: Condvar,
+    io_finished: Condvar,
     /// Held while allocating space for chunks.
-    pub(super) taking: Mutex<()>,
+    pub(super) allocating: Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -66,7 +66,7 @@ struct State {
     /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation proves nothing.
     generation: u64,
     /// The start of the current [`RECHECK_AFTER`] period. `None` if the chunks have no hashes.
-    proven_since: Option<Instant>,
+    verified_since: Option<Instant>,
     /// The file is being replaced. Meanwhile chunks can be read, but not written or evicted.
     renewing: bool,
     /// The file became complete and was made read-only.
@@ -74,16 +74,16 @@ struct State {
     /// The files were unlinked. Their paths may now belong to another `Body`.
     removed: bool,
     /// Chunks protected from eviction: one range per `InUse`.
-    used: Vec<Range<u32>>,
+    in_use: Vec<Range<u32>>,
 }
 
 /// The result of writing a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Written {
+pub enum WriteOutcome {
     /// It was written.
-    Now,
+    Written,
     /// It was here already.
-    Before,
+    AlreadyPresent,
 }
 
 impl Body {
@@ -96,20 +96,20 @@ impl Body {
         chunks: Vec<ChunkState>,
     ) -> Self {
         let chunks = ChunkStates::new(chunks);
-        let sealed = chunks.are_all_here();
+        let sealed = chunks.are_all_present();
         let state = Mutex::new(State {
             chunks,
             generation: 0,
             renewing: false,
-            proven_since: Some(Instant::now()),
+            verified_since: Some(Instant::now()),
             sealed,
             removed: false,
-            used: Vec::new(),
+            in_use: Vec::new(),
         });
         let checksums = Checksums::unknown(manifest.chunks().len());
-        let (manifest, is_external, written) = (Arc::new(manifest), false, Condvar::new());
-        let (writing, taking) = (Mutex::new(()), Mutex::new(()));
-        Self { id, manifest, paths, is_external, disk, checksums, writing, state, written, taking }
+        let (manifest, is_external, io_finished) = (Arc::new(manifest), false, Condvar::new());
+        let (writing, allocating) = (Mutex::new(()), Mutex::new(()));
+        Self { id, manifest, paths, is_external, disk, checksums, writing, state, io_finished, allocating }
     }
 
     /// Marks it as an external blob, which has no entry.
@@ -118,29 +118,29 @@ impl Body {
     }
 
     /// Which chunks are here.
-    pub(super) fn here(&self) -> Vec<bool> {
-        self.lock().chunks.iter().map(|chunk| chunk.is_here()).collect()
+    pub(super) fn presence(&self) -> Vec<bool> {
+        self.lock().chunks.iter().map(|chunk| chunk.is_present()).collect()
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.lock().chunks.are_all_here()
+        self.lock().chunks.are_all_present()
     }
 
     /// Whether all of these chunks are here.
     pub(super) fn has(&self, chunks: Range<u32>) -> bool {
-        self.are_all(chunks, ChunkState::is_here)
+        self.all_chunks_match(chunks, ChunkState::is_present)
     }
 
     /// Whether all of these chunks are here and need no check before they are handed out.
-    pub(super) fn has_proven(&self, chunks: Range<u32>) -> bool {
-        self.expire_proofs(Instant::now());
-        self.are_all(chunks, |chunk| chunk == ChunkState::Proven)
+    pub(super) fn has_verified(&self, chunks: Range<u32>) -> bool {
+        self.expire_verification(Instant::now());
+        self.all_chunks_match(chunks, |chunk| chunk == ChunkState::Proven)
     }
 
-    fn are_all(&self, chunks: Range<u32>, so: impl Fn(ChunkState) -> bool) -> bool {
+    fn all_chunks_match(&self, chunks: Range<u32>, predicate: impl Fn(ChunkState) -> bool) -> bool {
         let state = self.lock();
         let of = state.chunks.get(chunks.start as usize..chunks.end as usize);
-        of.is_some_and(|of| of.iter().all(|chunk| so(*chunk)))
+        of.is_some_and(|of| of.iter().all(|chunk| predicate(*chunk)))
     }
 
     /// Checks `bytes` against the length and hash of chunk `index`.
@@ -149,7 +149,7 @@ impl Body {
     }
 
     /// [`Body::check_chunk`] of a chunk that was hashed before.
-    pub(super) fn check_verified(&self, index: u32, verified: &Verified) -> Result<(), WriteError> {
+    pub(super) fn check_verified(&self, index: u32, verified: &VerifiedChunk) -> Result<(), WriteError> {
         self.check(index, verified.bytes(), || verified.id())
     }
 
@@ -162,7 +162,7 @@ impl Body {
         let id = self.id;
         let Some(chunk) = self.chunk(index) else {
             let chunks = self.manifest.chunks().len() as u32;
-            return Err(WriteError::Beyond { id, index, chunks });
+            return Err(WriteError::OutOfRange { id, index, chunks });
         };
         match self.has_length(index, bytes) && hash() == chunk {
             true => Ok(()),
@@ -180,8 +180,8 @@ impl Body {
     pub(super) fn write_hashed(
         &self,
         index: u32,
-        chunk: Hashed<'_>,
-    ) -> Result<Written, WriteError> {
+        chunk: HashedChunk<'_>,
+    ) -> Result<WriteOutcome, WriteError> {
         let id = self.id;
         let io = |source| WriteError::Io { id, index, path: self.paths.bytes.clone(), source };
         let mut denied = false;
@@ -191,7 +191,7 @@ impl Body {
                 return Err(WriteError::Gone { id });
             }
             match state.chunks[index as usize] {
-                ChunkState::Proven => return Ok(Written::Before),
+                ChunkState::Proven => return Ok(WriteOutcome::AlreadyPresent),
                 ChunkState::Writing | ChunkState::Freeing => state = self.wait(state),
                 ChunkState::Damaged | ChunkState::Unallocated | ChunkState::Absent
                     if state.renewing =>
@@ -201,7 +201,7 @@ impl Body {
                 ChunkState::Claimed | ChunkState::Stale => {
                     drop(state);
                     match self.read_chunk(index, &mut Buffer::take()) {
-                        Ok(()) => return Ok(Written::Before),
+                        Ok(()) => return Ok(WriteOutcome::AlreadyPresent),
                         Err(ReadError::Io { source, .. }) => return Err(io(source)),
                         // The chunk or the blob is gone now.
                         Err(_) => state = self.lock(),
@@ -227,11 +227,11 @@ impl Body {
             }
         };
         drop(state);
-        self.write(index, &[chunk], &*file).map(|()| Written::Now)
+        self.write(index, &[chunk], &*file).map(|()| WriteOutcome::Written)
     }
 
     /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
-    pub(super) fn write_pair(&self, first: u32, pair: [Hashed<'_>; 2]) -> Result<(), WriteError> {
+    pub(super) fn write_pair(&self, first: u32, pair: [HashedChunk<'_>; 2]) -> Result<(), WriteError> {
         let mut state = self.lock();
         let is_free = |index: u32| {
             matches!(state.chunks[index as usize], ChunkState::Unallocated | ChunkState::Absent)
@@ -253,11 +253,11 @@ impl Body {
     fn write(
         &self,
         first: u32,
-        chunks: &[Hashed<'_>],
+        chunks: &[HashedChunk<'_>],
         file: &dyn DiskFile,
     ) -> Result<(), WriteError> {
         let indices = first..first + chunks.len() as u32;
-        indices.clone().zip(chunks).for_each(|(index, it)| self.checksums.note(index, it.checksum));
+        indices.clone().zip(chunks).for_each(|(index, it)| self.checksums.record(index, it.checksum));
         let offset = u64::from(first) * u64::from(CHUNK_BYTES);
         let turn = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match chunks {
@@ -268,7 +268,7 @@ impl Body {
         let mut state = self.lock();
         let now = if written.is_ok() { ChunkState::Proven } else { ChunkState::Absent };
         indices.clone().for_each(|index| state.chunks.set(index, now));
-        self.written.notify_all();
+        self.io_finished.notify_all();
         let id = self.id;
         written.map_err(|source| WriteError::Io {
             id,
@@ -279,8 +279,8 @@ impl Body {
         if state.removed {
             return Err(WriteError::Gone { id });
         }
-        indices.for_each(|index| self.claim(&state, index));
-        if state.chunks.are_all_here() {
+        indices.for_each(|index| self.write_claim_bits(&state, index));
+        if state.chunks.are_all_present() {
             state.sealed = true;
             self.seal(file);
         }
@@ -292,19 +292,19 @@ impl Body {
         let id = self.id;
         let (Some(range), Some(chunk)) = (self.manifest.range_of(index), self.chunk(index)) else {
             let at = u64::from(index) * u64::from(CHUNK_BYTES);
-            return Err(ReadError::Beyond { id, bytes: self.manifest.bytes(), at });
+            return Err(ReadError::OutOfRange { id, bytes: self.manifest.bytes(), at });
         };
         loop {
             let state = self.lock();
             let seen = (state.chunks[index as usize], state.generation);
-            if !seen.0.is_here() {
+            if !seen.0.is_present() {
                 return Err(ReadError::Missing { id, index });
             }
             let file = self.open(&state)?;
             drop(state);
-            let read = match file.read_at(bytes.sized(range.end - range.start), range.start) {
+            let read = match file.read_at(bytes.resize(range.end - range.start), range.start) {
                 // A shortage of resources is no sign of damage.
-                Err(source) if is_shortage(&source) => return Err(self.unread(source)),
+                Err(source) if is_shortage(&source) => return Err(self.read_error(source)),
                 read => read,
             };
             let whole = read.is_ok() && self.checksums.are_intact(index, bytes, &chunk);
@@ -321,53 +321,53 @@ impl Body {
                 // The chunk has changed meanwhile: read it again.
                 continue;
             }
-            let spoilt = match seen.0 {
+            let new_state = match seen.0 {
                 // This process never handed it out, so it can be overwritten in place.
                 ChunkState::Claimed if !state.sealed => ChunkState::Absent,
                 _ => ChunkState::Damaged,
             };
-            state.chunks.set(index, spoilt);
+            state.chunks.set(index, new_state);
             tracing::warn!(blob = %id, chunk = index, "a chunk is damaged on disk; treating it as missing");
-            self.claim(&state, index);
+            self.write_claim_bits(&state, index);
             return Err(ReadError::Damaged { id, index, source: read.err() });
         }
     }
 
     /// Opens the file for reading, if these chunks are all here and intact. Checks those that need it first. They are
     /// protected from eviction while the file is open or mapped.
-    pub(super) fn open_proven(&self, chunks: Range<u32>) -> Result<Arc<dyn DiskFile>, ReadError> {
-        self.expire_proofs(Instant::now());
+    pub(super) fn open_verified(&self, chunks: Range<u32>) -> Result<Arc<dyn DiskFile>, ReadError> {
+        self.expire_verification(Instant::now());
         loop {
             let state = self.lock();
             let of = |index: &u32| state.chunks[*index as usize];
-            if let Some(index) = chunks.clone().find(|index| !of(index).is_here()) {
+            if let Some(index) = chunks.clone().find(|index| !of(index).is_present()) {
                 return Err(ReadError::Missing { id: self.id, index });
             }
             let open: Vec<u32> = chunks.clone().filter(|index| of(index).needs_check()).collect();
             if open.is_empty() {
                 let file = self.open(&state)?;
-                let noted = mapped::mark(file.as_fd(), &self.bytes_of(&chunks));
-                return noted.map(|()| file).map_err(|source| self.unread(source));
+                let noted = mapped::mark(file.as_fd(), &self.byte_range(&chunks));
+                return noted.map(|()| file).map_err(|source| self.read_error(source));
             }
             drop(state);
-            self.prove(&open)?;
+            self.verify_chunks(&open)?;
         }
     }
 
     /// Opens the file for reading if all chunks are here, checked or not. They are protected while it is open.
     pub(super) fn open_whole(&self) -> Result<Option<Arc<dyn DiskFile>>, ReadError> {
         let state = self.lock();
-        if !state.chunks.are_all_here() {
+        if !state.chunks.are_all_present() {
             return Ok(None);
         }
         let file = self.open(&state)?;
         let noted = mapped::mark(file.as_fd(), &(0..self.manifest.bytes()));
-        noted.map(|()| Some(file)).map_err(|source| self.unread(source))
+        noted.map(|()| Some(file)).map_err(|source| self.read_error(source))
     }
 
     /// Checks those of these chunks that need it. A damaged chunk becomes missing, which is not an error.
-    pub(super) fn prove_whole(&self, chunks: Range<u32>) -> Result<(), ReadError> {
-        self.expire_proofs(Instant::now());
+    pub(super) fn scrub(&self, chunks: Range<u32>) -> Result<(), ReadError> {
+        self.expire_verification(Instant::now());
         let state = self.lock();
         let open: Vec<u32> =
             chunks.filter(|index| state.chunks[*index as usize].needs_check()).collect();
@@ -386,19 +386,19 @@ impl Body {
     }
 
     /// If [`RECHECK_AFTER`] has passed, marks all verified chunks for another check.
-    pub(super) fn expire_proofs(&self, now: Instant) {
+    pub(super) fn expire_verification(&self, now: Instant) {
         let mut state = self.lock();
-        if state.proven_since.is_some_and(|since| since + RECHECK_AFTER <= now) {
-            state.proven_since = Some(now);
-            state.chunks.expire_proofs();
+        if state.verified_since.is_some_and(|since| since + RECHECK_AFTER <= now) {
+            state.verified_since = Some(now);
+            state.chunks.expire_verification();
         }
     }
 
     pub(super) fn never_recheck(&self) {
-        self.lock().proven_since = None;
+        self.lock().verified_since = None;
     }
 
-    fn prove(&self, claimed: &[u32]) -> Result<(), ReadError> {
+    fn verify_chunks(&self, claimed: &[u32]) -> Result<(), ReadError> {
         let next = AtomicU32::new(0);
         threads::run(claimed.len(), || {
             let mut bytes = Buffer::take();
@@ -414,30 +414,30 @@ impl Body {
 
     /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that fails, the chunk is
     /// only fetched again after a restart.
-    fn claim(&self, state: &State, index: u32) {
+    fn write_claim_bits(&self, state: &State, index: u32) {
         if state.removed {
             return;
         }
         let first = index as usize / 8 * 8;
         let eight = state.chunks[first..].iter().take(8);
-        let byte = eight.rev().fold(0, |byte, chunk| byte << 1 | u8::from(chunk.is_here()));
+        let byte = eight.rev().fold(0, |byte, chunk| byte << 1 | u8::from(chunk.is_present()));
         let offset = entry::claim_offset(state.chunks.len(), index);
-        if let Err(error) = self.note(&[byte], offset) {
+        if let Err(error) = self.write_to_entry(&[byte], offset) {
             tracing::warn!(blob = %self.id, %error, "cannot record which chunks of a blob are stored");
         }
     }
 
     /// Notes when the blob was last used.
-    pub(super) fn note_used(&self, used: u64) {
+    pub(super) fn record_use(&self, used: u64) {
         let state = self.lock();
         if !state.removed {
             // A failure only affects the eviction order.
-            _ = self.note(&used.to_le_bytes(), entry::USED_OFFSET);
+            _ = self.write_to_entry(&used.to_le_bytes(), entry::LAST_USE_OFFSET);
         }
     }
 
     /// Writes to the entry, if there is one.
-    fn note(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+    fn write_to_entry(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         match self.is_external {
             true => Ok(()),
             false => self.disk.open(&self.paths.entry, Access::Write)?.write_at(bytes, offset),
@@ -489,10 +489,10 @@ impl Body {
         if state.removed {
             return Err(ReadError::Gone { id: self.id });
         }
-        self.disk.open(&self.paths.bytes, Access::Read).map_err(|source| self.unread(source))
+        self.disk.open(&self.paths.bytes, Access::Read).map_err(|source| self.read_error(source))
     }
 
-    fn unread(&self, source: io::Error) -> ReadError {
+    fn read_error(&self, source: io::Error) -> ReadError {
         ReadError::Io { id: self.id, path: self.paths.bytes.clone(), source }
     }
 
@@ -502,7 +502,7 @@ impl Body {
 
     /// Waits until a chunk is written or freed, or the file is renewed.
     fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        self.written.wait(state).unwrap_or_else(PoisonError::into_inner)
+        self.io_finished.wait(state).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Ignores poisoning: the state is consistent after each statement.

@@ -21,12 +21,12 @@ impl Checksum {
 
 /// A chunk whose hash was verified, with its checksum.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Hashed<'b> {
+pub(super) struct HashedChunk<'b> {
     pub(super) bytes: &'b [u8],
     pub(super) checksum: Checksum,
 }
 
-impl<'b> Hashed<'b> {
+impl<'b> HashedChunk<'b> {
     pub(super) fn of(bytes: &'b [u8]) -> Self {
         Self { bytes, checksum: Checksum::of(bytes) }
     }
@@ -45,7 +45,7 @@ impl Checksums {
     }
 
     /// Records the checksum of a verified chunk.
-    pub(super) fn note(&self, index: u32, Checksum(checksum): Checksum) {
+    pub(super) fn record(&self, index: u32, Checksum(checksum): Checksum) {
         if let Some(stored) = self.0.get(index as usize) {
             stored.store(checksum, Ordering::Relaxed);
         }
@@ -57,7 +57,7 @@ impl Checksums {
             UNKNOWN => {
                 let whole = ChunkId::of(bytes) == *id;
                 if whole {
-                    self.note(index, Checksum::of(bytes));
+                    self.record(index, Checksum::of(bytes));
                 }
                 whole
             }

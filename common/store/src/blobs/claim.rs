@@ -16,19 +16,19 @@ impl Store {
     /// # Errors
     /// There is no room, even after evicting everything possible.
     pub fn claim(&self, bytes: u64) -> Result<Claim, ReserveError> {
-        self.waiting_for_room(bytes, || self.claim_now(bytes).map_err(ReserveError::Full))
+        self.retry_while_full(bytes, || self.claim_now(bytes).map_err(ReserveError::Full))
     }
 
     /// As [`Store::claim`], without waiting.
     pub(crate) fn claim_now(&self, bytes: u64) -> Result<Claim, StoreFull> {
-        self.with_room(bytes)?.charge(bytes);
+        self.make_room_and_lock(bytes)?.charge(bytes);
         Ok(Claim { store: self.clone(), bytes })
     }
 
     /// Sets a callback that is asked when evicting blobs leaves no room. It drops a claim that is not needed, and returns
     /// whether it had one. Only the first callback is kept.
-    pub fn when_short(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
-        _ = self.shared.when_full.release.set(Box::new(release));
+    pub fn set_release_callback(&self, release: impl Fn() -> bool + Send + Sync + 'static) {
+        _ = self.shared.full_callbacks.release.set(Box::new(release));
     }
 }
 

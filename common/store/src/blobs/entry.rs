@@ -20,13 +20,13 @@ const MAGIC: [u8; 8] = *b"AHENTRY1";
 const HEADER_BYTES: usize = 32;
 const CHUNK_ID_BYTES: usize = 32;
 /// The offset of the last use.
-pub(super) const USED_OFFSET: u64 = 16;
+pub(super) const LAST_USE_OFFSET: u64 = 16;
 
 /// An entry that was read.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) manifest: Manifest,
-    pub(super) used: u64,
+    pub(super) last_use: u64,
     claims: Vec<u8>,
 }
 
@@ -95,7 +95,7 @@ fn parse(bytes: &[u8], id: &BlobId) -> Option<Entry> {
     let (ids, claims) = rest.split_at_checked(chunks * CHUNK_ID_BYTES)?;
     let (ids, _) = ids.as_chunks();
     let manifest = Manifest::new(blob_bytes, ids.iter().map(|id| ChunkId(*id)).collect()).ok()?;
-    (manifest.id() == *id).then(|| Entry { manifest, used: number(16), claims: claims.to_vec() })
+    (manifest.id() == *id).then(|| Entry { manifest, last_use: number(16), claims: claims.to_vec() })
 }
 
 #[cfg(test)]
@@ -123,7 +123,7 @@ mod tests {
             let bytes = encode(&manifest, 9, claimed);
             assert_eq!(bytes.len() as u64, entry_bytes(manifest.bytes()));
             let entry = parse(&bytes, &manifest.id()).unwrap();
-            assert_eq!((&entry.manifest, entry.used), (&manifest, 9));
+            assert_eq!((&entry.manifest, entry.last_use), (&manifest, 9));
             for index in 0..chunks.into() {
                 assert_eq!(entry.claims(index), claimed);
             }

@@ -21,7 +21,7 @@ pub enum OpenStoreError {
     #[error(
         "the store in {dir} belongs to cluster {found}, not to {wanted}: give each cluster a directory of its own"
     )]
-    OtherCluster {
+    WrongCluster {
         dir: PathBuf,
         /// The cluster that the store belongs to.
         found: ClusterId,
@@ -33,7 +33,7 @@ pub enum OpenStoreError {
         "the data store's marker file {path} is damaged, or was written by another release of \
          allhands: remove {dir}; its data will be fetched again"
     )]
-    Stamp { dir: PathBuf, path: PathBuf },
+    BadStamp { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.
     #[error("cannot open the store in {dir}: {what} failed")]
     Io {
@@ -93,7 +93,7 @@ pub enum ReserveError {
 pub enum WriteError {
     /// The blob has no such chunk. Trying again cannot help.
     #[error("received chunk {index} of a blob that has only {chunks} (this is a bug in allhands)")]
-    Beyond { id: BlobId, index: u32, chunks: u32 },
+    OutOfRange { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
     #[error("chunk {index} arrived damaged (checksum mismatch)")]
     Mismatch {
@@ -124,7 +124,7 @@ pub enum WriteError {
 pub enum ReadError {
     /// The position is beyond the blob's end. Trying again cannot help.
     #[error("offset {at} was requested, but the blob has only {bytes} bytes")]
-    Beyond {
+    OutOfRange {
         id: BlobId,
         bytes: u64,
         /// The requested position.
@@ -187,7 +187,7 @@ pub enum PutError {
         "a memory-mapped file changed while it was being copied; try again once nothing \
          writes to it"
     )]
-    Changed,
+    SourceChanged,
     /// There are more bytes than a blob may have. Trying again cannot help.
     #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
     TooLarge,
@@ -203,10 +203,10 @@ pub enum PutError {
     },
     /// The blob was partly here, and the rest cannot be written. Trying again may help.
     #[error("part of the data is already on disk, but writing the rest failed")]
-    Rest(#[source] WriteError),
+    WriteRemainder(#[source] WriteError),
     /// The blob was here before, and cannot be checked. Trying again may help.
     #[error("the data is already on disk, but that copy cannot be read to verify it")]
-    Check(#[source] ReadError),
+    VerifyExisting(#[source] ReadError),
 }
 
 /// Why a blob is not pinned, or not released, or not removed.
@@ -247,7 +247,7 @@ pub enum SyncError {
     /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying
     /// again may help.
     #[error("cannot flush {path} to disk")]
-    NotNow {
+    Transient {
         id: BlobId,
         path: PathBuf,
         #[source]

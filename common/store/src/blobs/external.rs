@@ -56,9 +56,9 @@ impl Store {
         let body = Arc::new(body.into_external());
         let used = index.tick();
         index.insert(Arc::clone(&body), used);
-        index.hold(&id, false);
+        index.acquire_handle(&id, false);
         drop(index);
-        Some(self.handle(body, None, false))
+        Some(self.new_handle(body, None, false))
     }
 }
 
@@ -66,7 +66,7 @@ impl Store {
     /// Called before a put. If the blob is here as an external blob, which was never hashed, hashes it and removes it if it is
     /// corrupt.
     pub(super) fn check_external(&self, id: &BlobId) {
-        let Some(blob) = self.hold(id).filter(|blob| blob.body.is_external) else { return };
+        let Some(blob) = self.peek(id).filter(|blob| blob.body.is_external) else { return };
         let found = blob
             .map(0..blob.manifest().bytes())
             .ok()
@@ -75,10 +75,10 @@ impl Store {
             tracing::warn!(blob = %id, "a stored blob is damaged on disk; replacing it with the new copy");
             let mut index = self.lock();
             // Another thread may already have replaced it.
-            let spoilt =
+            let damaged =
                 if index.has(&blob.body) { self.remove_locked(&mut index, id) } else { None };
             drop(index);
-            drop(spoilt);
+            drop(damaged);
         }
     }
 }

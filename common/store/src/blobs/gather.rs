@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::checksums::Hashed;
+use super::checksums::HashedChunk;
 use super::error::{ReadError, ReserveError, WriteError};
 use super::{Blob, InUse};
 use crate::buffer::Buffer;
@@ -19,7 +19,7 @@ use crate::threads;
 pub enum GatherError {
     /// A chunk that should be here cannot be checked.
     #[error("cannot verify the part of the data that is already on this machine's disk")]
-    Check(#[source] ReadError),
+    VerifyExisting(#[source] ReadError),
     /// There is no space for the missing chunks.
     #[error(transparent)]
     NoSpace(ReserveError),
@@ -36,7 +36,7 @@ impl Blob {
     /// # Errors
     /// There is no room, or the disk refuses.
     pub fn gather(&self, range: Range<u64>) -> Result<InUse, GatherError> {
-        self.gather_beside(range, None)
+        self.gather_with_file(range, None)
     }
 
     /// As [`Blob::gather`], but also copies from `file`, which should hold the same bytes as this blob. Only chunks
@@ -44,15 +44,15 @@ impl Blob {
     ///
     /// # Errors
     /// As [`Blob::gather`].
-    pub fn gather_beside(
+    pub fn gather_with_file(
         &self,
         range: Range<u64>,
         file: Option<&File>,
     ) -> Result<InUse, GatherError> {
         let chunks = self.manifest().chunks_of(range.clone());
         let in_use = self.reserve(range).map_err(GatherError::NoSpace)?;
-        self.body.prove_whole(chunks.clone()).map_err(GatherError::Check)?;
-        let here = self.body.here();
+        self.body.scrub(chunks.clone()).map_err(GatherError::VerifyExisting)?;
+        let here = self.body.presence();
         let missing: Vec<u32> = chunks.filter(|index| !here[*index as usize]).collect();
         let next = AtomicU32::new(0);
         threads::run(missing.len(), || {
@@ -71,9 +71,9 @@ impl Blob {
     /// Copies a chunk from `file`, if the file has the right bytes there.
     fn copy_from(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
         let Some(range) = self.manifest().range_of(index) else { return Ok(()) };
-        let is_read = file.read_exact_at(bytes.sized(range.end - range.start), range.start).is_ok();
+        let is_read = file.read_exact_at(bytes.resize(range.end - range.start), range.start).is_ok();
         if is_read && self.body.check_chunk(index, bytes).is_ok() {
-            self.body.write_hashed(index, Hashed::of(bytes)).map_err(GatherError::Copy)?;
+            self.body.write_hashed(index, HashedChunk::of(bytes)).map_err(GatherError::Copy)?;
         }
         Ok(())
     }
@@ -81,11 +81,11 @@ impl Blob {
     /// Copies a chunk from another blob. Returns whether one had it.
     fn copy_from_others(&self, index: u32, bytes: &mut Buffer) -> Result<bool, GatherError> {
         let Some(chunk) = self.manifest().chunks().get(index as usize) else { return Ok(false) };
-        for (other, at) in self.store().holding(chunk, &self.id()) {
+        for (other, at) in self.store().blobs_with_chunk(chunk, &self.id()) {
             // An unreadable chunk counts as absent. The length is checked because a manifest may list a chunk at an
             // index where it does not fit.
             if other.body.read_chunk(at, bytes).is_ok() && self.body.has_length(index, bytes) {
-                self.body.write_hashed(index, Hashed::of(bytes)).map_err(GatherError::Copy)?;
+                self.body.write_hashed(index, HashedChunk::of(bytes)).map_err(GatherError::Copy)?;
                 return Ok(true);
             }
         }

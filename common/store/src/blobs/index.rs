@@ -16,16 +16,16 @@ use super::owner::Owner;
 const BLOCK_BYTES: u64 = 4096;
 
 /// Most blobs that are tried as the source of one chunk. A chunk of zeros may be in thousands.
-const PLACES_MAX: usize = 4;
+const CHUNK_SOURCES_MAX: usize = 4;
 
 /// Rounds up to whole blocks.
-pub(crate) fn in_blocks(bytes: u64) -> u64 {
+pub(crate) fn round_to_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
 }
 
 /// The disk usage of a complete blob of this length, including its entry.
 pub(super) fn disk_bytes(blob_bytes: u64) -> u64 {
-    in_blocks(blob_bytes).saturating_add(in_blocks(entry_bytes(blob_bytes)))
+    round_to_blocks(blob_bytes).saturating_add(round_to_blocks(entry_bytes(blob_bytes)))
 }
 
 #[derive(Debug)]
@@ -36,10 +36,10 @@ pub(super) struct Index {
     /// Taken by claims, and by streams that are being stored and have no id yet.
     incoming_bytes: u64,
     /// Taken by removed blobs whose space is still being freed.
-    going_bytes: u64,
+    freeing_bytes: u64,
     /// Counts uses.
     clock: u64,
-    held: BTreeMap<BlobId, IndexedBlob>,
+    blobs: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
     by_use: BTreeMap<u64, BlobId>,
     /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100 bytes per mebibyte.
@@ -59,12 +59,12 @@ pub(super) enum Victim {
 #[derive(Debug)]
 pub(super) struct IndexedBlob {
     pub(super) body: Arc<Body>,
-    pub(super) used: u64,
+    pub(super) last_use: u64,
     pub(super) owners: BTreeSet<Owner>,
     /// Number of handles.
     handles: usize,
     /// How many of them are partial.
-    partial: usize,
+    partial_handles: usize,
     pub(super) disk_bytes: u64,
 }
 
@@ -80,7 +80,7 @@ impl IndexedBlob {
 
     /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins it.
     fn may_evict_idle(&self) -> bool {
-        self.handles == self.partial && self.owners.iter().all(|owner| *owner == Owner::Cache)
+        self.handles == self.partial_handles && self.owners.iter().all(|owner| *owner == Owner::Cache)
     }
 
     /// The part that can be evicted now, and the bytes that this would free.
@@ -98,9 +98,9 @@ impl Index {
             quota_bytes,
             held_bytes: 0,
             incoming_bytes: 0,
-            going_bytes: 0,
+            freeing_bytes: 0,
             clock: 0,
-            held: BTreeMap::new(),
+            blobs: BTreeMap::new(),
             by_use: BTreeMap::new(),
             by_chunk: BTreeMap::new(),
         }
@@ -111,11 +111,11 @@ impl Index {
     }
 
     pub(super) fn get(&self, id: &BlobId) -> Option<&IndexedBlob> {
-        self.held.get(id)
+        self.blobs.get(id)
     }
 
     pub(super) fn blobs(&self) -> impl Iterator<Item = &IndexedBlob> {
-        self.held.values()
+        self.blobs.values()
     }
 
     /// Returns the number of the next use.
@@ -124,23 +124,23 @@ impl Index {
         self.clock
     }
 
-    /// Adds a new blob. `used` comes from [`Index::tick`].
-    pub(super) fn insert(&mut self, body: Arc<Body>, used: u64) {
+    /// Adds a new blob. `last_use` comes from [`Index::tick`].
+    pub(super) fn insert(&mut self, body: Arc<Body>, last_use: u64) {
         let disk_bytes = body.disk_bytes();
         self.held_bytes += disk_bytes;
-        self.by_use.insert(used, body.id);
+        self.by_use.insert(last_use, body.id);
         let id = body.id;
         for (at, chunk) in (0..).zip(body.manifest.chunks()) {
             self.by_chunk.entry((*chunk, id)).or_insert(at);
         }
         let held =
-            IndexedBlob { body, used, owners: BTreeSet::new(), handles: 0, partial: 0, disk_bytes };
-        self.held.insert(id, held);
+            IndexedBlob { body, last_use, owners: BTreeSet::new(), handles: 0, partial_handles: 0, disk_bytes };
+        self.blobs.insert(id, held);
     }
 
     /// Adds to a blob's disk usage.
     pub(super) fn grow(&mut self, id: &BlobId, disk_bytes: u64) {
-        if let Some(held) = self.held.get_mut(id) {
+        if let Some(held) = self.blobs.get_mut(id) {
             held.disk_bytes += disk_bytes;
             self.held_bytes += disk_bytes;
         }
@@ -148,20 +148,20 @@ impl Index {
 
     /// Records a use. Returns the new number to write to the entry, or `None` if the blob is already the most recent.
     pub(super) fn touch(&mut self, id: &BlobId) -> Option<u64> {
-        let held = self.held.get_mut(id)?;
-        if held.used == self.clock {
+        let held = self.blobs.get_mut(id)?;
+        if held.last_use == self.clock {
             return None;
         }
-        self.by_use.remove(&held.used);
+        self.by_use.remove(&held.last_use);
         self.clock += 1;
-        held.used = self.clock;
+        held.last_use = self.clock;
         self.by_use.insert(self.clock, *id);
         Some(self.clock)
     }
 
     /// Subtracts from a blob's disk usage.
     pub(super) fn shrink(&mut self, id: &BlobId, disk_bytes: u64) {
-        if let Some(held) = self.held.get_mut(id) {
+        if let Some(held) = self.blobs.get_mut(id) {
             held.disk_bytes -= disk_bytes;
             self.held_bytes -= disk_bytes;
         }
@@ -169,24 +169,24 @@ impl Index {
 
     /// Whether the index holds this very `Body`, and not a later one with the same id.
     pub(super) fn has(&self, body: &Arc<Body>) -> bool {
-        self.held.get(&body.id).is_some_and(|held| Arc::ptr_eq(&held.body, body))
+        self.blobs.get(&body.id).is_some_and(|held| Arc::ptr_eq(&held.body, body))
     }
 
     /// Counts a new handle on a blob.
-    pub(super) fn hold(&mut self, id: &BlobId, partial: bool) -> Option<Arc<Body>> {
-        let held = self.held.get_mut(id)?;
+    pub(super) fn acquire_handle(&mut self, id: &BlobId, partial: bool) -> Option<Arc<Body>> {
+        let held = self.blobs.get_mut(id)?;
         held.handles += 1;
-        held.partial += usize::from(partial);
+        held.partial_handles += usize::from(partial);
         Some(held.body.clone())
     }
 
     /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the blob now has neither
     /// handles nor pins.
     pub(super) fn release_handle(&mut self, body: &Arc<Body>, partial: bool) -> bool {
-        match self.held.get_mut(&body.id) {
+        match self.blobs.get_mut(&body.id) {
             Some(held) if Arc::ptr_eq(&held.body, body) => {
                 held.handles -= 1;
-                held.partial -= usize::from(partial);
+                held.partial_handles -= usize::from(partial);
                 held.handles == 0 && held.owners.is_empty()
             }
             Some(_) | None => false,
@@ -195,26 +195,26 @@ impl Index {
 
     /// Whether the pin is new; `None` for a blob that is not here.
     pub(super) fn pin(&mut self, id: &BlobId, owner: Owner) -> Option<bool> {
-        let held = self.held.get_mut(id)?;
+        let held = self.blobs.get_mut(id)?;
         Some(held.owners.insert(owner))
     }
 
     /// Whether there was such a pin.
     pub(super) fn release(&mut self, id: &BlobId, owner: Owner) -> bool {
-        self.held.get_mut(id).is_some_and(|held| held.owners.remove(&owner))
+        self.blobs.get_mut(id).is_some_and(|held| held.owners.remove(&owner))
     }
 
     /// A few blobs other than `but` whose manifests contain `chunk`, and its index in each.
-    pub(super) fn places_of(&self, chunk: &ChunkId, but: &BlobId) -> Vec<(BlobId, u32)> {
+    pub(super) fn locate_chunk(&self, chunk: &ChunkId, except: &BlobId) -> Vec<(BlobId, u32)> {
         let all = self.by_chunk.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
-        let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != but);
-        places.take(PLACES_MAX).collect()
+        let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != except);
+        places.take(CHUNK_SOURCES_MAX).collect()
     }
 
     /// Removes a blob, even if it is pinned.
     pub(super) fn remove(&mut self, id: &BlobId) -> Option<IndexedBlob> {
-        let held = self.held.remove(id)?;
-        self.by_use.remove(&held.used);
+        let held = self.blobs.remove(id)?;
+        self.by_use.remove(&held.last_use);
         self.held_bytes -= held.disk_bytes;
         for chunk in held.body.manifest.chunks() {
             self.by_chunk.remove(&(*chunk, *id));
@@ -227,17 +227,17 @@ impl Index {
     /// # Errors
     /// Evicting everything possible would not be enough, or space that is being freed will be. Nothing should be
     /// evicted then.
-    pub(super) fn make_room(&self, needed_bytes: u64) -> Result<Vec<Victim>, StoreFull> {
-        let taken = self.held_bytes + self.incoming_bytes + self.going_bytes;
+    pub(super) fn choose_victims(&self, needed_bytes: u64) -> Result<Vec<Victim>, StoreFull> {
+        let taken = self.held_bytes + self.incoming_bytes + self.freeing_bytes;
         let mut excess = taken.saturating_add(needed_bytes).saturating_sub(self.quota_bytes);
-        if (1..=self.going_bytes).contains(&excess) {
+        if (1..=self.freeing_bytes).contains(&excess) {
             // There will be room in a moment, without evicting anything.
-            return Err(self.full(needed_bytes));
+            return Err(self.full_error(needed_bytes));
         }
         let mut victims = Vec::new();
         let mut by_loss = self.victims();
         while excess > 0 {
-            let Some((victim, bytes)) = by_loss.next() else { return Err(self.full(needed_bytes)) };
+            let Some((victim, bytes)) = by_loss.next() else { return Err(self.full_error(needed_bytes)) };
             excess = excess.saturating_sub(bytes);
             victims.push(victim);
         }
@@ -245,20 +245,20 @@ impl Index {
     }
 
     /// Whether this very `Body` is in the index, without handles or pins.
-    pub(super) fn is_free(&self, body: &Arc<Body>) -> bool {
-        self.has(body) && self.held.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
+    pub(super) fn is_unreferenced(&self, body: &Arc<Body>) -> bool {
+        self.has(body) && self.blobs.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
     }
 
     /// The victim that follows the first `others`.
-    pub(super) fn victim(&self, others: usize) -> Option<Victim> {
-        self.victims().nth(others).map(|(victim, _)| victim)
+    pub(super) fn nth_victim(&self, skipped: usize) -> Option<Victim> {
+        self.victims().nth(skipped).map(|(victim, _)| victim)
     }
 
     /// The victims in eviction order: unpinned blobs, then those that only the result cache pins. Within each group,
     /// the least recently used come first.
     fn victims(&self) -> impl Iterator<Item = (Victim, u64)> + '_ {
         let may_evict_idle = || {
-            let by_use = self.by_use.values().filter_map(|id| self.held.get(id));
+            let by_use = self.by_use.values().filter_map(|id| self.blobs.get(id));
             by_use.filter(|held| held.may_evict_idle())
         };
         let free = may_evict_idle().filter(|held| held.owners.is_empty());
@@ -268,13 +268,13 @@ impl Index {
 
     /// Whether `bytes` would fit if no chunk were in use or mapped. If so, waiting can help.
     pub(super) fn could_fit(&self, bytes: u64) -> bool {
-        let stays = self.held.values().filter(|held| !held.may_evict_idle());
+        let stays = self.blobs.values().filter(|held| !held.may_evict_idle());
         let stays: u64 = stays.map(|held| held.disk_bytes).sum();
         stays.saturating_add(self.incoming_bytes).saturating_add(bytes) <= self.quota_bytes
     }
 
     /// The error for `needed_bytes` that do not fit.
-    pub(super) fn full(&self, needed_bytes: u64) -> StoreFull {
+    pub(super) fn full_error(&self, needed_bytes: u64) -> StoreFull {
         let Usage { quota_bytes, held_bytes, pinned_bytes, .. } = self.usage();
         StoreFull { needed_bytes, quota_bytes, held_bytes, pinned_bytes }
     }
@@ -289,28 +289,28 @@ impl Index {
         self.incoming_bytes -= bytes;
     }
 
-    /// Counts a removed blob's space until [`Index::freed`].
-    pub(super) fn going(&mut self, bytes: u64) {
-        self.going_bytes += bytes;
+    /// Counts a removed blob's space until [`Index::end_freeing`].
+    pub(super) fn begin_freeing(&mut self, bytes: u64) {
+        self.freeing_bytes += bytes;
     }
 
-    /// Undoes [`Index::going`].
-    pub(super) fn freed(&mut self, bytes: u64) {
-        self.going_bytes -= bytes;
+    /// Undoes [`Index::begin_freeing`].
+    pub(super) fn end_freeing(&mut self, bytes: u64) {
+        self.freeing_bytes -= bytes;
     }
 
     pub(super) fn usage(&self) -> Usage {
         let bytes = |of: fn(&IndexedBlob) -> bool| -> u64 {
-            self.held.values().filter(|held| of(held)).map(|held| held.disk_bytes).sum()
+            self.blobs.values().filter(|held| of(held)).map(|held| held.disk_bytes).sum()
         };
         let (free, cached) =
             (bytes(IndexedBlob::is_unreferenced), bytes(IndexedBlob::is_cached_only));
         Usage {
             quota_bytes: self.quota_bytes,
-            held_bytes: self.held_bytes + self.incoming_bytes + self.going_bytes,
+            held_bytes: self.held_bytes + self.incoming_bytes + self.freeing_bytes,
             pinned_bytes: self.held_bytes - free - cached + self.incoming_bytes,
             cached_bytes: cached,
-            blobs: self.held.len(),
+            blobs: self.blobs.len(),
         }
     }
 }

@@ -59,18 +59,18 @@ impl Store {
         state: ChunkState,
     ) -> Result<Option<Blob>, ReserveError> {
         let id = manifest.id();
-        let body = self.body(id, manifest.clone(), vec![state; manifest.chunks().len()]);
+        let body = self.new_body(id, manifest.clone(), vec![state; manifest.chunks().len()]);
         if self.lock().get(&id).is_some() {
             return Ok(None);
         }
         // Link first, so that nothing is evicted in vain.
-        let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
+        let number = self.shared.next_incoming.fetch_add(1, Ordering::Relaxed);
         let linked = self.shared.layout.incoming(number);
         if let Err(error) = self.shared.disk.link(&proc::descriptor_path(file), &linked) {
             tracing::debug!(target: LOG_TARGET, blob = %id, %error, "cannot hard-link a blob's existing file into this process's data directory");
             return Ok(None);
         }
-        let shared = self.take_in(manifest, body, &linked);
+        let shared = self.install_link(manifest, body, &linked);
         if !matches!(shared, Ok(Some(_))) {
             // If this fails, the next start removes it.
             _ = self.shared.disk.remove(&linked);
@@ -79,24 +79,24 @@ impl Store {
     }
 
     /// Makes the complete file at `linked` the file of `body`, unless the blob was added meanwhile.
-    fn take_in(
+    fn install_link(
         &self,
         manifest: &Manifest,
         body: Arc<Body>,
         linked: &Path,
     ) -> Result<Option<Blob>, ReserveError> {
-        let mut index = self.with_room(body.disk_bytes()).map_err(ReserveError::Full)?;
+        let mut index = self.make_room_and_lock(body.disk_bytes()).map_err(ReserveError::Full)?;
         if index.get(&body.id).is_some() {
             return Ok(None);
         }
         let used = index.tick();
         // Files at these paths are leftovers.
-        self.clear(&body.paths);
+        self.remove_files(&body.paths);
         let named = self.shared.disk.rename(linked, &body.paths.bytes);
         if let Err(error) = named.and_then(|()| self.write_entry(&body.paths, manifest, used, true))
         {
             tracing::debug!(target: LOG_TARGET, blob = %body.id, %error, "cannot move a hard-linked blob file into place in this process's data directory");
-            self.clear(&body.paths);
+            self.remove_files(&body.paths);
             return Ok(None);
         }
         Ok(Some(self.add(&mut index, body, used, false)))

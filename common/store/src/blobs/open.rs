@@ -21,7 +21,7 @@ use super::entry::{self, Entry};
 use super::error::OpenStoreError;
 use super::index::Index;
 use super::layout::{self, BlobFile, Layout};
-use super::{Shared, Store, WhenFull};
+use super::{StoreInner, Store, FullCallbacks};
 
 /// The first bytes of a store's stamp; the cluster's id follows.
 const MAGIC: [u8; 8] = *b"AHSTORE1";
@@ -39,35 +39,35 @@ pub(super) fn open(
     };
     let layout = Layout::new(dir);
     disk.make_directory(dir).map_err(io("creating the directory"))?;
-    let lock = hold(&layout)?;
-    stamp(&*disk, &layout, cluster)?;
+    let lock = lock_directory(&layout)?;
+    check_or_write_stamp(&*disk, &layout, cluster)?;
     for directory in [&layout.blobs, &layout.pins, &layout.incoming] {
         disk.make_directory(directory).map_err(io("creating a directory"))?;
     }
     disk.sync_directory(dir).map_err(io("syncing the directory"))?;
 
     for name in disk.list(&layout.incoming).map_err(io("listing partly written blobs"))? {
-        collect(&*disk, &layout.incoming.join(name));
+        remove_orphan(&*disk, &layout.incoming.join(name));
     }
-    let found = entries(&*disk, &layout).map_err(io("reading the list of stored blobs"))?;
-    let shared = Shared {
+    let found = load_entries(&*disk, &layout).map_err(io("reading the list of stored blobs"))?;
+    let shared = StoreInner {
         disk,
         layout,
         index: Mutex::new(Index::new(quota_bytes)),
-        incoming: AtomicU64::new(0),
-        collects: AtomicBool::new(false),
-        when_full: WhenFull::default(),
+        next_incoming: AtomicU64::new(0),
+        removes_unreferenced: AtomicBool::new(false),
+        full_callbacks: FullCallbacks::default(),
         _lock: lock,
     };
     let store = Store { shared: Arc::new(shared) };
-    store.fill(found);
+    store.populate_index(found);
     store.find_pins().map_err(io("listing the blobs that are protected from eviction"))?;
     // If pinned blobs alone exceed the quota, the store opens but accepts nothing new.
     while store.usage().held_bytes > quota_bytes && store.evict_one() {}
     Ok(store)
 }
 
-fn hold(layout: &Layout) -> Result<File, OpenStoreError> {
+fn lock_directory(layout: &Layout) -> Result<File, OpenStoreError> {
     let dir = || layout.root.clone();
     let io = |what| move |source| OpenStoreError::Io { dir: dir(), what, source };
     let file = File::options().write(true).create(true).truncate(false).open(layout.lock());
@@ -80,7 +80,7 @@ fn hold(layout: &Layout) -> Result<File, OpenStoreError> {
 }
 
 /// Checks the stamp's version and cluster, or writes the stamp of a new store.
-fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), OpenStoreError> {
+fn check_or_write_stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), OpenStoreError> {
     let (dir, path) = (layout.root.clone(), layout.stamp());
     let io = |source| OpenStoreError::Io {
         dir: dir.clone(),
@@ -91,7 +91,7 @@ fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), Ope
     match disk.open(&path, Access::Read) {
         Ok(file) => {
             if file.length().map_err(io)? != STAMP_BYTES as u64 {
-                return Err(OpenStoreError::Stamp { dir, path });
+                return Err(OpenStoreError::BadStamp { dir, path });
             }
             file.read_at(&mut stamp, 0).map_err(io)?;
         }
@@ -109,20 +109,20 @@ fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), Ope
     let mut found = ClusterId([0; 16]);
     found.0.copy_from_slice(&stamp[8..]);
     match (stamp.starts_with(&MAGIC), found == cluster) {
-        (false, _) => Err(OpenStoreError::Stamp { dir, path }),
-        (true, false) => Err(OpenStoreError::OtherCluster { dir, found, wanted: cluster }),
+        (false, _) => Err(OpenStoreError::BadStamp { dir, path }),
+        (true, false) => Err(OpenStoreError::WrongCluster { dir, found, wanted: cluster }),
         (true, true) => Ok(()),
     }
 }
 
 /// Returns the valid entries, and removes the store's other files from `blobs/`.
-fn entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>> {
+fn load_entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>> {
     let (mut bytes, mut entries) = (BTreeSet::new(), BTreeSet::new());
     for name in disk.list(&layout.blobs)? {
         match layout::parse_blob(&name) {
             Some(BlobFile::Bytes(id)) => _ = bytes.insert(id),
             Some(BlobFile::Entry(id)) => _ = entries.insert(id),
-            Some(BlobFile::Renewed(id)) => collect(disk, &layout.blob(&id).renewed),
+            Some(BlobFile::Renewed(id)) => remove_orphan(disk, &layout.blob(&id).renewed),
             None => {}
         }
     }
@@ -139,11 +139,11 @@ fn entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>>
             }
         }
         if !found.contains_key(id) {
-            collect(disk, &layout.blob(id).entry);
+            remove_orphan(disk, &layout.blob(id).entry);
         }
     }
     for id in bytes.iter().filter(|id| !found.contains_key(id)) {
-        collect(disk, &layout.blob(id).bytes);
+        remove_orphan(disk, &layout.blob(id).bytes);
     }
     Ok(found.into_iter().collect())
 }
@@ -160,7 +160,7 @@ fn read(disk: &dyn Disk, layout: &Layout, id: &BlobId) -> io::Result<Option<Entr
     }
 }
 
-fn collect(disk: &dyn Disk, path: &PathBuf) {
+fn remove_orphan(disk: &dyn Disk, path: &PathBuf) {
     tracing::info!(?path, "removing files left by a crash");
     if let Err(error) = disk.remove(path) {
         tracing::warn!(?path, %error, "cannot remove an orphaned file");
@@ -169,8 +169,8 @@ fn collect(disk: &dyn Disk, path: &PathBuf) {
 
 impl Store {
     /// Adds the found blobs to the index in order of last use, and renumbers the uses.
-    fn fill(&self, mut found: Vec<(BlobId, Entry)>) {
-        found.sort_by_key(|(_, entry)| entry.used);
+    fn populate_index(&self, mut found: Vec<(BlobId, Entry)>) {
+        found.sort_by_key(|(_, entry)| entry.last_use);
         let mut index = self.lock();
         for (id, entry) in found {
             let chunk = |index| match entry.claims(index) {
@@ -179,11 +179,11 @@ impl Store {
             };
             let chunks = (0..entry.manifest.chunks().len() as u32).map(chunk).collect();
             let used = index.tick();
-            if used != entry.used {
+            if used != entry.last_use {
                 // Otherwise, after another start, later uses could seem earlier than this one.
-                self.body(id, entry.manifest.clone(), Vec::new()).note_used(used);
+                self.new_body(id, entry.manifest.clone(), Vec::new()).record_use(used);
             }
-            let body = self.body(id, entry.manifest, chunks);
+            let body = self.new_body(id, entry.manifest, chunks);
             let unallocated = body.unallocated(0..body.manifest.chunks().len() as u32);
             if !unallocated.is_empty() {
                 body.free(&unallocated);
@@ -193,13 +193,13 @@ impl Store {
     }
 
     fn find_pins(&self) -> io::Result<()> {
-        let Shared { disk, layout, .. } = &*self.shared;
+        let StoreInner { disk, layout, .. } = &*self.shared;
         let mut index = self.lock();
         for (owner, id) in
             disk.list(&layout.pins)?.iter().filter_map(|name| layout::parse_pin(name))
         {
             if index.pin(&id, owner).is_none() {
-                collect(&**disk, &layout.pin(owner, &id));
+                remove_orphan(&**disk, &layout.pin(owner, &id));
             }
         }
         Ok(())

@@ -19,7 +19,7 @@ pub enum Owner {
 
 impl Owner {
     /// Whether its pins outlive the process.
-    pub(super) const fn lasts(self) -> bool {
+    pub(super) const fn is_persistent(self) -> bool {
         match self {
             Self::Job(_) => true,
             Self::Cache | Self::Lease(_) => false,

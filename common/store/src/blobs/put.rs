@@ -14,7 +14,7 @@ use allhands_common::blob::{BlobId, CHUNK_BYTES, CHUNKS_MAX, ChunkId, Manifest};
 use allhands_os::disk::{DiskFile, is_full};
 
 use super::body::ChunkState;
-use super::checksums::{Checksum, Hashed};
+use super::checksums::{Checksum, HashedChunk};
 use super::error::{PutError, ReserveError, WriteError};
 use super::index::disk_bytes;
 use super::{Blob, Store};
@@ -25,7 +25,7 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 /// The longest blob.
 pub(super) const BLOB_BYTES_MAX: u64 = CHUNKS_MAX as u64 * CHUNK;
 /// Most space that is allocated ahead for a stream of unknown length.
-const STEP_BYTES_MAX: u64 = 256 << 20;
+const PREALLOCATE_BYTES_MAX: u64 = 256 << 20;
 
 impl Store {
     /// Stores all of `source`, and returns a handle. Not durable until [`Store::make_durable`].
@@ -33,30 +33,30 @@ impl Store {
     /// # Errors
     /// There is no room, the source fails, or the disk fails. Nothing is left behind then.
     pub fn put(&self, source: impl Read + Send) -> Result<Blob, PutError> {
-        self.put_on(usize::MAX, source)
+        self.put_with_threads(usize::MAX, source)
     }
 
     /// As [`Store::put`], for a slow source: uses only the calling thread.
     ///
     /// # Errors
     /// As [`Store::put`].
-    pub fn put_slowly(&self, source: impl Read + Send) -> Result<Blob, PutError> {
-        self.put_on(1, source)
+    pub fn put_single_threaded(&self, source: impl Read + Send) -> Result<Blob, PutError> {
+        self.put_with_threads(1, source)
     }
 
-    fn put_on(&self, threads: usize, source: impl Read + Send) -> Result<Blob, PutError> {
-        let incoming = Incoming::new(self)?;
+    fn put_with_threads(&self, threads: usize, source: impl Read + Send) -> Result<Blob, PutError> {
+        let incoming = IncomingFile::new(self)?;
         let cursor = Mutex::new(StreamCursor { source, next: 0, ended: false });
         let hashed = Mutex::new(Vec::new());
         threads::run(threads, || {
             let mut pair = [Buffer::take(), Buffer::take()];
-            while let Some(first) = take(&cursor, &incoming, &mut pair)? {
+            while let Some(first) = read_next_pair(&cursor, &incoming, &mut pair)? {
                 let offset = u64::from(first) * CHUNK;
                 let written = incoming.file.write_both_at([&pair[0], &pair[1]], offset);
                 written.map_err(|source| {
                     // The other threads need not go on to the end.
                     cursor.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
-                    incoming.failed(source)
+                    incoming.io_error(source)
                 })?;
                 let chunks = (first..).zip(&pair).filter(|(_, chunk)| !chunk.is_empty());
                 let ids: Vec<_> = chunks.map(|(at, chunk)| (at, ChunkId::of(chunk))).collect();
@@ -93,17 +93,17 @@ impl Store {
             let [mut one, mut two] = [Buffer::take(), Buffer::take()];
             loop {
                 let first = next.fetch_add(2, Ordering::Relaxed);
-                if blob.body.has_proven(first..chunks.min(first + 2)) {
+                if blob.body.has_verified(first..chunks.min(first + 2)) {
                     continue;
                 }
-                let copied = |index, copy| copy_of(bytes, index, checksums, copy);
+                let copied = |index, copy| copy_chunk(bytes, index, checksums, copy);
                 let pair = (copied(first, &mut one)?, copied(first + 1, &mut two)?);
                 let written = match pair {
                     (Some(one), Some(two)) => blob.body.write_pair(first, [one, two]),
                     (Some(one), None) => blob.body.write_hashed(first, one).map(drop),
                     (None, _) => return Ok(()),
                 };
-                written.map_err(PutError::Rest)?;
+                written.map_err(PutError::WriteRemainder)?;
             }
         })?;
         Ok(blob)
@@ -130,7 +130,7 @@ impl Store {
     /// or saved. Returns `None` if `file` is on another disk, or there is no room.
     pub fn put_unhashed(&self, file: BorrowedFd<'_>, bytes: u64) -> Option<Blob> {
         let number = |_| {
-            let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed).to_le_bytes();
+            let number = self.shared.next_incoming.fetch_add(1, Ordering::Relaxed).to_le_bytes();
             let mut id = ChunkId([0; 32]);
             id.0[..number.len()].copy_from_slice(&number);
             id
@@ -159,14 +159,14 @@ fn no_space(error: ReserveError) -> PutError {
 /// Computes the manifest of `bytes`, and what `first` makes of each chunk before it is hashed.
 pub(super) fn hash_chunks<T: Clone + Send>(
     bytes: &[u8],
-    first: fn(&[u8]) -> T,
+    before_hash: fn(&[u8]) -> T,
 ) -> Result<(Manifest, Vec<T>), PutError> {
     let chunks = bytes.len().div_ceil(CHUNK_BYTES as usize);
-    let unknown = vec![(ChunkId([0; 32]), first(&[])); chunks];
+    let unknown = vec![(ChunkId([0; 32]), before_hash(&[])); chunks];
     let (next, hashed) = (AtomicU32::new(0), Mutex::new(unknown));
     threads::run(chunks, || {
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
-            let made = first(chunk);
+            let made = before_hash(chunk);
             let hashes = (ChunkId::of(chunk), made);
             hashed.lock().unwrap_or_else(PoisonError::into_inner)[index as usize] = hashes;
         }
@@ -180,18 +180,18 @@ pub(super) fn hash_chunks<T: Clone + Send>(
 
 /// Copies chunk `index` of `bytes`, if there is one. Checks that the copy is what was hashed, since another process may
 /// share the memory.
-fn copy_of<'c>(
+fn copy_chunk<'c>(
     bytes: &[u8],
     index: u32,
     checksums: &[Checksum],
     copy: &'c mut Buffer,
-) -> Result<Option<Hashed<'c>>, PutError> {
+) -> Result<Option<HashedChunk<'c>>, PutError> {
     let Some(chunk) = chunk_at(bytes, index) else { return Ok(None) };
-    copy.sized(chunk.len() as u64).copy_from_slice(chunk);
-    let copy = Hashed::of(copy);
+    copy.resize(chunk.len() as u64).copy_from_slice(chunk);
+    let copy = HashedChunk::of(copy);
     match checksums.get(index as usize) == Some(&copy.checksum) {
         true => Ok(Some(copy)),
-        false => Err(PutError::Changed),
+        false => Err(PutError::SourceChanged),
     }
 }
 
@@ -216,9 +216,9 @@ struct StreamCursor<R> {
 
 /// Reads the next two chunks and allocates their space, one thread at a time. The second may be empty. Returns the
 /// first one's index, or `None` at the end.
-fn take(
+fn read_next_pair(
     cursor: &Mutex<StreamCursor<impl Read>>,
-    incoming: &Incoming<'_>,
+    incoming: &IncomingFile<'_>,
     [one, two]: &mut [Buffer; 2],
 ) -> Result<Option<u32>, PutError> {
     let mut cursor = cursor.lock().unwrap_or_else(PoisonError::into_inner);
@@ -228,7 +228,7 @@ fn take(
     // Reset below on success. If this fails, the other threads stop.
     cursor.ended = true;
     one.fill(&mut cursor.source).map_err(PutError::Source)?;
-    two.sized(0);
+    two.resize(0);
     if one.len() == CHUNK_BYTES as usize {
         two.fill(&mut cursor.source).map_err(PutError::Source)?;
     }
@@ -240,18 +240,18 @@ fn take(
     if end > BLOB_BYTES_MAX {
         return Err(PutError::TooLarge);
     }
-    incoming.reach(end)?;
+    incoming.ensure_allocated(end)?;
     cursor.next += 2;
     cursor.ended = two.len() < CHUNK_BYTES as usize;
     Ok(Some(first))
 }
 
 /// The temporary file of a stream. Removed on drop, unless it has become a blob.
-struct Incoming<'s> {
+struct IncomingFile<'s> {
     store: &'s Store,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    taken: Mutex<IncomingSpace>,
+    space: Mutex<IncomingSpace>,
 }
 
 #[derive(Default)]
@@ -262,27 +262,27 @@ struct IncomingSpace {
     bytes: u64,
     /// The bytes counted towards the quota.
     charged: u64,
-    named: bool,
+    is_published: bool,
 }
 
-impl<'s> Incoming<'s> {
+impl<'s> IncomingFile<'s> {
     fn new(store: &'s Store) -> Result<Self, PutError> {
-        let number = store.shared.incoming.fetch_add(1, Ordering::Relaxed);
+        let number = store.shared.next_incoming.fetch_add(1, Ordering::Relaxed);
         let path = store.shared.layout.incoming(number);
         match store.shared.disk.create(&path) {
-            Ok(file) => Ok(Self { store, path, file, taken: Mutex::default() }),
+            Ok(file) => Ok(Self { store, path, file, space: Mutex::default() }),
             Err(source) => Err(PutError::Io { path, source }),
         }
     }
 
     /// Allocates space for the first `bytes` bytes, and some ahead if there is room.
-    fn reach(&self, bytes: u64) -> Result<(), PutError> {
+    fn ensure_allocated(&self, bytes: u64) -> Result<(), PutError> {
         let mut taken = self.lock();
         taken.bytes = bytes;
         if bytes <= taken.allocated {
             return Ok(());
         }
-        let ahead = taken.allocated + taken.allocated.clamp(CHUNK, STEP_BYTES_MAX);
+        let ahead = taken.allocated + taken.allocated.clamp(CHUNK, PREALLOCATE_BYTES_MAX);
         match self.grow(&mut taken, ahead.max(bytes), false) {
             Err(PutError::Full(_) | PutError::DiskFull { .. }) => {
                 self.grow(&mut taken, bytes, true)
@@ -295,10 +295,10 @@ impl<'s> Incoming<'s> {
     fn grow(&self, taken: &mut IncomingSpace, bytes: u64, waits: bool) -> Result<(), PutError> {
         let more = disk_bytes(bytes).saturating_sub(taken.charged);
         let charge = || {
-            let index = self.store.with_room(more).map_err(ReserveError::Full);
+            let index = self.store.make_room_and_lock(more).map_err(ReserveError::Full);
             index.map(|mut index| index.charge(more))
         };
-        let room = if waits { self.store.waiting_for_room(more, charge) } else { charge() };
+        let room = if waits { self.store.retry_while_full(more, charge) } else { charge() };
         room.map_err(no_space)?;
         let start = Instant::now();
         while let Err(source) = self.file.allocate(taken.allocated..bytes) {
@@ -309,14 +309,14 @@ impl<'s> Incoming<'s> {
             if is_full && self.store.evict_one() {
                 continue;
             }
-            if is_full && waits && self.store.disk_may_clear(start) {
+            if is_full && waits && self.store.wait_for_disk_space(start) {
                 continue;
             }
             self.store.lock().discharge(more);
             let dir = self.store.shared.layout.root.clone();
             return Err(match is_full {
                 true => PutError::DiskFull { bytes: taken.allocated, dir },
-                false => self.failed(source),
+                false => self.io_error(source),
             });
         }
         taken.charged += more;
@@ -335,10 +335,10 @@ impl<'s> Incoming<'s> {
             return self.complete(blob);
         }
         // Space was allocated ahead.
-        if self.file.length().map_err(|source| self.failed(source))? > bytes {
-            self.file.set_length(bytes).map_err(|source| self.failed(source))?;
+        if self.file.length().map_err(|source| self.io_error(source))? > bytes {
+            self.file.set_length(bytes).map_err(|source| self.io_error(source))?;
         }
-        self.file.seal().map_err(|source| self.failed(source))?;
+        self.file.seal().map_err(|source| self.io_error(source))?;
         match self.publish(id, manifest)? {
             (blob, true) => Ok(blob),
             (blob, false) => self.complete(blob),
@@ -349,58 +349,58 @@ impl<'s> Incoming<'s> {
     fn publish(&self, id: BlobId, manifest: Manifest) -> Result<(Blob, bool), PutError> {
         let store = self.store;
         let mut index = store.lock();
-        if let Some(body) = index.hold(&id, false) {
+        if let Some(body) = index.acquire_handle(&id, false) {
             let used = index.touch(&id);
             drop(index);
-            return Ok((store.handle(body, used, false), false));
+            return Ok((store.new_handle(body, used, false), false));
         }
         let paths = store.shared.layout.blob(&id);
         let used = index.tick();
         let named = store.shared.disk.rename(&self.path, &paths.bytes);
         named
             .and_then(|()| store.write_entry(&paths, &manifest, used, true))
-            .inspect_err(|_| store.clear(&paths))
-            .map_err(|source| self.failed(source))?;
+            .inspect_err(|_| store.remove_files(&paths))
+            .map_err(|source| self.io_error(source))?;
         let mut taken = self.lock();
-        taken.named = true;
+        taken.is_published = true;
         index.discharge(std::mem::take(&mut taken.charged));
         let proven = vec![ChunkState::Proven; manifest.chunks().len()];
-        Ok((store.add(&mut index, store.body(id, manifest, proven), used, false), true))
+        Ok((store.add(&mut index, store.new_body(id, manifest, proven), used, false), true))
     }
 
     /// Writes the missing or damaged chunks of an existing blob from this file.
     fn complete(&self, blob: Blob) -> Result<Blob, PutError> {
         let all = 0..blob.manifest().bytes();
         let _in_use = blob.reserve(all.clone()).map_err(no_space)?;
-        blob.body.prove_whole(blob.manifest().chunks_of(all)).map_err(PutError::Check)?;
+        blob.body.scrub(blob.manifest().chunks_of(all)).map_err(PutError::VerifyExisting)?;
         let mut bytes = Buffer::take();
         for index in blob.missing().into_iter().flatten() {
             let Range { start, end } = blob.manifest().range_of(index).unwrap_or_default();
-            let read = self.file.read_at(bytes.sized(end - start), start);
-            read.map_err(|source| self.failed(source))?;
+            let read = self.file.read_at(bytes.resize(end - start), start);
+            read.map_err(|source| self.io_error(source))?;
             blob.write_chunk(index, &bytes).map_err(|error| match error {
                 WriteError::NoSpace(error) => no_space(error),
-                error => PutError::Rest(error),
+                error => PutError::WriteRemainder(error),
             })?;
         }
         Ok(blob)
     }
 
-    fn failed(&self, source: io::Error) -> PutError {
+    fn io_error(&self, source: io::Error) -> PutError {
         PutError::Io { path: self.path.clone(), source }
     }
 
     fn lock(&self) -> MutexGuard<'_, IncomingSpace> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Incoming<'_> {
+impl Drop for IncomingFile<'_> {
     fn drop(&mut self) {
         let mut index = self.store.lock();
         let taken = self.lock();
         index.discharge(taken.charged);
-        if !taken.named
+        if !taken.is_published
             && let Err(error) = self.store.shared.disk.remove(&self.path)
         {
             tracing::warn!(path = ?self.path, %error, "cannot remove a partly written blob");

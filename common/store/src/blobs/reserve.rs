@@ -14,7 +14,7 @@ use super::body::{Body, ChunkState, EvictedChunks};
 use super::error::{ReserveError, StoreFull};
 use super::index::{Index, Victim, disk_bytes};
 use super::layout::Paths;
-use super::{Blob, Removed, Store, entry};
+use super::{Blob, RemovedBlob, Store, entry};
 
 /// Longest wait for room that others are using. Without a limit, two callers that each use what the other needs would
 /// deadlock.
@@ -27,7 +27,7 @@ const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 const DISK_PAUSE: Duration = Duration::from_millis(500);
 
 /// The first and the longest pause between tries.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 impl Store {
     /// Returns a handle on the manifest's blob, with space for all of it. Concurrent callers get the same blob.
@@ -36,7 +36,7 @@ impl Store {
     /// There is no room, even after evicting everything possible.
     pub fn reserve(&self, manifest: &Manifest) -> Result<Blob, ReserveError> {
         let all = 0..manifest.bytes();
-        self.waiting_for_room(disk_bytes(all.end), || {
+        self.retry_while_full(disk_bytes(all.end), || {
             self.reserve_now(manifest, all.clone(), false)
         })
     }
@@ -52,7 +52,7 @@ impl Store {
         range: Range<u64>,
     ) -> Result<Blob, ReserveError> {
         let bytes = range.end.saturating_sub(range.start);
-        self.waiting_for_room(bytes, || self.reserve_now(manifest, range.clone(), true))
+        self.retry_while_full(bytes, || self.reserve_now(manifest, range.clone(), true))
     }
 
     fn reserve_now(
@@ -64,9 +64,9 @@ impl Store {
         let chunks = manifest.chunks_of(range);
         let blob = match self.find(&manifest.id(), partial) {
             Some(blob) => blob,
-            None => self.make(manifest, chunks.clone(), partial)?,
+            None => self.create_blob(manifest, chunks.clone(), partial)?,
         };
-        let taken = self.take_space(&blob.body, chunks);
+        let taken = self.allocate_space(&blob.body, chunks);
         match taken {
             Ok(()) => Ok(blob),
             Err(error) => {
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// Creates the files of a new blob. Makes room for them and for `chunks`, but does not allocate the chunks.
-    fn make(
+    fn create_blob(
         &self,
         manifest: &Manifest,
         chunks: Range<u32>,
@@ -85,18 +85,18 @@ impl Store {
     ) -> Result<Blob, ReserveError> {
         let (id, unallocated) =
             (manifest.id(), vec![ChunkState::Unallocated; manifest.chunks().len()]);
-        let body = self.body(id, manifest.clone(), unallocated);
-        let needed_bytes = body.disk_bytes() + body.blocks_of(&body.unallocated(chunks));
-        self.evicting(id, needed_bytes, || {
-            let mut index = self.with_room(needed_bytes).map_err(ReserveError::Full)?;
-            if let Some(body) = index.hold(&id, partial) {
+        let body = self.new_body(id, manifest.clone(), unallocated);
+        let needed_bytes = body.disk_bytes() + body.disk_bytes_of(&body.unallocated(chunks));
+        self.retry_with_eviction(id, needed_bytes, || {
+            let mut index = self.make_room_and_lock(needed_bytes).map_err(ReserveError::Full)?;
+            if let Some(body) = index.acquire_handle(&id, partial) {
                 // Another thread was faster.
                 drop(index);
-                return Ok(self.handle(body, None, partial));
+                return Ok(self.new_handle(body, None, partial));
             }
             let used = index.tick();
             let made = self.create(&body.paths, manifest, used);
-            made.inspect_err(|_| self.clear(&body.paths)).map_err(|error| refused(&body, error))?;
+            made.inspect_err(|_| self.remove_files(&body.paths)).map_err(|error| reserve_error(&body, error))?;
             Ok(self.add(&mut index, body.clone(), used, partial))
         })
     }
@@ -106,7 +106,7 @@ impl Store {
         let body = blob.body.clone();
         drop(blob);
         let mut index = self.lock();
-        if index.is_free(&body) && !body.here().contains(&true) {
+        if index.is_unreferenced(&body) && !body.presence().contains(&true) {
             let gone = self.remove_locked(&mut index, &body.id);
             drop(index);
             drop(gone);
@@ -115,40 +115,40 @@ impl Store {
 
     /// Calls `take`, which needs room for `bytes`. Retries for a limited time while others use that room.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
-    pub(super) fn waiting_for_room<T>(
+    pub(super) fn retry_while_full<T>(
         &self,
         bytes: u64,
         mut take: impl FnMut() -> Result<T, ReserveError>,
     ) -> Result<T, ReserveError> {
-        let (start, mut pause) = (Instant::now(), PAUSES.0);
+        let (start, mut pause) = (Instant::now(), RETRY_PAUSES.0);
         loop {
             let full = match take() {
                 Err(ReserveError::Full(full)) => full,
-                Err(ReserveError::DiskFull { .. }) if self.shared.when_full.release() => continue,
-                Err(ReserveError::DiskFull { .. }) if self.disk_may_clear(start) => continue,
+                Err(ReserveError::DiskFull { .. }) if self.shared.full_callbacks.release() => continue,
+                Err(ReserveError::DiskFull { .. }) if self.wait_for_disk_space(start) => continue,
                 taken => return taken,
             };
             let could_fit = self.lock().could_fit(bytes);
             // Room that others only use for a moment is worth a short wait.
-            let is_short = !could_fit || pause == PAUSES.1;
-            if is_short && bytes <= full.quota_bytes && self.shared.when_full.release() {
+            let is_short = !could_fit || pause == RETRY_PAUSES.1;
+            if is_short && bytes <= full.quota_bytes && self.shared.full_callbacks.release() {
                 continue;
             }
             // Not under the index's lock: the callback has its own locks, under which it may use the store.
-            let helps = could_fit || self.shared.when_full.may_wait();
+            let helps = could_fit || self.shared.full_callbacks.may_wait();
             if start.elapsed() > ROOM_WAIT_MAX || !helps {
                 return Err(ReserveError::Full(full));
             }
-            self.shared.when_full.call();
+            self.shared.full_callbacks.notify_map_holders();
             thread::sleep(pause);
-            pause = PAUSES.1.min(pause * 2);
+            pause = RETRY_PAUSES.1.min(pause * 2);
         }
     }
 
     /// On a disk that has been full since `start`, notifies the holders of maps and pauses. Returns whether to try again.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
-    pub(super) fn disk_may_clear(&self, start: Instant) -> bool {
-        let may = start.elapsed() < DISK_WAIT_MAX && self.shared.when_full.call();
+    pub(super) fn wait_for_disk_space(&self, start: Instant) -> bool {
+        let may = start.elapsed() < DISK_WAIT_MAX && self.shared.full_callbacks.notify_map_holders();
         if may {
             thread::sleep(DISK_PAUSE);
         }
@@ -156,7 +156,7 @@ impl Store {
     }
 
     /// Allocates space for chunks that have none. Does nothing for a removed blob.
-    pub(super) fn take_space(
+    pub(super) fn allocate_space(
         &self,
         body: &Arc<Body>,
         chunks: Range<u32>,
@@ -164,26 +164,26 @@ impl Store {
         if body.unallocated(chunks.clone()).is_empty() {
             return Ok(());
         }
-        let _turn = body.taking.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = body.allocating.lock().unwrap_or_else(PoisonError::into_inner);
         // Another thread may have been faster.
         let unallocated = body.unallocated(chunks);
         if unallocated.is_empty() {
             return Ok(());
         }
-        let bytes = body.blocks_of(&unallocated);
-        let mut index = self.with_room(bytes).map_err(ReserveError::Full)?;
+        let bytes = body.disk_bytes_of(&unallocated);
+        let mut index = self.make_room_and_lock(bytes).map_err(ReserveError::Full)?;
         if !index.has(body) {
             return Ok(());
         }
         index.grow(&body.id, bytes);
         drop(index);
-        let take = || body.take_space(&unallocated).map_err(|error| refused(body, error));
-        self.evicting(body.id, bytes, take).inspect_err(|_| self.shrink_usage(body, bytes))
+        let take = || body.allocate_space(&unallocated).map_err(|error| reserve_error(body, error));
+        self.retry_with_eviction(body.id, bytes, take).inspect_err(|_| self.shrink_usage(body, bytes))
     }
 
     /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even within the quota and
     /// retries.
-    fn evicting<T>(
+    fn retry_with_eviction<T>(
         &self,
         id: BlobId,
         bytes: u64,
@@ -205,8 +205,8 @@ impl Store {
     /// Adds a blob whose files exist to the index, and returns a handle.
     pub(super) fn add(&self, index: &mut Index, body: Arc<Body>, used: u64, partial: bool) -> Blob {
         index.insert(body.clone(), used);
-        index.hold(&body.id, partial);
-        self.handle(body, None, partial)
+        index.acquire_handle(&body.id, partial);
+        self.new_handle(body, None, partial)
     }
 
     fn create(&self, paths: &Paths, manifest: &Manifest, used: u64) -> io::Result<()> {
@@ -240,17 +240,17 @@ impl Store {
     }
 
     /// Removes a blob's files. If that fails, the next start removes them.
-    pub(super) fn clear(&self, paths: &Paths) {
+    pub(super) fn remove_files(&self, paths: &Paths) {
         _ = self.shared.disk.remove(&paths.entry);
         _ = self.shared.disk.remove(&paths.bytes);
     }
 
     /// Evicts until `needed_bytes` fit into the quota, and returns the locked index. The index is unlocked while space
     /// is freed.
-    pub(super) fn with_room(&self, needed_bytes: u64) -> Result<MutexGuard<'_, Index>, StoreFull> {
+    pub(super) fn make_room_and_lock(&self, needed_bytes: u64) -> Result<MutexGuard<'_, Index>, StoreFull> {
         loop {
             let mut index = self.lock();
-            let victims = index.make_room(needed_bytes)?;
+            let victims = index.choose_victims(needed_bytes)?;
             if victims.is_empty() {
                 return Ok(index);
             }
@@ -258,8 +258,8 @@ impl Store {
                 victims.into_iter().map(|victim| self.evict(&mut index, victim)).collect();
             drop(index);
             // Another thread may just have begun to use the victims.
-            if evicted.into_iter().map(|evicted| self.give_back(evicted)).sum::<u64>() == 0 {
-                return Err(self.lock().full(needed_bytes));
+            if evicted.into_iter().map(|evicted| self.free_evicted(evicted)).sum::<u64>() == 0 {
+                return Err(self.lock().full_error(needed_bytes));
             }
         }
     }
@@ -270,10 +270,10 @@ impl Store {
         let mut skipped = 0;
         loop {
             let mut index = self.lock();
-            let Some(victim) = index.victim(skipped) else { return false };
+            let Some(victim) = index.nth_victim(skipped) else { return false };
             let evicted = self.evict(&mut index, victim);
             drop(index);
-            if self.give_back(evicted) > 0 {
+            if self.free_evicted(evicted) > 0 {
                 return true;
             }
             skipped += 1;
@@ -292,18 +292,18 @@ impl Store {
                     tracing::warn!(blob = %body.id, %error, "cannot evict unused chunks");
                     None
                 });
-                going.map_or(Evicted::Nothing, |going| Evicted::Idle { body, going })
+                going.map_or(Evicted::Nothing, |chunks| Evicted::Idle { body, chunks })
             }
         }
     }
 
     /// Frees the space of an eviction, which may be slow. Returns the bytes freed.
-    fn give_back(&self, evicted: Evicted) -> u64 {
+    fn free_evicted(&self, evicted: Evicted) -> u64 {
         match evicted {
             Evicted::Nothing => 0,
             Evicted::Whole(blob) => blob.bytes,
-            Evicted::Idle { body, going } => {
-                let bytes = body.give_back(going);
+            Evicted::Idle { body, chunks } => {
+                let bytes = body.free_evicted(chunks);
                 self.shrink_usage(&body, bytes);
                 bytes
             }
@@ -323,14 +323,14 @@ impl Store {
 enum Evicted {
     Nothing,
     /// A blob.
-    Whole(Removed),
+    Whole(RemovedBlob),
     /// Chunks of a blob.
     Idle {
         body: Arc<Body>,
-        going: EvictedChunks,
+        chunks: EvictedChunks,
     },
 }
 
-fn refused(body: &Body, source: io::Error) -> ReserveError {
+fn reserve_error(body: &Body, source: io::Error) -> ReserveError {
     ReserveError::Io { id: body.id, path: body.paths.bytes.clone(), source }
 }

@@ -7,12 +7,12 @@ use crate::buffer::Buffer;
 
 /// Bytes whose hash is `id`. Can only be made by hashing them, and is immutable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifiedChunk {
     id: ChunkId,
     bytes: Bytes,
 }
 
-impl Verified {
+impl VerifiedChunk {
     /// Returns `None` if the bytes are not the chunk `id`.
     pub fn check(bytes: Bytes, id: &ChunkId) -> Option<Self> {
         (ChunkId::of(&bytes) == *id).then_some(Self { id: *id, bytes })
@@ -21,7 +21,7 @@ impl Verified {
     /// As [`Self::check`], for bytes in pieces, which it concatenates.
     pub fn join(pieces: &[Bytes], id: &ChunkId) -> Option<Self> {
         let (mut whole, bytes) = (Buffer::take(), pieces.iter().map(Bytes::len).sum::<usize>());
-        let mut rest = whole.sized(bytes as u64);
+        let mut rest = whole.resize(bytes as u64);
         for piece in pieces {
             // Fails if the pieces are longer than a chunk.
             let (next, behind) = rest.split_at_mut_checked(piece.len())?;

@@ -26,13 +26,13 @@ fn open_max() -> usize {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX).min(1024) as usize / 4
 }
 
-static OPEN: AtomicUsize = AtomicUsize::new(0);
+static OPEN_COPIES: AtomicUsize = AtomicUsize::new(0);
 
 /// A directory of copies. It is removed when this and all of them are dropped, or the process ends.
 #[derive(Debug)]
 pub struct Copies {
     directory: Arc<Directory>,
-    made: AtomicU64,
+    next_number: AtomicU64,
 }
 
 impl Copies {
@@ -45,7 +45,7 @@ impl Copies {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let directory = Arc::new(Directory::within(&std::path::absolute(parent)?)?);
-        Ok(Self { directory, made: AtomicU64::new(0) })
+        Ok(Self { directory, next_number: AtomicU64::new(0) })
     }
 
     /// A file with these bytes, which is removed when it is dropped.
@@ -54,10 +54,10 @@ impl Copies {
     /// The disk has no room or fails, or there are too many copies.
     pub fn put(&self, bytes: &[u8]) -> io::Result<FileInPlace> {
         let path =
-            self.directory.path().join(self.made.fetch_add(1, Ordering::Relaxed).to_string());
-        let open = OPEN.fetch_add(1, Ordering::Relaxed);
-        let removal = Removal { path: path.clone(), _directory: Arc::clone(&self.directory) };
-        if open >= open_max() || scratch::room_bytes(&path)? < bytes.len() as u64 {
+            self.directory.path().join(self.next_number.fetch_add(1, Ordering::Relaxed).to_string());
+        let open = OPEN_COPIES.fetch_add(1, Ordering::Relaxed);
+        let removal = RemoveOnDrop { path: path.clone(), _directory: Arc::clone(&self.directory) };
+        if open >= open_max() || scratch::usable_bytes(&path)? < bytes.len() as u64 {
             return Err(io::ErrorKind::StorageFull.into());
         }
         write(&File::create_new(&path)?, bytes)?;
@@ -75,7 +75,7 @@ fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
             let offset = (number * PIECE_BYTES) as u64;
             // To write is quicker, but the kernel lets one thread at a time do it. The others go through maps.
             let turn = writing.try_lock();
-            if turn.is_ok() || !map::fill(file.as_fd(), offset, piece) {
+            if turn.is_ok() || !map::write_through_map(file.as_fd(), offset, piece) {
                 file.write_all_at(piece, offset)?;
             }
         }
@@ -85,15 +85,15 @@ fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
 
 /// Removes a copy when it is dropped.
 #[derive(Debug)]
-pub(super) struct Removal {
+pub(super) struct RemoveOnDrop {
     path: PathBuf,
     _directory: Arc<Directory>,
 }
 
-impl Drop for Removal {
+impl Drop for RemoveOnDrop {
     fn drop(&mut self) {
         _ = fs::remove_file(&self.path);
-        OPEN.fetch_sub(1, Ordering::Relaxed);
+        OPEN_COPIES.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -33,7 +33,7 @@ pub enum InPlaceError {
     Changed { path: PathBuf },
     /// The position is beyond the file's end. Trying again cannot help.
     #[error("{path} has {bytes} bytes, so offset {at} is out of range")]
-    Beyond {
+    OutOfRange {
         path: PathBuf,
         bytes: u64,
         /// The requested position.

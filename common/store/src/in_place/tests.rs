@@ -32,12 +32,12 @@ fn user_file_can_be_mapped_and_hashed_without_a_copy() {
     let end = content.len() as u64;
     assert!(*file.map(0..end).unwrap() == *content);
     assert_eq!(*file.file_range(5000..6000).unwrap().map().unwrap(), content[5000..6000]);
-    assert!(matches!(file.map(0..end + 1), Err(InPlaceError::Beyond { .. })));
+    assert!(matches!(file.map(0..end + 1), Err(InPlaceError::OutOfRange { .. })));
 
     let manifest = file.manifest().unwrap();
     assert_eq!(*manifest, Manifest::of(&content).unwrap());
     assert!(file.read_chunk(&manifest, 3).unwrap() == content[3 * CHUNK_BYTES as usize..]);
-    assert!(matches!(file.read_chunk(&manifest, 4), Err(InPlaceError::Beyond { .. })));
+    assert!(matches!(file.read_chunk(&manifest, 4), Err(InPlaceError::OutOfRange { .. })));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn file_replaced_by_a_rename_counts_as_changed_even_with_the_same_content() {
     let other = dir.path().join("new");
     fs::write(&other, b"some bytes").unwrap();
     // Some file systems' clocks tick slowly: within a tick nothing would show.
-    std::thread::sleep(Duration::from_nanos(TICK_NS as u64));
+    std::thread::sleep(Duration::from_nanos(SETTLE_TIME_NS as u64));
     fs::rename(&other, &path).unwrap();
     assert_ne!(FileInPlace::open(&path).unwrap().identity(), opened.identity());
     // To take its name away has changed what was opened, though not its bytes: that is no reason to believe it.
@@ -105,23 +105,23 @@ fn hash_of_a_very_recently_modified_file_is_not_cached() {
         tv_sec: (ns / 1_000_000_000) as i64,
         tv_nsec: (ns % 1_000_000_000) as i64,
     };
-    file.manifest_at(at(changed_ns + TICK_NS - 1)).unwrap();
-    assert!(!remembered().contains_key(&file.identity()), "it may change without showing it");
-    let manifest = file.manifest_at(at(changed_ns + TICK_NS)).unwrap();
-    assert!(remembered().contains_key(&file.identity()));
+    file.manifest_at(at(changed_ns + SETTLE_TIME_NS - 1)).unwrap();
+    assert!(!manifest_cache().contains_key(&file.identity()), "it may change without showing it");
+    let manifest = file.manifest_at(at(changed_ns + SETTLE_TIME_NS)).unwrap();
+    assert!(manifest_cache().contains_key(&file.identity()));
     let again = FileInPlace::open(&path).unwrap().manifest_at(LATER).unwrap();
     assert!(Arc::ptr_eq(&manifest, &again), "it is not hashed again");
     // As an archive leaves it that was packed where it is later.
     let file = File::open(&path).unwrap();
     file.set_modified(file.metadata().unwrap().modified().unwrap() + HOUR).unwrap();
     let file = FileInPlace::open(&path).unwrap();
-    file.manifest_at(at(file.identity().changed_ns + TICK_NS)).unwrap();
-    assert!(remembered().contains_key(&file.identity()));
+    file.manifest_at(at(file.identity().changed_ns + SETTLE_TIME_NS)).unwrap();
+    assert!(manifest_cache().contains_key(&file.identity()));
     // The clock was set back since.
     let (_dir, path) = self::file(b"other bytes");
     let file = FileInPlace::open(&path).unwrap();
     file.manifest_at(at(file.identity().changed_ns - HOUR.as_nanos() as i128)).unwrap();
-    assert!(remembered().contains_key(&file.identity()));
+    assert!(manifest_cache().contains_key(&file.identity()));
 }
 
 #[test]

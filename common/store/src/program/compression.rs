@@ -12,7 +12,7 @@ use allhands_common::blob::CHUNK_BYTES;
 use bytes::Bytes;
 use zstd::zstd_safe::{CCtx, CParameter, DCtx, compress_bound, get_error_name};
 
-use super::{chunk_of, offset_of, read_up_to};
+use super::{read_chunk, offset_of, read_up_to};
 
 /// zstd's default. It keeps a line of some hundred Mbit/s busy on one core.
 const LEVEL: i32 = 3;
@@ -32,10 +32,10 @@ const _: () = assert!(SHIFT_BYTES_MAX + 2 * (MARGIN_BYTES + CHUNK_BYTES as u64) 
 /// # Errors
 /// The program or the base cannot be read, or there is no such chunk.
 pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<Bytes> {
-    let plain = chunk_of(program, chunk)?;
-    let searched = searched(base, chunk, program.metadata()?.len())?;
+    let plain = read_chunk(program, chunk)?;
+    let searched = read_base_window(base, chunk, program.metadata()?.len())?;
     let mut context = CCtx::create();
-    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(failed)?;
+    context.set_parameter(CParameter::CompressionLevel(LEVEL)).map_err(zstd_error)?;
     if let Some(log) = searched.len().checked_ilog2() {
         // The level's own tables remember too little of the base. zstd's long-distance matching leaves a sixth more.
         let log = log.clamp(18, 23) - 1;
@@ -45,12 +45,12 @@ pub fn compress(program: &File, chunk: u32, base: Option<&File>) -> io::Result<B
             CParameter::ChainLog(log - 1),
         ];
         for parameter in wide {
-            context.set_parameter(parameter).map_err(failed)?;
+            context.set_parameter(parameter).map_err(zstd_error)?;
         }
     }
-    context.ref_prefix(&searched).map_err(failed)?;
+    context.ref_prefix(&searched).map_err(zstd_error)?;
     let mut compressed = Vec::with_capacity(compress_bound(plain.len()));
-    context.compress2(&mut compressed, &plain).map_err(failed)?;
+    context.compress2(&mut compressed, &plain).map_err(zstd_error)?;
     Ok(compressed.into())
 }
 
@@ -61,18 +61,18 @@ pub(super) fn decompress(
     program_bytes: u64,
     base: Option<&File>,
 ) -> io::Result<Bytes> {
-    let searched = searched(base, chunk, program_bytes)?;
+    let searched = read_base_window(base, chunk, program_bytes)?;
     let mut context = DCtx::create();
-    context.ref_prefix(&searched).map_err(failed)?;
+    context.ref_prefix(&searched).map_err(zstd_error)?;
     let mut plain = Vec::with_capacity(CHUNK_BYTES as usize);
-    context.decompress(&mut plain, compressed).map_err(failed)?;
+    context.decompress(&mut plain, compressed).map_err(zstd_error)?;
     Ok(plain.into())
 }
 
 /// The bytes of the base in which a chunk's pieces are searched.
-fn searched(base: Option<&File>, chunk: u32, program_bytes: u64) -> io::Result<Vec<u8>> {
+fn read_base_window(base: Option<&File>, chunk: u32, program_bytes: u64) -> io::Result<Vec<u8>> {
     let Some(base) = base else { return Ok(Vec::new()) };
-    let range = origin(chunk, program_bytes, base.metadata()?.len());
+    let range = base_window(chunk, program_bytes, base.metadata()?.len());
     let mut bytes = vec![0; (range.end - range.start) as usize];
     let length = read_up_to(base, &mut bytes, range.start)?;
     bytes.truncate(length);
@@ -80,7 +80,7 @@ fn searched(base: Option<&File>, chunk: u32, program_bytes: u64) -> io::Result<V
 }
 
 /// Where in the base a chunk can have come from. Both sides compute this, so it is part of the protocol.
-fn origin(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
+fn base_window(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
     let grown = program_bytes.saturating_sub(base_bytes).min(SHIFT_BYTES_MAX);
     let shrunk = base_bytes.saturating_sub(program_bytes).min(SHIFT_BYTES_MAX);
     let start = offset_of(chunk);
@@ -88,7 +88,7 @@ fn origin(chunk: u32, program_bytes: u64, base_bytes: u64) -> Range<u64> {
     start.saturating_sub(grown + MARGIN_BYTES)..end + shrunk + MARGIN_BYTES
 }
 
-fn failed(code: usize) -> io::Error {
+fn zstd_error(code: usize) -> io::Error {
     io::Error::other(get_error_name(code))
 }
 

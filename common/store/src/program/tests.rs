@@ -16,11 +16,11 @@ fn fetch(directory: &Path, bytes: &[u8]) -> Result<Vec<u32>, AssemblyError> {
     let manifest = Manifest::of(bytes).unwrap();
     let source = tempfile::tempfile().unwrap();
     source.write_all_at(bytes, 0).unwrap();
-    let list = encoded(&manifest).unwrap();
+    let list = encode_manifest(&manifest).unwrap();
     let assembly = Assembly::begin(directory, id_of(&manifest), &list, bytes.len() as u64)?;
     let travelled = assembly.missing();
     for chunk in travelled.iter().rev().copied() {
-        assembly.take(chunk, chunk_of(&source, chunk)?)?;
+        assembly.add_chunk(chunk, read_chunk(&source, chunk)?)?;
     }
     let kept = assembly.finish()?;
     assert_eq!(*kept, manifest);
@@ -63,15 +63,15 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
     codec::encode(&others, &mut list).unwrap();
     let id = id_of(&manifest);
     let begin = |list: &[u8], bytes_max| Assembly::begin(directory.path(), id, list, bytes_max);
-    assert!(matches!(begin(&list, u64::MAX), Err(AssemblyError::OtherManifest)));
-    assert!(matches!(begin(b"?", u64::MAX), Err(AssemblyError::OtherManifest)));
+    assert!(matches!(begin(&list, u64::MAX), Err(AssemblyError::WrongManifest)));
+    assert!(matches!(begin(b"?", u64::MAX), Err(AssemblyError::WrongManifest)));
     list.clear();
     codec::encode(&manifest, &mut list).unwrap();
     assert!(matches!(begin(&list, 9), Err(AssemblyError::TooLarge { bytes_max: 9, .. })));
     let assembly = begin(&list, u64::MAX).unwrap();
     let second = Bytes::copy_from_slice(&bytes[CHUNK..2 * CHUNK]);
     for chunk in [0, 3] {
-        assert!(matches!(assembly.take(chunk, second.clone()), Err(AssemblyError::Damaged { .. })));
+        assert!(matches!(assembly.add_chunk(chunk, second.clone()), Err(AssemblyError::Damaged { .. })));
     }
     assert_eq!(assembly.missing(), [0, 1, 2]);
 }
@@ -80,13 +80,13 @@ fn program_download_rejects_a_wrong_manifest_or_chunk() {
 fn chunk_is_readable_as_soon_as_it_arrives() {
     let directory = tempfile::tempdir().unwrap();
     let manifest = Manifest::of(b"abc").unwrap();
-    let list = encoded(&manifest).unwrap();
+    let list = encode_manifest(&manifest).unwrap();
     let assembly = Assembly::begin(directory.path(), id_of(&manifest), &list, 3).unwrap();
     assert_eq!(assembly.read(0).unwrap(), None);
-    assembly.take(0, "abc".into()).unwrap();
+    assembly.add_chunk(0, "abc".into()).unwrap();
     assert_eq!(assembly.read(0).unwrap().unwrap(), "abc");
     assembly.finish().unwrap();
-    assembly.take(0, "abc".into()).expect("a late duplicate is ignored");
+    assembly.add_chunk(0, "abc".into()).expect("a late duplicate is ignored");
     assert_eq!(assembly.read(0).unwrap().unwrap(), "abc");
     assert_eq!(assembly.read(1).unwrap(), None);
 }

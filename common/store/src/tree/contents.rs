@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use super::scan::Scan;
-use super::{cannot, digest};
+use super::{error_context, digest};
 use crate::program::manifest_of;
 
 /// Reads all files of a scan. Blocks.
@@ -17,7 +17,7 @@ pub fn digest_of(scan: &Scan) -> io::Result<[u8; 16]> {
     for entry in scan.packs.values().flatten() {
         let path = Path::new(&entry.file.path);
         let manifest = File::open(path).and_then(|file| manifest_of(&file));
-        files.push((&entry.file.path, manifest.map_err(cannot("read", path))?.id()));
+        files.push((&entry.file.path, manifest.map_err(error_context("read", path))?.id()));
     }
     files.sort_unstable();
     Ok(digest(&(files, &scan.listing.links)))

@@ -11,7 +11,7 @@ use allhands_os::elf::{self, Dependencies};
 use crate::map;
 
 /// Libraries that have to be the worker's own: glibc's, and those that belong to a driver.
-const OF_MACHINE: [&str; 18] = [
+const HOST_LIBRARY_PREFIXES: [&str; 18] = [
     "ld-linux",
     "libBrokenLocale.so",
     "libanl.so",
@@ -36,9 +36,9 @@ const OF_MACHINE: [&str; 18] = [
 #[derive(Debug)]
 pub(super) struct Loader {
     /// The `RPATH` of the interpreter, which serves all that it loads.
-    of_interpreter: Vec<LibraryLocation>,
+    interpreter_rpath: Vec<LibraryLocation>,
     library_path: Vec<LibraryLocation>,
-    of_system: Vec<LibraryLocation>,
+    system_directories: Vec<LibraryLocation>,
 }
 
 /// A place to search, or a library that was found.
@@ -54,23 +54,23 @@ impl Loader {
         let listed = fs::read_dir("/etc/ld.so.conf.d").into_iter().flatten().flatten();
         let mut files: Vec<PathBuf> = listed.map(|entry| entry.path()).collect();
         files.sort();
-        let mut of_system = Vec::new();
+        let mut system_directories = Vec::new();
         for file in files.iter().map(PathBuf::as_path).chain([Path::new("/etc/ld.so.conf")]) {
             let text = fs::read_to_string(file).unwrap_or_default();
-            of_system.extend(text.lines().map(str::trim).filter_map(absolute));
+            system_directories.extend(text.lines().map(str::trim).filter_map(absolute));
         }
-        of_system.extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(absolute));
+        system_directories.extend(["/lib64", "/usr/lib64", "/lib", "/usr/lib"].iter().filter_map(absolute));
         let library_path = library_path.iter().filter_map(absolute).collect();
-        Self { of_interpreter: Vec::new(), library_path, of_system }
+        Self { interpreter_rpath: Vec::new(), library_path, system_directories }
     }
 
     pub(super) fn set_interpreter(&mut self, path: &Path, needs: &Dependencies) {
-        self.of_interpreter = handed_down(path, needs, &[]);
+        self.interpreter_rpath = rpath_for_dependencies(path, needs, &[]);
     }
 
     /// Sorts resolved directories into the loader's search order. Directories that only an individual file refers to come first.
     pub(super) fn sort(&self, directories: &mut [OsString]) {
-        let all = || self.of_interpreter.iter().chain(&self.library_path).chain(&self.of_system);
+        let all = || self.interpreter_rpath.iter().chain(&self.library_path).chain(&self.system_directories);
         let is =
             |one: &LibraryLocation, other: &OsString| one.path.canonicalize().is_ok_and(|one| one == *other);
         directories.sort_by_cached_key(|directory| all().position(|one| is(one, directory)));
@@ -79,24 +79,24 @@ impl Loader {
     /// The libraries of the file at `path`. `rpath` is from [`handed_down`]. A library that is not found may be loaded by its
     /// package first, or never be needed.
     pub(super) fn find(&self, path: &Path, needs: &Dependencies, rpath: &[LibraryLocation]) -> Vec<LibraryLocation> {
-        let runpath = expanded(path, &needs.runpath);
-        let rpath = rpath.iter().chain(&self.of_interpreter).filter(|_| needs.runpath.is_empty());
-        let directories = rpath.chain(&self.library_path).chain(&runpath).chain(&self.of_system);
+        let runpath = expand_origin(path, &needs.runpath);
+        let rpath = rpath.iter().chain(&self.interpreter_rpath).filter(|_| needs.runpath.is_empty());
+        let directories = rpath.chain(&self.library_path).chain(&runpath).chain(&self.system_directories);
         let find = |name: &String| {
             let in_directory = |it: &LibraryLocation| LibraryLocation { path: it.path.join(name), ..*it };
             let exists = |found: &LibraryLocation| needs_of(&found.path).is_some();
             match name.contains('/') {
-                true => expanded(path, std::slice::from_ref(name)).into_iter().find(exists),
+                true => expand_origin(path, std::slice::from_ref(name)).into_iter().find(exists),
                 false => directories.clone().map(in_directory).find(exists),
             }
         };
-        needs.libraries.iter().filter(|name| !is_of_machine(name)).filter_map(find).collect()
+        needs.libraries.iter().filter(|name| !is_host_library(name)).filter_map(find).collect()
     }
 }
 
 /// The `RPATH` that the libraries of the file at `path` inherit, if that file has `inherited` one.
-pub(super) fn handed_down(path: &Path, needs: &Dependencies, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
-    let mut all = if needs.runpath.is_empty() { expanded(path, &needs.rpath) } else { Vec::new() };
+pub(super) fn rpath_for_dependencies(path: &Path, needs: &Dependencies, inherited: &[LibraryLocation]) -> Vec<LibraryLocation> {
+    let mut all = if needs.runpath.is_empty() { expand_origin(path, &needs.rpath) } else { Vec::new() };
     all.retain(|directory| !inherited.contains(directory));
     all.extend_from_slice(inherited);
     all
@@ -108,7 +108,7 @@ fn absolute(path: impl AsRef<Path>) -> Option<LibraryLocation> {
 }
 
 /// The places that the file at `path` names.
-fn expanded(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
+fn expand_origin(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
     let expand = |name: &String| {
         let Some(rest) = name.strip_prefix("$ORIGIN").or_else(|| name.strip_prefix("${ORIGIN}"))
         else {
@@ -123,9 +123,9 @@ fn expanded(path: &Path, names: &[String]) -> Vec<LibraryLocation> {
 /// preloaded by the machine, or opened later.
 pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
     // Every Rust program needs it, and every machine has it.
-    let travels = |name: &String| !is_of_machine(name) && !name.starts_with("libgcc_s.");
+    let must_send = |name: &String| !is_host_library(name) && !name.starts_with("libgcc_s.");
     let mut names = needs_of(executable).unwrap_or_default().libraries;
-    names.retain(travels);
+    names.retain(must_send);
     let mut others: Vec<_> = loaded.iter().filter(|_| !names.is_empty()).collect();
     let mut needed = Vec::new();
     while let Some(name) = names.pop() {
@@ -135,7 +135,7 @@ pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
         };
         if let Some(at) = others.iter().position(has_name) {
             let path = others.remove(at);
-            names.extend(needs_of(path).unwrap_or_default().libraries.into_iter().filter(travels));
+            names.extend(needs_of(path).unwrap_or_default().libraries.into_iter().filter(must_send));
             needed.push(path.clone());
         }
     }
@@ -143,8 +143,8 @@ pub fn needed_by(executable: &Path, loaded: &[PathBuf]) -> Vec<PathBuf> {
     needed
 }
 
-fn is_of_machine(name: &str) -> bool {
-    OF_MACHINE.iter().any(|start| name.starts_with(start))
+fn is_host_library(name: &str) -> bool {
+    HOST_LIBRARY_PREFIXES.iter().any(|start| name.starts_with(start))
 }
 
 /// What the file needs; `None` if this machine could not load it.
@@ -170,7 +170,7 @@ mod tests {
         });
         let file = all.path().join("module.so");
         let found = |library_path: &[OsString], needs: &Dependencies, above: &Dependencies| {
-            let rpath = handed_down(&file, needs, &handed_down(&file, above, &[]));
+            let rpath = rpath_for_dependencies(&file, needs, &rpath_for_dependencies(&file, above, &[]));
             let found = Loader::new(library_path).find(&file, needs, &rpath);
             found.first().map(|library| library.path.parent().unwrap().to_owned())
         };

@@ -22,13 +22,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::scan::{Entry, PackedFile, is_unavailable};
-use super::{ListedPack, Listing, cannot, encoded};
-use crate::blobs::{Claim, in_blocks};
+use super::{ListedPack, Listing, error_context, encoded};
+use crate::blobs::{Claim, round_to_blocks};
 
 const BLOCK_BYTES: usize = 1 << 20;
 
 /// The longest file that may change on its way: each thread that packs holds one in memory.
-const CHANGING_BYTES_MAX: u64 = 256 << 20;
+const MUTABLE_FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The longest listing, or list of a pack's files.
 const HEAD_BYTES_MAX: u64 = 256 << 20;
@@ -40,34 +40,34 @@ const INDEX: &str = "index";
 ///
 /// # Errors
 /// A file cannot be read.
-pub fn of_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
+pub fn encode_files(entries: &[Entry]) -> io::Result<impl Read + Send> {
     let (changing, fixed): (Vec<&Entry>, Vec<&Entry>) =
-        entries.iter().partition(|one| one.may_change && one.file.bytes <= CHANGING_BYTES_MAX);
+        entries.iter().partition(|one| one.may_change && one.file.bytes <= MUTABLE_FILE_BYTES_MAX);
     // The lengths come first, so these are read ahead.
     let (mut files, mut ahead) = (Vec::new(), Vec::new());
     for Entry { file, .. } in changing {
         match File::open(&file.path).and_then(|mut open| open.read_to_end(&mut ahead)) {
             Ok(bytes) => files.push(PackedFile { bytes: bytes as u64, ..file.clone() }),
             Err(error) if is_unavailable(&error) => {}
-            Err(error) => return Err(cannot("read", file.path.as_ref())(error)),
+            Err(error) => return Err(error_context("read", file.path.as_ref())(error)),
         }
     }
     files.extend(fixed.iter().map(|entry| entry.file.clone()));
-    let rest = Contents { entries: fixed.into(), open: None };
-    Ok(Blocks::new(head(&files).chain(Cursor::new(ahead)).chain(rest), compress))
+    let rest = ConcatenatedFiles { entries: fixed.into(), open: None };
+    Ok(BlockReader::new(encode_head(&files).chain(Cursor::new(ahead)).chain(rest), compress))
 }
 
 /// The blob of a listing. `blobs` are those of its packs, or none.
-pub fn of_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
-    Blocks::new(head(&(listing, blobs)), compress)
+pub fn encode_listing(listing: &Listing, blobs: &[BlobRef]) -> impl Read + Send + use<> {
+    BlockReader::new(encode_head(&(listing, blobs)), compress)
 }
 
-/// The inverse of [`of_listing`].
+/// The inverse of [`encode_listing`].
 ///
 /// # Errors
 /// The blob is no listing.
-pub fn listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
-    read_head(&mut Blocks::new(blob, decompress))
+pub fn decode_listing(blob: &[u8]) -> io::Result<(Listing, Vec<BlobRef>)> {
+    read_head(&mut BlockReader::new(blob, decompress))
 }
 
 /// Writes the files of a pack, read-only, into an empty `directory`. First calls `claim` to reserve the disk space that they need.
@@ -77,10 +77,10 @@ pub(super) fn unpack(
     directory: &Path,
     claim: impl FnOnce(u64) -> io::Result<Claim>,
 ) -> io::Result<Claim> {
-    let mut stream = Blocks::new(blob, decompress);
+    let mut stream = BlockReader::new(blob, decompress);
     let files: Vec<PackedFile> = read_head(&mut stream)?;
     let room =
-        claim(files.iter().fold(0u64, |sum, file| sum.saturating_add(in_blocks(file.bytes))))?;
+        claim(files.iter().fold(0u64, |sum, file| sum.saturating_add(round_to_blocks(file.bytes))))?;
     // Python trusts bytecode if the time and length of its source are equal. So each version of a module gets a time of its own,
     // between 1980 and 2014.
     let seconds = u128::from_le_bytes(pack.id.0) as u64 % (1 << 30) + 315_705_600;
@@ -103,18 +103,18 @@ pub(super) fn unpack(
             let mode = if packed.is_executable { 0o555 } else { 0o444 };
             file.set_permissions(Permissions::from_mode(mode))
         };
-        write().map_err(cannot("write", &path))?;
+        write().map_err(error_context("write", &path))?;
     }
     std::fs::write(directory.join(INDEX), encoded(&files))?;
     Ok(room)
 }
 
 /// The files that [`unpack`] has written.
-pub(super) fn index(directory: &Path) -> io::Result<Vec<PackedFile>> {
+pub(super) fn read_index(directory: &Path) -> io::Result<Vec<PackedFile>> {
     codec::decode_snapshot(&std::fs::read(directory.join(INDEX))?).map_err(damaged)
 }
 
-fn head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {
+fn encode_head<T: Serialize>(value: &T) -> Cursor<Vec<u8>> {
     let bytes = encoded(value);
     Cursor::new([&(bytes.len() as u64).to_le_bytes(), bytes.as_slice()].concat())
 }
@@ -134,30 +134,30 @@ fn damaged(cause: impl std::fmt::Display) -> io::Error {
 }
 
 /// The bytes of files, one after the other.
-struct Contents<'a> {
+struct ConcatenatedFiles<'a> {
     entries: VecDeque<&'a Entry>,
     open: Option<io::Take<File>>,
 }
 
-impl Read for Contents<'_> {
+impl Read for ConcatenatedFiles<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while let Some(&entry) = self.entries.front() {
             let path = Path::new(&entry.file.path);
             let file = match &mut self.open {
                 Some(file) => file,
                 None => {
-                    let file = File::open(path).map_err(cannot("read", path))?;
+                    let file = File::open(path).map_err(error_context("read", path))?;
                     self.open.insert(file.take(entry.file.bytes))
                 }
             };
-            let read = file.read(into).map_err(cannot("read", path))?;
+            let read = file.read(into).map_err(error_context("read", path))?;
             if read > 0 || into.is_empty() {
                 return Ok(read);
             }
-            if !entry.is(&file.get_ref().metadata()?) {
+            if !entry.is_unchanged(&file.get_ref().metadata()?) {
                 let cause = "the file has changed since the call was submitted: leave it unchanged \
                      while tasks need it";
-                return Err(cannot("send", path)(io::Error::other(cause)));
+                return Err(error_context("send", path)(io::Error::other(cause)));
             }
             self.entries.pop_front();
             self.open = None;
@@ -167,19 +167,19 @@ impl Read for Contents<'_> {
 }
 
 /// A stream that `next` makes of another, block by block. An empty block is the end.
-struct Blocks<R> {
+struct BlockReader<R> {
     source: R,
     next: fn(&mut dyn Read) -> io::Result<Vec<u8>>,
     block: Cursor<Vec<u8>>,
 }
 
-impl<R> Blocks<R> {
+impl<R> BlockReader<R> {
     const fn new(source: R, next: fn(&mut dyn Read) -> io::Result<Vec<u8>>) -> Self {
         Self { source, next, block: Cursor::new(Vec::new()) }
     }
 }
 
-impl<R: Read> Read for Blocks<R> {
+impl<R: Read> Read for BlockReader<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.block.position() == self.block.get_ref().len() as u64 {
             self.block = Cursor::new((self.next)(&mut self.source)?);

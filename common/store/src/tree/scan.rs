@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::libraries::{self, LibraryLocation, Loader};
-use super::{Kind, ListedPack, Listing, Selection, cannot, digest, secrets, stamp};
-use crate::blobs::in_blocks;
+use super::{Kind, ListedPack, Listing, Selection, error_context, digest, secrets, stamp};
+use crate::blobs::round_to_blocks;
 use crate::scratch;
 
 /// The longest pack, so that packing, sending and unpacking overlap. A longer file is a pack by itself.
@@ -69,7 +69,7 @@ impl Entry {
     }
 
     /// Whether the file still is this version. Its ctime does not count: uv changes that by linking it into another venv.
-    pub(super) fn is(&self, stat: &Metadata) -> bool {
+    pub(super) fn is_unchanged(&self, stat: &Metadata) -> bool {
         Self { changed: self.changed, ..Self::new(self.file.path.as_ref(), stat, self.may_change) }
             == *self
     }
@@ -80,7 +80,7 @@ impl Entry {
     }
 
     /// The time during which another write could still leave the file's timestamps unchanged. Some file systems count whole seconds.
-    fn unsettled(&self, now: Duration) -> Duration {
+    fn time_until_settled(&self, now: Duration) -> Duration {
         let tick = Duration::from_millis(if self.changed.1 == 0 { 1020 } else { 20 });
         let changed = Duration::new(self.changed.0.max(0) as u64, self.changed.1 as u32);
         tick.saturating_sub(now.abs_diff(changed))
@@ -94,8 +94,8 @@ impl Entry {
 pub fn scan(selection: &Selection) -> io::Result<Scan> {
     let now = clock_gettime(ClockId::Realtime);
     let now = Duration::new(now.tv_sec.max(0) as u64, now.tv_nsec as u32);
-    let walk = Walk::of(selection)?;
-    let unsettled = walk.groups.values().flatten().map(|entry| entry.unsettled(now)).max();
+    let walk = Walk::run(selection)?;
+    let unsettled = walk.groups.values().flatten().map(|entry| entry.time_until_settled(now)).max();
     if let Some(time) = unsettled.filter(|time| !time.is_zero()) {
         // Files are read later than this, so what is read is what their times stand for.
         #[expect(clippy::disallowed_methods, reason = "it waits for the file system's clock")]
@@ -111,10 +111,10 @@ pub fn scan(selection: &Selection) -> io::Result<Scan> {
 pub fn of_libraries(paths: &[PathBuf]) -> io::Result<Scan> {
     let roots = paths.iter().map(|path| (path.into(), Kind::Installed)).collect();
     let selection = Selection { roots, library_path: None };
-    let mut walk = Walk::of(&selection)?;
+    let mut walk = Walk::run(&selection)?;
     for path in paths {
-        walk.note_glibc(path, libraries::needs_of(path).and_then(|needs| needs.glibc));
-        walk.note_library(&LibraryLocation { path: path.clone(), is_relative: false })?;
+        walk.require_glibc(path, libraries::needs_of(path).and_then(|needs| needs.glibc));
+        walk.add_library_directory(&LibraryLocation { path: path.clone(), is_relative: false })?;
     }
     Ok(walk.finish(&selection))
 }
@@ -128,22 +128,22 @@ struct Walk {
     groups: BTreeMap<PathBuf, Vec<Entry>>,
     files: usize,
     /// Files whose library dependencies are not yet resolved, each with the `RPATH` that it inherits.
-    unlinked: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
+    pending_binaries: VecDeque<(PathBuf, Vec<LibraryLocation>)>,
     directories: BTreeSet<OsString>,
     links: BTreeMap<OsString, OsString>,
     /// The symbolic links that were met in directories, whose targets are not resolved yet.
-    unfollowed: Vec<(PathBuf, Kind)>,
+    pending_symlinks: Vec<(PathBuf, Kind)>,
     is_environment: bool,
     listing: Listing,
 }
 
 impl Walk {
-    fn of(selection: &Selection) -> io::Result<Self> {
+    fn run(selection: &Selection) -> io::Result<Self> {
         let mut walk = Self { is_environment: selection.library_path.is_some(), ..Self::default() };
         for (path, kind) in &selection.roots {
             let resolved = match walk.resolve(path.as_ref()) {
                 Err(error) if is_unavailable(&error) && walk.is_editable(*kind) => continue,
-                resolved => resolved.map_err(cannot("read", path.as_ref()))?,
+                resolved => resolved.map_err(error_context("read", path.as_ref()))?,
             };
             match kind {
                 Kind::Empty => _ = walk.directories.insert(resolved.into()),
@@ -153,7 +153,7 @@ impl Walk {
         walk.walk_roots()?;
         walk.listing.digest = walk.digest();
         if let Some(library_path) = &selection.library_path {
-            walk.link(Loader::new(library_path))?;
+            walk.add_libraries(Loader::new(library_path))?;
         }
         Ok(walk)
     }
@@ -211,13 +211,13 @@ impl Walk {
     fn walk_roots(&mut self) -> io::Result<()> {
         loop {
             while let Some(root) = self.unwalked.pop_front() {
-                let stat = root.symlink_metadata().map_err(cannot("read", &root))?;
+                let stat = root.symlink_metadata().map_err(error_context("read", &root))?;
                 match stat.is_dir() {
                     true => self.walk(&root, None, self.roots[&root])?,
                     false => self.add_file(&root, &root, &stat, self.roots[&root])?,
                 }
             }
-            let Some((link, kind)) = self.unfollowed.pop() else { return Ok(()) };
+            let Some((link, kind)) = self.pending_symlinks.pop() else { return Ok(()) };
             // A broken link stays broken.
             let Ok(target) = self.resolve(&link) else { continue };
             let is_secret =
@@ -235,9 +235,9 @@ impl Walk {
         let mut entries = match listed {
             // The program cannot use it either.
             Err(error) if is_unavailable(&error) && group.is_some() => return Ok(()),
-            listed => listed.map_err(cannot("read", directory))?,
+            listed => listed.map_err(error_context("read", directory))?,
         };
-        entries.retain(|entry| !self.stays(&entry.file_name(), kind, group.is_none()));
+        entries.retain(|entry| !self.is_excluded(&entry.file_name(), kind, group.is_none()));
         entries.sort_by_cached_key(fs::DirEntry::file_name);
         if entries.is_empty() || group.is_none() {
             self.directories.insert(directory.into());
@@ -246,7 +246,7 @@ impl Walk {
             let path = entry.path();
             let stat = match entry.metadata() {
                 Err(error) if is_unavailable(&error) => continue,
-                stat => stat.map_err(cannot("read", &path))?,
+                stat => stat.map_err(error_context("read", &path))?,
             };
             let group = group.unwrap_or(if kind == Kind::Packages { &path } else { directory });
             if self.roots.contains_key(&path) || is_secret(&path, &stat, kind) {
@@ -254,7 +254,7 @@ impl Walk {
             } else if stat.is_dir() {
                 self.walk(&path, Some(group), kind)?;
             } else if stat.is_symlink() {
-                self.unfollowed.push((path, kind));
+                self.pending_symlinks.push((path, kind));
             } else if stat.mode() & 0o004 != 0 || stamp::may_read(None, &path) {
                 self.add_file(&path, group, &stat, kind)?;
             }
@@ -263,13 +263,13 @@ impl Walk {
     }
 
     /// Whether a directory entry is left out of the tree. `is_top` says that its directory is a root.
-    fn stays(&self, name: &OsStr, kind: Kind, is_top: bool) -> bool {
+    fn is_excluded(&self, name: &OsStr, kind: Kind, is_top: bool) -> bool {
         let name = &*name.to_string_lossy();
         let is_library = kind == Kind::StandardLibrary;
         // Bytecode comes and goes as the program runs, and each worker makes its own.
         name == "__pycache__"
             || secrets::is_secret_name(name)
-            || scratch::is_own(name)
+            || scratch::is_scratch_name(name)
             || is_library && is_top && matches!(name, "test" | "site-packages" | "dist-packages")
             || is_library && name.ends_with(".a")
             || self.is_editable(kind) && name.ends_with(".log")
@@ -293,12 +293,12 @@ impl Walk {
         if self.files > FILES_MAX {
             let cause =
                 format!("more than {FILES_MAX} files would be sent: pack them into archives");
-            return Err(cannot("send", group)(io::Error::other(cause)));
+            return Err(error_context("send", group)(io::Error::other(cause)));
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_root = self.roots.contains_key(path);
         if self.is_environment && (is_root || name.ends_with(".so") || name.contains(".so.")) {
-            self.unlinked.push_back((path.to_owned(), Vec::new()));
+            self.pending_binaries.push_back((path.to_owned(), Vec::new()));
         }
         let entry = Entry::new(path, stat, self.is_editable(kind));
         self.groups.entry(group.to_owned()).or_default().push(entry);
@@ -306,21 +306,21 @@ impl Walk {
     }
 
     /// Adds the libraries that the files need, and those that these need. The first root is the interpreter.
-    fn link(&mut self, mut loader: Loader) -> io::Result<()> {
+    fn add_libraries(&mut self, mut loader: Loader) -> io::Result<()> {
         let (mut is_first, mut heirs) = (true, BTreeSet::new());
-        while let Some((path, inherited)) = self.unlinked.pop_front() {
+        while let Some((path, inherited)) = self.pending_binaries.pop_front() {
             let Some(needs) = libraries::needs_of(&path) else { continue };
             if std::mem::take(&mut is_first) {
                 loader.set_interpreter(&path, &needs);
             }
-            self.note_glibc(&path, needs.glibc);
-            let rpath = libraries::handed_down(&path, &needs, &inherited);
+            self.require_glibc(&path, needs.glibc);
+            let rpath = libraries::rpath_for_dependencies(&path, &needs, &inherited);
             for found in loader.find(&path, &needs, &rpath) {
                 let Ok(library) = self.resolve(&found.path) else { continue };
-                self.note_library(&found)?;
+                self.add_library_directory(&found)?;
                 // The loader loads a library once, for the first file that needs it.
                 if !rpath.is_empty() && heirs.insert(library.clone()) {
-                    self.unlinked.push_back((library.clone(), rpath.clone()));
+                    self.pending_binaries.push_back((library.clone(), rpath.clone()));
                 }
                 if !self.covers(&library) {
                     self.add_root(library, Kind::Installed);
@@ -332,14 +332,14 @@ impl Walk {
         Ok(())
     }
 
-    fn note_glibc(&mut self, path: &Path, needed: Option<Version>) {
+    fn require_glibc(&mut self, path: &Path, needed: Option<Version>) {
         if needed > self.listing.glibc.as_ref().map(|(version, _)| *version) {
             self.listing.glibc = needed.map(|version| (version, path.into()));
         }
     }
 
     /// Adds a library's directory to the listing's search path, unless the loader finds it through `$ORIGIN`.
-    fn note_library(&mut self, found: &LibraryLocation) -> io::Result<()> {
+    fn add_library_directory(&mut self, found: &LibraryLocation) -> io::Result<()> {
         let directory = self.resolve(found.path.parent().unwrap_or(&found.path))?.into();
         if !found.is_relative && !self.listing.libraries.contains(&directory) {
             self.listing.libraries.push(directory);
@@ -359,7 +359,7 @@ impl Walk {
             };
             for entries in group.chunk_by(go_together) {
                 let id = PackId(digest(&entries));
-                let bytes = entries.iter().map(|entry| in_blocks(entry.file.bytes)).sum();
+                let bytes = entries.iter().map(|entry| round_to_blocks(entry.file.bytes)).sum();
                 listing.packs.push(ListedPack { id, bytes });
                 packs.insert(id, entries.to_vec());
             }

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 /// Files and directories with credentials, or with the history of a project.
-const NAMES: [&str; 17] = [
+const SECRET_NAMES: [&str; 17] = [
     ".aws",
     ".azure",
     ".condarc",
@@ -30,7 +30,7 @@ const KEY_BYTES_MAX: u64 = 16 << 10;
 
 /// Whether a file or directory with this name is excluded, wherever it is.
 pub(super) fn is_secret_name(name: &str) -> bool {
-    NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
+    SECRET_NAMES.contains(&name) || name.starts_with(".env.") || name.starts_with(".env-")
 }
 
 /// Whether a file of the user's own stays. Installed packages have such files as public test data.

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::stamp::User;
-use super::{ListedPack, Listing, Style, cannot, encoded, pack};
+use super::{ListedPack, Listing, PathStyle, error_context, encoded, pack};
 use crate::blobs::{Claim, ReserveError, Store};
 
 /// Most trees that are kept without being in use. Each edit of an editable package makes one.
@@ -61,7 +61,7 @@ pub struct Item {
     seal: Seal,
     /// Of a tree. They share their files with it.
     _packs: Vec<Arc<Self>>,
-    _room: Claim,
+    _quota_claim: Claim,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -105,13 +105,13 @@ impl Shelf {
         for (_, directory, seal) in found {
             let packs = seal.packs.iter().flatten().map(|key| state.get(key)).collect();
             match (packs, store.claim_now(seal.bytes)) {
-                (Some(_packs), Ok(_room)) => _ = state.add(Item { directory, seal, _packs, _room }),
+                (Some(_packs), Ok(_quota_claim)) => _ = state.add(Item { directory, seal, _packs, _quota_claim }),
                 _ => remove(&directory),
             }
         }
         let shelf = Arc::new(Self { directory, state: Mutex::new(state) });
         let weak = Arc::downgrade(&shelf);
-        store.when_short(move || weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true)));
+        store.set_release_callback(move || weak.upgrade().is_some_and(|shelf| shelf.evict(|_| true)));
         Ok(shelf)
     }
 
@@ -143,9 +143,9 @@ impl Shelf {
     ) -> io::Result<Arc<Item>> {
         let claim = |bytes| match bytes <= room.bytes() {
             true => Ok(room),
-            false => store.claim(bytes).map_err(full),
+            false => store.claim(bytes).map_err(storage_full),
         };
-        self.make(key, None, |directory| pack::unpack(blob, pack, &directory.join("root"), claim))
+        self.create_item(key, None, |directory| pack::unpack(blob, pack, &directory.join("root"), claim))
     }
 
     /// Links the packs of a listing into a tree, for `user` if tasks do not run as this process does. Blocks.
@@ -155,23 +155,23 @@ impl Shelf {
     pub fn assemble(
         &self,
         key: Key,
-        (listing, style): (&Listing, Style),
+        (listing, style): (&Listing, PathStyle),
         packs: Vec<Arc<Item>>,
         store: &Store,
         user: Option<User>,
     ) -> io::Result<Arc<Item>> {
         let roots: Vec<PathBuf> = packs.iter().map(|pack| pack.root()).collect();
-        let tree = self.make(key, Some(packs), |directory| {
+        let tree = self.create_item(key, Some(packs), |directory| {
             let directories = assemble::link(listing, style, &roots, &directory.join("root"))?;
             if listing.selection.library_path.is_some() {
                 assemble::share_bytecode(directory, &self.directory.join("bytecode"), user)?;
             }
             // By its group: an owner could replace the seal, and so pass for another's tree.
             if let Some((_, group)) = user {
-                chown(directory, None, Some(group)).map_err(cannot("give away", directory))?;
+                chown(directory, None, Some(group)).map_err(error_context("give away", directory))?;
                 make_directory(directory, 0o750)?;
             }
-            store.claim(directories * DIRECTORY_BYTES).map_err(full)
+            store.claim(directories * DIRECTORY_BYTES).map_err(storage_full)
         })?;
         let is_tree = |item: &Item| item.seal.packs.is_some();
         while self.lock().idle().filter(|(_, item)| is_tree(item)).count() > IDLE_TREES_MAX {
@@ -181,7 +181,7 @@ impl Shelf {
     }
 
     /// Creates an item, and calls `fill` to populate its directory.
-    fn make(
+    fn create_item(
         &self,
         key: Key,
         packs: Option<Vec<Arc<Item>>>,
@@ -198,14 +198,14 @@ impl Shelf {
             fs::write(directory.join("seal"), encoded(&seal))?;
             Ok((seal, room))
         };
-        let (seal, _room) = make().inspect_err(|_: &io::Error| remove(&directory))?;
-        Ok(self.lock().add(Item { directory, seal, _packs: packs.unwrap_or_default(), _room }))
+        let (seal, _quota_claim) = make().inspect_err(|_: &io::Error| remove(&directory))?;
+        Ok(self.lock().add(Item { directory, seal, _packs: packs.unwrap_or_default(), _quota_claim }))
     }
 
     /// Removes the unused item that was used longest ago, of those that `may_go`. Returns whether there was one.
-    fn evict(&self, may_go: impl Fn(&Item) -> bool) -> bool {
+    fn evict(&self, is_evictable: impl Fn(&Item) -> bool) -> bool {
         let mut state = self.lock();
-        let oldest = state.idle().find(|(_, item)| may_go(item)).map(|(used, _)| used);
+        let oldest = state.idle().find(|(_, item)| is_evictable(item)).map(|(used, _)| used);
         let Some((used, item)) = oldest.and_then(|used| state.items.remove_entry(&used)) else {
             return false;
         };
@@ -250,7 +250,7 @@ impl State {
     }
 }
 
-fn full(error: ReserveError) -> io::Error {
+fn storage_full(error: ReserveError) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, error)
 }
 
@@ -274,7 +274,7 @@ fn digest(directory: &Path) -> io::Result<u64> {
 fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
     fs::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
-        .map_err(cannot("make", path))
+        .map_err(error_context("make", path))
 }
 
 /// Makes directories writable so that they can be emptied. Root does not need this, and skips it because a task could replace a directory with a symbolic link.

@@ -25,7 +25,7 @@ const ROOTS_MAX: usize = 64;
 pub type User = (u32, u32);
 
 /// Makes the stamp of a tree on this machine.
-pub fn of(tree: TreeId, selection: &Selection) -> String {
+pub fn of_tree(tree: TreeId, selection: &Selection) -> String {
     let mut stamp = format!("{tree} {}", boot_id());
     let roots = Some(&selection.roots).filter(|roots| roots.len() <= ROOTS_MAX);
     for (path, _) in roots.into_iter().flatten() {
@@ -36,7 +36,7 @@ pub fn of(tree: TreeId, selection: &Selection) -> String {
 }
 
 /// The tree that a stamp names.
-pub fn tree(stamp: &str) -> Option<TreeId> {
+pub fn tree_id(stamp: &str) -> Option<TreeId> {
     stamp.split_once(' ')?.0.parse().ok()
 }
 
@@ -46,7 +46,7 @@ pub fn is_shared(stamp: &str, user: Option<User>) -> bool {
     let Some((head, roots)) = stamp.split_once('\n') else { return false };
     let boot = head.split_once(' ').map_or("", |(_, boot)| boot);
     roots.split('\n').all(|line| match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
-        [inode, device, path] => is_same([boot, inode, device], path.as_ref(), user),
+        [inode, device, path] => is_same_file([boot, inode, device], path.as_ref(), user),
         _ => false,
     })
 }
@@ -61,10 +61,10 @@ pub fn of_path(path: &Path) -> String {
 /// As [`is_shared`], for the stamp of `path` alone.
 pub fn is_path_shared(stamp: &str, path: &Path, user: Option<User>) -> bool {
     let parts = stamp.split(' ').collect::<Vec<_>>().try_into();
-    parts.is_ok_and(|parts| is_same(parts, path, user))
+    parts.is_ok_and(|parts| is_same_file(parts, path, user))
 }
 
-fn is_same([boot, inode, device]: [&str; 3], path: &Path, user: Option<User>) -> bool {
+fn is_same_file([boot, inode, device]: [&str; 3], path: &Path, user: Option<User>) -> bool {
     fs::metadata(path).is_ok_and(|stat| {
         let is_local = || !boot.is_empty() && boot == boot_id() && device.parse() == Ok(stat.dev());
         inode.parse() == Ok(stat.ino())
@@ -75,15 +75,15 @@ fn is_same([boot, inode, device]: [&str; 3], path: &Path, user: Option<User>) ->
 
 /// Whether `user` may read `path`, by the modes on the way to it. `None` is this process's user.
 pub fn may_read(user: Option<User>, path: &Path) -> bool {
-    may(user, path, Access::READ_OK)
+    has_access(user, path, Access::READ_OK)
 }
 
 /// Likewise, whether `user` may reach what is in the directory `path`.
 pub fn may_enter(user: Option<User>, path: &Path) -> bool {
-    may(user, path, Access::EXEC_OK)
+    has_access(user, path, Access::EXEC_OK)
 }
 
-fn may(user: Option<User>, path: &Path, access: Access) -> bool {
+fn has_access(user: Option<User>, path: &Path, access: Access) -> bool {
     let Some((user, group)) = user else {
         return rustix::fs::access(path, access).is_ok();
     };

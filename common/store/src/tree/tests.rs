@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::scan::{Scan, scan};
 use super::shelf::{Item, Shelf};
-use super::{Kind, Selection, Style, digest, pack, stamp, within};
+use super::{Kind, Selection, PathStyle, digest, pack, stamp, under_root};
 use crate::blobs::Store;
 
 struct Rig {
@@ -50,14 +50,14 @@ impl Rig {
     fn bring(&self, scan: &Scan) -> std::io::Result<Arc<Item>> {
         let packs = scan.listing.packs.iter().map(|listed| {
             let mut blob = Vec::new();
-            pack::of_files(&scan.packs[&listed.id])?.read_to_end(&mut blob)?;
+            pack::encode_files(&scan.packs[&listed.id])?.read_to_end(&mut blob)?;
             let room = self.store.claim(listed.bytes).map_err(std::io::Error::other)?;
             self.shelf.unpack(listed.id.0, *listed, &blob, room, &self.store)
         });
         let packs = packs.collect::<Result<_, _>>()?;
         self.shelf.assemble(
             digest(&scan.listing),
-            (&scan.listing, Style::Relocated),
+            (&scan.listing, PathStyle::Relocated),
             packs,
             &self.store,
             None,
@@ -65,7 +65,7 @@ impl Rig {
     }
 
     fn path_in(&self, tree: &Item, path: &str) -> PathBuf {
-        within(&tree.root(), self.own.join(path))
+        under_root(&tree.root(), self.own.join(path))
     }
 }
 
@@ -211,7 +211,7 @@ fn unpacking_a_truncated_archive_is_an_error() {
     rig.write("table", "0123456789".repeat(20));
     let scan = rig.scan(&["table"], Kind::Own);
     let (listed, mut blob) = (scan.listing.packs[0], Vec::new());
-    pack::of_files(&scan.packs[&listed.id]).unwrap().read_to_end(&mut blob).unwrap();
+    pack::encode_files(&scan.packs[&listed.id]).unwrap().read_to_end(&mut blob).unwrap();
     for length in 0..blob.len() {
         let room = rig.store.claim(listed.bytes).unwrap();
         assert!(rig.shelf.unpack(listed.id.0, listed, &blob[..length], room, &rig.store).is_err());
@@ -222,7 +222,7 @@ fn unpacking_a_truncated_archive_is_an_error() {
 fn shared_file_system_check_is_not_fooled_by_another_file_at_the_same_path() {
     let rig = Rig::new(1 << 30);
     rig.write("table", "1");
-    let stamp = stamp::of(TreeId::default(), &rig.select(&["table"], Kind::Own));
+    let stamp = stamp::of_tree(TreeId::default(), &rig.select(&["table"], Kind::Own));
     assert!(stamp::is_shared(&stamp, None));
     rig.write("other", "1");
     fs::rename(rig.own.join("other"), rig.own.join("table")).unwrap();

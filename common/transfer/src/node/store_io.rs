@@ -9,7 +9,7 @@ use allhands_common::wire::data::{ChunkSet, MANIFEST_PAGE_IDS_MAX};
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::Fetched;
-use crate::store::{ChunkStore, Found, Hold, StoreError, Verified};
+use crate::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_transfer::node::jobs";
@@ -86,7 +86,7 @@ pub(super) async fn keep_chunk(
     id: ChunkId,
     pieces: Vec<Bytes>,
 ) -> WriteResult<()> {
-    let kept = blocking(move || match Verified::join(&pieces, &id) {
+    let kept = blocking(move || match VerifiedChunk::join(&pieces, &id) {
         Some(verified) => store.write(blob, chunk, &verified).map(Some),
         None => Ok(None),
     });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
-use allhands_store::blobs::{Blob, GatherError, ReadError, Store, Verified, WriteError};
+use allhands_store::blobs::{Blob, GatherError, ReadError, Store, VerifiedChunk, WriteError};
 
 use super::{ChunkStore, Found, Hold, StoreError};
 
@@ -47,7 +47,7 @@ impl ChunkStore for Store {
         match held.read_chunk(chunk) {
             Ok(bytes) => Ok(Found::Whole(bytes)),
             Err(ReadError::Damaged { .. }) => Ok(Found::Damaged),
-            Err(ReadError::Missing { .. } | ReadError::Beyond { .. } | ReadError::Gone { .. }) => {
+            Err(ReadError::Missing { .. } | ReadError::OutOfRange { .. } | ReadError::Gone { .. }) => {
                 Ok(Found::Absent)
             }
             Err(source @ (ReadError::Io { .. } | ReadError::Map { .. })) => {
@@ -56,14 +56,14 @@ impl ChunkStore for Store {
         }
     }
 
-    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         let gone = || failed(NOT_STORED, true, WriteError::Gone { id: blob });
         let held = self.get_part(&blob).ok_or_else(gone)?;
         let written = held.write_verified(chunk, bytes);
         written.map(drop).map_err(|source| {
             let retry_can_help = match source {
                 WriteError::Gone { .. } | WriteError::NoSpace(_) | WriteError::Io { .. } => true,
-                WriteError::Beyond { .. } | WriteError::Mismatch { .. } => false,
+                WriteError::OutOfRange { .. } | WriteError::Mismatch { .. } => false,
             };
             failed(NOT_STORED, retry_can_help, source)
         })

@@ -17,7 +17,7 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::program::{self, Assembly};
 use tokio::sync::watch;
 
-use super::{ChunkStore, Found, Hold, StoreError, Verified};
+use super::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
 
 /// Has the chunks of programs, and passes on what concerns any other blob.
 pub struct WithPrograms {
@@ -105,7 +105,7 @@ impl ChunkStore for WithPrograms {
         let read = match self.assembly(blob) {
             Some(assembly) => assembly.read(chunk),
             None => match self.file(blob) {
-                Some((file, chunks)) if chunk < chunks => program::chunk_of(&file, chunk).map(Some),
+                Some((file, chunks)) if chunk < chunks => program::read_chunk(&file, chunk).map(Some),
                 Some(_) | None => Ok(None),
             },
         };
@@ -115,7 +115,7 @@ impl ChunkStore for WithPrograms {
         }
     }
 
-    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         let Some(assembly) = self.assembly(blob) else {
             return self.data.write(blob, chunk, bytes);
         };
@@ -176,11 +176,11 @@ mod tests {
         let store = WithPrograms::new(Some(programs.path().into()), Arc::new(data.clone()));
         let chunks = [Bytes::from(vec![1; CHUNK_BYTES as usize]), Bytes::from("the end")];
         let manifest = Manifest::of(&chunks.concat()).unwrap();
-        let (blob, list) = (manifest.id(), program::encoded(&manifest).unwrap());
+        let (blob, list) = (manifest.id(), program::encode_manifest(&manifest).unwrap());
         let assembly = Assembly::begin(programs.path(), ProgramId(blob.0), &list, u64::MAX);
         let assembly = Arc::new(assembly.unwrap());
         let write = |chunk: usize| {
-            let verified = Verified::check(chunks[chunk].clone(), &manifest.chunks()[chunk]);
+            let verified = VerifiedChunk::check(chunks[chunk].clone(), &manifest.chunks()[chunk]);
             store.write(blob, chunk as u32, &verified.unwrap()).unwrap();
         };
 

@@ -320,7 +320,7 @@ impl Table {
             txn.commit()?;
             Ok(gone)
         };
-        write().map_err(table::explained)
+        write().map_err(table::explain_address_limit)
     }
 
     fn change(

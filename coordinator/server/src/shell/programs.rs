@@ -265,8 +265,8 @@ impl Shell {
                 let to = Arc::clone(assembly);
                 self.programs.work.spawn_blocking(move || {
                     let result = match piece {
-                        Piece::Compressed { base, .. } => to.take_compressed(chunk, &bytes, base),
-                        Piece::Manifest | Piece::Chunk(_) => to.take(chunk, bytes),
+                        Piece::Compressed { base, .. } => to.add_compressed_chunk(chunk, &bytes, base),
+                        Piece::Manifest | Piece::Chunk(_) => to.add_chunk(chunk, bytes),
                     };
                     WorkDone::Written { id, to, piece, result }
                 });

@@ -60,7 +60,7 @@ pub(super) struct Batch {
 impl Batch {
     pub(super) fn new(common: executor::BatchData) -> Self {
         let cache = std::env::var_os(spool::CACHE_VARIABLE).filter(|_| !common.keeps_outcomes);
-        let spool = cache.and_then(|cache| spool::Writer::of(cache.as_ref(), common.batch));
+        let spool = cache.and_then(|cache| spool::Writer::for_batch(cache.as_ref(), common.batch));
         Self {
             spool: spool.map(Mutex::new),
             id: common.batch,

@@ -19,7 +19,7 @@ use allhands_common::options::variables::{PYTHON_TREE, root_variable};
 use allhands_os::journal::Journal;
 use allhands_os::observe::{self, Call, PATH_BYTES_MAX};
 use allhands_os::{file_system, loaded, variables};
-use allhands_store::tree::{is_of_system, stamp, within};
+use allhands_store::tree::{is_system_path, stamp, under_root};
 use rustix::fs::Access;
 
 use super::budget::Budget;
@@ -253,7 +253,7 @@ impl Lookups {
             }
         }
         let probed = |directory: &Path| {
-            let here = self.roots.first().map_or_else(|| directory.into(), |it| within(it, directory));
+            let here = self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
             let mut lookup = self.searched(site, &here, "*", &is_new)?;
             if lookup.kind == Kind::Searched {
                 lookup.kind = Kind::Probed;
@@ -321,7 +321,7 @@ fn has_moved(site: &Site, Place { here, path, .. }: Place<'_>) -> bool {
     let mut roots = site.root.iter().cloned().chain(of_python.map(PathBuf::from));
     // The worker's own files are there too, as links.
     let is_other = |root: PathBuf| {
-        within(&root, path).canonicalize().is_ok_and(|it| here.canonicalize().ok() != Some(it))
+        under_root(&root, path).canonicalize().is_ok_and(|it| here.canonicalize().ok() != Some(it))
     };
     site.relocates.is_some() && here == path && roots.any(is_other)
 }
@@ -354,6 +354,6 @@ fn passed_over(name: &Path) -> Vec<PathBuf> {
     let (directories, loaded) =
         (std::env::var_os(LIBRARY_PATH).unwrap_or_default(), loaded::libraries());
     let paths = std::env::split_paths(&directories).map(|directory| directory.join(name));
-    let paths = paths.filter(|path| path.is_absolute() && !is_of_system(path));
+    let paths = paths.filter(|path| path.is_absolute() && !is_system_path(path));
     paths.take_while(|path| !loaded.contains(path)).collect()
 }

@@ -19,7 +19,7 @@ use allhands_common::options::variables::{FILES_TREE, copy_variable};
 use allhands_common::outputs::INLINE_BYTES_MAX;
 use allhands_common::segment::Segment;
 use allhands_os::proc;
-use allhands_store::tree::within;
+use allhands_store::tree::under_root;
 
 use super::{Site, TaskEnd, Warning};
 
@@ -61,7 +61,7 @@ impl Outputs {
 
     /// Counts the file or directory at `path` as one that was always there.
     pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
-        let stat = within(root, path).symlink_metadata();
+        let stat = under_root(root, path).symlink_metadata();
         self.known.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
     }
 
@@ -170,7 +170,7 @@ impl Outputs {
         is_sent: bool,
     ) -> io::Result<()> {
         for (path, stat) in new {
-            let place = within(root, path);
+            let place = under_root(root, path);
             let is_kept = stat.is_dir()
                 && self.directories_kept < DIRECTORIES_KEPT_MAX
                 && !self.known.contains_key(*path);
@@ -194,7 +194,7 @@ impl Outputs {
 
     /// Recreates the file or directory at `path`, if it is in the baseline.
     fn restore(&mut self, root: &Path, path: &Path) -> io::Result<()> {
-        let place = within(root, path);
+        let place = under_root(root, path);
         match self.known.get(path) {
             None => Ok(()),
             Some(None) => fs::create_dir_all(place),
@@ -203,7 +203,7 @@ impl Outputs {
                 let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
                 // A module has no such copy.
                 if let Some(mut original) =
-                    tree.and_then(|it| File::open(within(it.as_ref(), path)).ok())
+                    tree.and_then(|it| File::open(under_root(it.as_ref(), path)).ok())
                 {
                     let (mut copy, stat) = (File::create_new(place)?, original.metadata()?);
                     io::copy(&mut original, &mut copy)?;
@@ -228,7 +228,7 @@ fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     let Some(root) = &site.root else { return Ok(BTreeMap::new()) };
     let (mut all, mut unseen) = (BTreeMap::new(), site.outputs.clone());
     while let Some(path) = unseen.pop() {
-        let place = within(root, &path);
+        let place = under_root(root, &path);
         let stat = match place.symlink_metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             stat => stat?,

@@ -12,7 +12,7 @@ use allhands_common::options::variables::{
     LIBRARIES_TREE, PYTHON_TREE, error_variable, root_variable,
 };
 use allhands_os::loaded;
-use allhands_store::tree::within;
+use allhands_store::tree::under_root;
 
 use super::{CACHES, Site, TaskEnd, Warning};
 
@@ -62,7 +62,7 @@ impl Strays {
     pub(super) fn new(site: &Site, private: Vec<PathBuf>) -> Self {
         let private = private.into_iter().filter(|directory| !site.is_output(directory));
         let directories =
-            private.filter_map(|it| Some((entries(&within(site.root.as_ref()?, &it)), it)));
+            private.filter_map(|it| Some((entries(&under_root(site.root.as_ref()?, &it)), it)));
         let relocates = site.relocates.is_some() && site.root.is_some();
         Self {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
@@ -80,7 +80,7 @@ impl Strays {
     /// Counts the file or directory at `path` as one that was always there.
     pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
         let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { return };
-        let Ok(stat) = within(root, path).symlink_metadata() else { return };
+        let Ok(stat) = under_root(root, path).symlink_metadata() else { return };
         let version = (!stat.is_dir()).then(|| (stat.ino(), stat.mtime(), stat.mtime_nsec()));
         self.directories.entry(directory.into()).or_default().insert(name.into(), version);
         if stat.is_dir() {
@@ -115,11 +115,11 @@ impl Strays {
     ) {
         let is_changed = |directory: &&PathBuf| {
             self.has_copies
-                || modified(&within(root, directory)) != Some(SystemTime::UNIX_EPOCH + UNTOUCHED)
+                || modified(&under_root(root, directory)) != Some(SystemTime::UNIX_EPOCH + UNTOUCHED)
         };
         let mut unseen: Vec<PathBuf> = self.directories.keys().filter(is_changed).cloned().collect();
         while let Some(directory) = unseen.pop() {
-            let now = entries(&within(root, &directory));
+            let now = entries(&under_root(root, &directory));
             let before = self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
             let is_cache = |name: &OsStr| CACHES.iter().any(|cache| name == *cache);
             for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
@@ -161,7 +161,7 @@ impl Strays {
         let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(root_variable(tree)));
         for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
             let is_other = |path: &&PathBuf| {
-                let copy = fs::read(within(root.as_ref(), path));
+                let copy = fs::read(under_root(root.as_ref(), path));
                 copy.is_ok_and(|copy| fs::read(path).is_ok_and(|own| own != copy))
             };
             warnings.extend(new.iter().find(is_other).map(|path| {

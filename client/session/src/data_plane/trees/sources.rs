@@ -58,7 +58,7 @@ impl Source {
 /// The system gives no random bytes.
 pub fn environment(selection: Selection) -> io::Result<String> {
     let id = TreeId(random::bytes()?);
-    let stamp = stamp::of(id, &selection);
+    let stamp = stamp::of_tree(id, &selection);
     add(Source { id, selection, scan: OnceLock::new() });
     Ok(stamp)
 }
@@ -70,7 +70,7 @@ pub(super) fn libraries() -> Result<Option<String>, Error> {
         let scan = (!paths.is_empty()).then(|| of_libraries(paths)).transpose();
         Ok(scan.map_err(|error| error.to_string())?.map(|scan| {
             let selection = scan.listing.selection.clone();
-            stamp::of(add_scanned(scan), &selection)
+            stamp::of_tree(add_scanned(scan), &selection)
         }))
     });
     STAMP.clone().map_err(Error::files)
@@ -89,7 +89,7 @@ pub fn files(paths: &[PathBuf], outputs: &[PathBuf]) -> Result<String, Error> {
         selection.roots.extend(existing.map(|directory| (directory.into(), Kind::Empty)));
         let stamped = selection.clone();
         selection.roots.extend(subdirectories(&outputs).into_iter().map(|it| (it.into(), Kind::Empty)));
-        Ok(stamp::of(add_scanned(scan(&selection)?), &stamped))
+        Ok(stamp::of_tree(add_scanned(scan(&selection)?), &stamped))
     };
     named().map_err(|error: io::Error| Error::files(error.to_string()))
 }

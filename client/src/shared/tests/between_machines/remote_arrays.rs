@@ -35,7 +35,7 @@ fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
 }
 
 fn until_whole(worker: &TestWorker, blob: BlobRef) {
-    let whole = |id| worker.store.hold(id).is_some_and(|blob| blob.is_complete());
+    let whole = |id| worker.store.peek(id).is_some_and(|blob| blob.is_complete());
     eventually("the blob is whole", || whole(&blob.id));
 }
 

@@ -39,11 +39,11 @@ pub(in super::super) enum ChunkState {
 impl ChunkState {
     /// Whether it counts as here but must be checked before it is handed out.
     pub(super) const fn needs_check(self) -> bool {
-        self.is_here() && !matches!(self, Self::Proven)
+        self.is_present() && !matches!(self, Self::Proven)
     }
 
     /// Whether it counts as here.
-    pub(super) const fn is_here(self) -> bool {
+    pub(super) const fn is_present(self) -> bool {
         match self {
             Self::Claimed | Self::Proven | Self::Stale => true,
             Self::Unallocated | Self::Absent | Self::Writing | Self::Freeing | Self::Damaged => {
@@ -58,28 +58,28 @@ impl ChunkState {
 #[derive(Debug, Clone)]
 pub(super) struct ChunkStates {
     states: Vec<ChunkState>,
-    here: usize,
+    present_count: usize,
 }
 
 impl ChunkStates {
     pub(super) fn new(states: Vec<ChunkState>) -> Self {
-        let here = states.iter().filter(|chunk| chunk.is_here()).count();
-        Self { states, here }
+        let present_count = states.iter().filter(|chunk| chunk.is_present()).count();
+        Self { states, present_count }
     }
 
     pub(super) fn set(&mut self, index: u32, chunk: ChunkState) {
         let state = &mut self.states[index as usize];
-        self.here += usize::from(chunk.is_here());
-        self.here -= usize::from(state.is_here());
+        self.present_count += usize::from(chunk.is_present());
+        self.present_count -= usize::from(state.is_present());
         *state = chunk;
     }
 
-    pub(super) fn are_all_here(&self) -> bool {
-        self.here == self.states.len()
+    pub(super) fn are_all_present(&self) -> bool {
+        self.present_count == self.states.len()
     }
 
     /// Marks all verified chunks for another check.
-    pub(super) fn expire_proofs(&mut self) {
+    pub(super) fn expire_verification(&mut self) {
         let proven = self.states.iter_mut().filter(|chunk| **chunk == ChunkState::Proven);
         proven.for_each(|chunk| *chunk = ChunkState::Stale);
     }
@@ -114,10 +114,10 @@ mod tests {
             (0, ChunkState::Proven, true),
         ] {
             chunks.set(index, chunk);
-            assert_eq!(chunks.are_all_here(), all, "{index}: {chunk:?}");
+            assert_eq!(chunks.are_all_present(), all, "{index}: {chunk:?}");
         }
-        chunks.expire_proofs();
-        assert!(chunks.are_all_here() && chunks.iter().all(|chunk| chunk.needs_check()));
-        assert!(ChunkStates::new(Vec::new()).are_all_here());
+        chunks.expire_verification();
+        assert!(chunks.are_all_present() && chunks.iter().all(|chunk| chunk.needs_check()));
+        assert!(ChunkStates::new(Vec::new()).are_all_present());
     }
 }

@@ -34,7 +34,7 @@ impl Body {
         let copied = self.copy(&before, path);
         let mut state = self.lock();
         state.renewing = false;
-        self.written.notify_all();
+        self.io_finished.notify_all();
         let placed = copied.and_then(|(new, whole)| {
             if state.removed {
                 return Err(io::ErrorKind::NotFound.into());
@@ -44,7 +44,7 @@ impl Body {
             let taken = taken.map(|(before, now)| {
                 *before == ChunkState::Unallocated && *now != ChunkState::Unallocated
             });
-            runs(taken, true).iter().try_for_each(|run| new.allocate(self.bytes_of(run)))?;
+            runs(taken, true).iter().try_for_each(|run| new.allocate(self.byte_range(run)))?;
             self.disk.rename(path, &self.paths.bytes)?;
             Ok(whole)
         });
@@ -84,7 +84,7 @@ impl Body {
         };
         new.set_length(self.manifest.bytes())?;
         for run in runs(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true) {
-            new.allocate(self.bytes_of(&run))?;
+            new.allocate(self.byte_range(&run))?;
         }
         let mut bytes = Buffer::take();
         let mut copied = vec![false; chunks.len()];
@@ -93,8 +93,8 @@ impl Body {
             else {
                 break;
             };
-            *copied = state.is_here()
-                && old.read_at(bytes.sized(range.end - range.start), range.start).is_ok()
+            *copied = state.is_present()
+                && old.read_at(bytes.resize(range.end - range.start), range.start).is_ok()
                 && self.checksums.are_intact(index, &bytes, &chunk);
             if *copied {
                 new.write_at(&bytes, range.start)?;

@@ -14,7 +14,7 @@ use rustix::fs::fstat;
 
 use super::super::blob::runs;
 use super::super::entry::entry_bytes;
-use super::super::index::in_blocks;
+use super::super::index::round_to_blocks;
 use super::{Body, ChunkState, State};
 use crate::mapped;
 
@@ -34,16 +34,16 @@ impl Body {
         let state = self.lock();
         let taken = runs(state.chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true);
         drop(state);
-        in_blocks(entry_bytes(self.manifest.bytes())) + self.blocks_of(&taken)
+        round_to_blocks(entry_bytes(self.manifest.bytes())) + self.disk_bytes_of(&taken)
     }
 
     /// The disk usage of these chunks, in bytes rounded up to whole blocks.
-    pub(in super::super) fn blocks_of(&self, runs: &[Range<u32>]) -> u64 {
-        let bytes = runs.iter().map(|run| self.bytes_of(run));
-        bytes.map(|bytes| in_blocks(bytes.end - bytes.start)).sum()
+    pub(in super::super) fn disk_bytes_of(&self, runs: &[Range<u32>]) -> u64 {
+        let bytes = runs.iter().map(|run| self.byte_range(run));
+        bytes.map(|bytes| round_to_blocks(bytes.end - bytes.start)).sum()
     }
 
-    pub(super) fn bytes_of(&self, run: &Range<u32>) -> Range<u64> {
+    pub(super) fn byte_range(&self, run: &Range<u32>) -> Range<u64> {
         let of = |index: u32| self.manifest.range_of(index);
         match (of(run.start), run.end.checked_sub(1).and_then(of)) {
             (Some(first), Some(last)) => first.start..last.end,
@@ -69,7 +69,7 @@ impl Body {
     }
 
     /// Allocates space for chunks that have none. The caller holds `taking`.
-    pub(in super::super) fn take_space(&self, unallocated: &[Range<u32>]) -> io::Result<()> {
+    pub(in super::super) fn allocate_space(&self, unallocated: &[Range<u32>]) -> io::Result<()> {
         let state = self.lock();
         if state.removed {
             // The path may belong to another `Body` now.
@@ -79,7 +79,7 @@ impl Body {
         drop(state);
         match file {
             Ok(file) => {
-                let mut bytes = unallocated.iter().map(|run| self.bytes_of(run));
+                let mut bytes = unallocated.iter().map(|run| self.byte_range(run));
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
                 taken.inspect_err(|_| self.free_in(&*file, unallocated))?;
             }
@@ -99,14 +99,14 @@ impl Body {
 
     /// Protects these chunks and their space from eviction.
     pub(in super::super) fn begin_use(&self, chunks: Range<u32>) {
-        self.lock().used.push(chunks);
+        self.lock().in_use.push(chunks);
     }
 
     /// Undoes one [`Self::begin_use`].
     pub(in super::super) fn end_use(&self, chunks: &Range<u32>) {
         let mut state = self.lock();
-        if let Some(at) = state.used.iter().position(|used| used == chunks) {
-            state.used.swap_remove(at);
+        if let Some(at) = state.in_use.iter().position(|used| used == chunks) {
+            state.in_use.swap_remove(at);
         }
     }
 
@@ -121,11 +121,11 @@ impl Body {
 
     /// The space that evicting the idle chunks would free.
     pub(in super::super) fn idle_bytes(&self) -> u64 {
-        self.idle(&self.lock()).map_or(0, |idle| self.blocks_of(&idle))
+        self.idle_chunks(&self.lock()).map_or(0, |idle| self.disk_bytes_of(&idle))
     }
 
     /// The chunks that have space allocated, here or not, and are neither in use nor mapped.
-    fn idle(&self, state: &State) -> io::Result<Vec<Range<u32>>> {
+    fn idle_chunks(&self, state: &State) -> io::Result<Vec<Range<u32>>> {
         if self.is_external || state.removed || state.renewing {
             return Ok(Vec::new());
         }
@@ -140,7 +140,7 @@ impl Body {
         }
         let mapped = mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())?;
         let mapped = mapped.into_iter().map(|bytes| self.manifest.chunks_of(bytes));
-        for used in mapped.chain(state.used.iter().cloned()) {
+        for used in mapped.chain(state.in_use.iter().cloned()) {
             if let Some(used) = idle.get_mut(used.start as usize..used.end as usize) {
                 used.fill(false);
             }
@@ -148,10 +148,10 @@ impl Body {
         Ok(runs(idle, true))
     }
 
-    /// Evicts the idle chunks; [`Self::give_back`] then frees their space. Returns `None` if there are none.
+    /// Evicts the idle chunks; [`Self::free_evicted`] then frees their space. Returns `None` if there are none.
     pub(in super::super) fn evict_idle(&self) -> io::Result<Option<EvictedChunks>> {
         let mut state = self.lock();
-        let chunks = self.idle(&state)?;
+        let chunks = self.idle_chunks(&state)?;
         if chunks.is_empty() {
             return Ok(None);
         }
@@ -166,26 +166,26 @@ impl Body {
             state.chunks.set(index, ChunkState::Freeing);
         }
         for run in &chunks {
-            (run.start / 8 * 8..run.end).step_by(8).for_each(|index| self.claim(&state, index));
+            (run.start / 8 * 8..run.end).step_by(8).for_each(|index| self.write_claim_bits(&state, index));
         }
         Ok(Some(EvictedChunks { file, chunks }))
     }
 
     /// Frees the space of evicted chunks, which may be slow. Returns the bytes freed.
-    pub(in super::super) fn give_back(&self, EvictedChunks { file, chunks }: EvictedChunks) -> u64 {
+    pub(in super::super) fn free_evicted(&self, EvictedChunks { file, chunks }: EvictedChunks) -> u64 {
         let mut free_bytes = 0;
         for run in chunks {
-            let freed = file.free(self.bytes_of(&run)).inspect_err(|error| {
+            let freed = file.free(self.byte_range(&run)).inspect_err(|error| {
                 tracing::warn!(blob = %self.id, %error, "cannot free the disk space of evicted chunks");
             });
             let now = if freed.is_ok() { ChunkState::Unallocated } else { ChunkState::Absent };
             if freed.is_ok() {
-                free_bytes += self.blocks_of(std::slice::from_ref(&run));
+                free_bytes += self.disk_bytes_of(std::slice::from_ref(&run));
             }
             let mut state = self.lock();
             run.for_each(|index| state.chunks.set(index, now));
         }
-        self.written.notify_all();
+        self.io_finished.notify_all();
         free_bytes
     }
 
@@ -193,7 +193,7 @@ impl Body {
     pub(in super::super) fn free(&self, unallocated: &[Range<u32>]) {
         match self.disk.open(&self.paths.bytes, Access::Write) {
             Ok(file) => self.free_in(&*file, unallocated),
-            Err(error) => self.warn_of_waste(&error),
+            Err(error) => self.warn_cannot_free(&error),
         }
     }
 
@@ -204,14 +204,14 @@ impl Body {
             if fstat(file.as_fd())?.st_nlink > 1 {
                 return Ok(());
             }
-            unallocated.iter().try_for_each(|run| file.free(self.bytes_of(run)))
+            unallocated.iter().try_for_each(|run| file.free(self.byte_range(run)))
         };
         if let Err(error) = free() {
-            self.warn_of_waste(&error);
+            self.warn_cannot_free(&error);
         }
     }
 
-    fn warn_of_waste(&self, error: &io::Error) {
+    fn warn_cannot_free(&self, error: &io::Error) {
         tracing::warn!(blob = %self.id, %error, "cannot free the disk space reserved for missing chunks");
     }
 }

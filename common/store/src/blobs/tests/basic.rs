@@ -19,7 +19,7 @@ fn chunks_can_arrive_in_any_order() {
     assert!(!blob.is_complete());
     write(&blob, &content, [0, 2]);
     whole(&blob, &content);
-    assert_eq!(blob.write_chunk(2, chunk(&content, 2)).unwrap(), Written::Before);
+    assert_eq!(blob.write_chunk(2, chunk(&content, 2)).unwrap(), WriteOutcome::AlreadyPresent);
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn chunk_with_wrong_bytes_is_rejected_and_stays_missing() {
         assert!(matches!(refused, Err(WriteError::Mismatch { index: 0, .. })), "{refused:?}");
     }
     let beyond = blob.write_chunk(2, &[]);
-    assert!(matches!(beyond, Err(WriteError::Beyond { index: 2, chunks: 2, .. })));
+    assert!(matches!(beyond, Err(WriteError::OutOfRange { index: 2, chunks: 2, .. })));
     assert_eq!(blob.missing(), run(0, 2));
     stored(&store, &right);
     whole(&blob, &right);
@@ -66,9 +66,9 @@ fn missing_chunks_cannot_be_read() {
         assert!(matches!(&refused, Err(ReadError::Missing { index, .. }) if *index == missing));
     }
     assert!(matches!(blob.read_chunk(0), Err(ReadError::Missing { index: 0, .. })));
-    assert!(matches!(blob.read_chunk(3), Err(ReadError::Beyond { .. })));
-    assert!(matches!(blob.map(0..end + 1), Err(ReadError::Beyond { .. })));
-    assert!(matches!(blob.map(end + 1..end + 1), Err(ReadError::Beyond { .. })));
+    assert!(matches!(blob.read_chunk(3), Err(ReadError::OutOfRange { .. })));
+    assert!(matches!(blob.map(0..end + 1), Err(ReadError::OutOfRange { .. })));
+    assert!(matches!(blob.map(end + 1..end + 1), Err(ReadError::OutOfRange { .. })));
     assert_eq!(*blob.map(7..7).unwrap(), []);
 }
 
@@ -97,7 +97,7 @@ fn partial_and_complete_blobs_survive_a_restart() {
     whole(&store.get(&id(&full)).unwrap(), &full);
     let blob = store.get(&id(&part)).unwrap();
     assert_eq!(blob.present(), [0..1, 7..9, 19..20]);
-    assert_eq!(blob.write_chunk(7, chunk(&part, 7)).unwrap(), Written::Before);
+    assert_eq!(blob.write_chunk(7, chunk(&part, 7)).unwrap(), WriteOutcome::AlreadyPresent);
     write(&blob, &part, 0..20);
     whole(&blob, &part);
 }
@@ -121,11 +121,11 @@ fn store_of_another_cluster_or_format_cannot_be_opened() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path());
     let other = Store::open(dir.path(), ClusterId([8; 16]), AMPLE);
-    assert!(matches!(other, Err(OpenStoreError::OtherCluster { found: CLUSTER, .. })));
+    assert!(matches!(other, Err(OpenStoreError::WrongCluster { found: CLUSTER, .. })));
     assert_eq!(fs::read(dir.path().join("stamp")).unwrap(), [&b"AHSTORE1"[..], &[7; 16]].concat());
     fs::write(dir.path().join("stamp"), b"something else that is there").unwrap();
     let strange = Store::open(dir.path(), CLUSTER, AMPLE);
-    assert!(matches!(strange, Err(OpenStoreError::Stamp { .. })));
+    assert!(matches!(strange, Err(OpenStoreError::BadStamp { .. })));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn only_a_complete_blob_can_be_made_durable() {
 fn store_can_be_set_to_delete_a_blob_as_soon_as_it_has_no_handle_or_pin() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path(), ClusterId([1; 16]), 1 << 30).unwrap();
-    store.collect_what_nobody_holds();
+    store.enable_eager_removal();
     let one = store.put_bytes(b"some bytes").unwrap();
     let (id, again) = (one.id(), store.put(&b"some bytes"[..]).unwrap());
     let map = one.map(0..10).unwrap();

@@ -385,7 +385,7 @@ fn check(dir: &Path, contents: &Contents, promises: &Promises, status: Status) -
     let disk = Arc::new(SpyDisk::new(Arc::new(Nobody)));
     let store = Store::open_on(disk, dir, CLUSTER, AMPLE).map_err(|error| error.to_string())?;
     if let (Status::Kept, Some(snapshot)) = (status, &promises.quiet) {
-        let forget = |info: &BlobInfo| BlobInfo { used: 0, disk_bytes: 0, ..info.clone() };
+        let forget = |info: &BlobInfo| BlobInfo { last_use: 0, disk_bytes: 0, ..info.clone() };
         let now: Vec<_> = store.list().iter().map(forget).collect();
         let then: Vec<_> = snapshot.iter().map(forget).collect();
         if now != then {

@@ -38,7 +38,7 @@ fn a_flipped_bit_is_noticed_when_the_chunk_is_read() {
     assert!(matches!(store.make_durable(&blob.id()), Err(SyncError::Incomplete { .. })));
     assert_eq!(*blob.map(0..CHUNK as u64).unwrap(), content[..CHUNK], "the others are");
 
-    assert_eq!(blob.write_chunk(1, chunk(&content, 1)).unwrap(), Written::Now);
+    assert_eq!(blob.write_chunk(1, chunk(&content, 1)).unwrap(), WriteOutcome::Written);
     whole(&blob, &content);
     assert_eq!(*before, content[..CHUNK], "a map is of the file that it was made of");
     assert_eq!(names(dir.path(), "blobs").len(), 2);
@@ -191,7 +191,7 @@ fn blobs_stored_without_a_hash_stay_distinct_and_are_not_reported_as_corrupt() {
         (seed, store.put_unhashed(file.as_fd(), CHUNK as u64 + 1).unwrap())
     });
     for (seed, blob) in blobs {
-        blob.body.expire_proofs(Instant::now() + RECHECK_AFTER);
+        blob.body.expire_verification(Instant::now() + RECHECK_AFTER);
         assert_eq!(*blob.map(0..CHUNK as u64 + 1).unwrap(), content(seed, CHUNK + 1)[..]);
     }
 }
@@ -203,12 +203,12 @@ fn chunk_verified_long_ago_is_verified_again_before_mapping() {
     let content = content(1, 2 * CHUNK);
     let blob = stored(&store, &content);
     let before = blob.map(0..CHUNK as u64).unwrap();
-    blob.body.expire_proofs(Instant::now() + RECHECK_AFTER);
+    blob.body.expire_verification(Instant::now() + RECHECK_AFTER);
     assert!(blob.is_complete());
     whole(&blob, &content);
 
     flip(dir.path(), &blob.id(), CHUNK as u64 + 7);
-    blob.body.expire_proofs(Instant::now() + 2 * RECHECK_AFTER);
+    blob.body.expire_verification(Instant::now() + 2 * RECHECK_AFTER);
     let refused = blob.map(CHUNK as u64..2 * CHUNK as u64);
     assert!(matches!(refused, Err(ReadError::Damaged { index: 1, .. })), "{refused:?}");
     assert_eq!(*blob.map(0..CHUNK as u64).unwrap(), content[..CHUNK]);

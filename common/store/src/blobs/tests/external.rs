@@ -18,7 +18,7 @@ fn blob_saved_to_a_file_is_imported_by_another_store_without_a_copy() {
     fs::remove_dir_all(dir.path().join("first")).unwrap();
 
     let store = open(&dir.path().join("second"));
-    store.collect_what_nobody_holds();
+    store.enable_eager_removal();
     link_or_copy(&saved, &lent).unwrap();
     let external = store.adopt(manifest(&content), lent.clone()).unwrap();
     assert!(external.is_complete());

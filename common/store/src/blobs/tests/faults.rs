@@ -261,7 +261,7 @@ fn full_disk_is_detected_at_allocation() {
     let big = content(1, 200_000);
     let refused = store.reserve(&manifest(&big));
     // Its entry is there by then.
-    let needed = in_blocks(200_000);
+    let needed = round_to_blocks(200_000);
     assert!(matches!(refused, Err(ReserveError::DiskFull { bytes, .. }) if bytes == needed));
     let refused = store.put_bytes(&big);
     assert!(matches!(refused, Err(PutError::DiskFull { bytes: 0, .. })), "{refused:?}");
@@ -293,7 +293,7 @@ fn write_to_a_full_disk_succeeds_once_unmapping_deleted_files_has_freed_their_sp
     let disk = Arc::new(SpyDisk::new(Arc::new(Crowded(Arc::clone(&mapped)))));
     let store = Store::open_on(disk, dir.path(), CLUSTER, AMPLE).unwrap();
     let (keeps, content) = (Arc::clone(&mapped), content(1, CHUNK + 5));
-    store.when_full(move || keeps.store(false, Ordering::SeqCst));
+    store.set_full_callback(move || keeps.store(false, Ordering::SeqCst));
     let puts: [&dyn Fn() -> Result<Blob, PutError>; 2] =
         [&|| store.put_bytes(&content), &|| store.put(&content[..])];
     for put in puts {
@@ -381,7 +381,7 @@ fn blob_is_not_discarded_if_syncing_it_fails_with_too_many_open_files() {
     for path in [layout.blob(&blob.id()).bytes, layout.blobs, layout.pins] {
         *short.0.lock().unwrap() = Some(path);
         let refused = store.make_durable(&blob.id());
-        assert!(matches!(refused, Err(SyncError::NotNow { .. })), "{refused:?}");
+        assert!(matches!(refused, Err(SyncError::Transient { .. })), "{refused:?}");
         assert_eq!(store.list()[0].owners, [OWNER]);
     }
     *short.0.lock().unwrap() = None;
@@ -477,7 +477,7 @@ fn store_rejects_data_whose_source_changes_during_the_write() {
     let disk = Arc::new(SpyDisk::new(Arc::new(Writer(file))));
     let store = Store::open_on(disk, dir.path(), CLUSTER, AMPLE).unwrap();
     let changed = store.put_bytes(&map);
-    assert!(matches!(changed, Err(PutError::Changed)), "{changed:?}");
+    assert!(matches!(changed, Err(PutError::SourceChanged)), "{changed:?}");
     let blob = store.put_bytes(&map).unwrap();
     whole(&blob, &map);
 }

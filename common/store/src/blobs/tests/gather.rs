@@ -5,18 +5,18 @@ use bytes::Bytes;
 use super::support::*;
 use crate::blobs::*;
 
-fn verified(bytes: &[u8]) -> Verified {
+fn verified(bytes: &[u8]) -> VerifiedChunk {
     let bytes = Bytes::copy_from_slice(bytes);
     let id = ChunkId::of(&bytes);
-    Verified::check(bytes, &id).unwrap()
+    VerifiedChunk::check(bytes, &id).unwrap()
 }
 
 #[test]
 fn chunk_hash_is_checked_whether_the_chunk_arrives_whole_or_in_pieces() {
     let bytes = content(1, 100);
-    assert_eq!(Verified::check(bytes.clone().into(), &ChunkId::of(b"other")), None);
+    assert_eq!(VerifiedChunk::check(bytes.clone().into(), &ChunkId::of(b"other")), None);
     let pieces = [Bytes::copy_from_slice(&bytes[..40]), Bytes::copy_from_slice(&bytes[40..])];
-    let joined = Verified::join(&pieces, &ChunkId::of(&bytes)).unwrap();
+    let joined = VerifiedChunk::join(&pieces, &ChunkId::of(&bytes)).unwrap();
     assert_eq!((joined.id(), &joined.bytes()[..]), (ChunkId::of(&bytes), &bytes[..]));
 }
 
@@ -29,12 +29,12 @@ fn verified_chunks_are_written_at_their_offsets() {
     for (index, bytes) in (0..).zip(content.chunks(CHUNK)) {
         let misplaced = blob.write_verified((index + 1) % 3, &verified(bytes));
         assert!(matches!(misplaced, Err(WriteError::Mismatch { .. })), "{misplaced:?}");
-        assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), Written::Now);
-        assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), Written::Before);
+        assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), WriteOutcome::Written);
+        assert_eq!(blob.write_verified(index, &verified(bytes)).unwrap(), WriteOutcome::AlreadyPresent);
     }
     whole(&blob, &content);
     let beyond = blob.write_verified(3, &verified(b""));
-    assert!(matches!(beyond, Err(WriteError::Beyond { index: 3, chunks: 3, .. })), "{beyond:?}");
+    assert!(matches!(beyond, Err(WriteError::OutOfRange { index: 3, chunks: 3, .. })), "{beyond:?}");
 }
 
 /// A manifest may name a chunk that is longer than its place: it would reach into the next one.

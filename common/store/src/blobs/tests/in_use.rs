@@ -63,7 +63,7 @@ fn write_to_a_full_store_asks_readers_to_unmap_blobs_and_waits_until_they_do() {
     let kept = Arc::new(Mutex::new(Some(stored(&store, &one).map(0..CHUNK_U64).unwrap())));
     let used = Arc::new(stored(&store, &one).map(7..9).unwrap());
     let (replica, user) = (Arc::clone(&kept), Arc::downgrade(&used));
-    store.when_full(move || {
+    store.set_full_callback(move || {
         let kept = replica.lock().unwrap().take();
         if let Some(kept) = kept {
             assert!(*kept == one, "who has it mapped keeps it");
@@ -89,7 +89,7 @@ fn write_to_a_full_store_waits_for_blob_handles_that_will_soon_be_dropped() {
     let (one, two) = (content(1, CHUNK), content(2, CHUNK));
     let held = Mutex::new(Some(stored(&store, &one)));
     assert!(matches!(store.put_bytes(&two), Err(PutError::Full(_))), "it may stay for ever");
-    store.when_held(move || held.lock().unwrap().take().is_some());
+    store.set_wait_callback(move || held.lock().unwrap().take().is_some());
     whole(&store.put_bytes(&two).unwrap(), &two);
 }
 
@@ -154,7 +154,7 @@ fn threads_can_concurrently_read_slices_of_arrays_larger_than_the_store() {
     let contents = [content(1, 24 * CHUNK), content(2, 24 * CHUNK)];
     let kept: Arc<[Mutex<Option<Map>>; THREADS]> = Arc::default();
     let replica = Arc::clone(&kept);
-    store.when_full(move || {
+    store.set_full_callback(move || {
         replica.iter().for_each(|kept| drop(kept.lock().unwrap().take()));
     });
     thread::scope(|scope| {
@@ -224,7 +224,7 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let quota = ROOM as u64 * CHUNK_U64 + 2 * 4096;
         let store = Store::open(dir.path(), CLUSTER, quota).unwrap();
-        store.when_full(|| panic!("it fits"));
+        store.set_full_callback(|| panic!("it fits"));
         let contents = [content(1, 13 * CHUNK), content(2, 13 * CHUNK)];
         let blobs = contents.each_ref().map(|all| store.reserve_part(&manifest(all), 0..0).unwrap());
         let mut uses: BTreeMap<usize, (usize, Range<u32>, Use)> = BTreeMap::new();

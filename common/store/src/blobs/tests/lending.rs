@@ -76,7 +76,7 @@ fn store_never_evicts_single_chunks_from_a_file_that_it_shares_with_another_stor
     let (large, other) = (content(1, SIZE), content(2, SIZE));
     let (tell, full) = mpsc::channel();
     let lender = Store::open(&ours, CLUSTER, taken(SIZE) + taken(CHUNK)).unwrap();
-    lender.when_full(move || _ = tell.send(()));
+    lender.set_full_callback(move || _ = tell.send(()));
     drop(stored(&lender, &large));
     let lent = lender.get_part(&id(&large)).unwrap().lend().unwrap().unwrap();
     let map = lender.get_part(&id(&large)).unwrap().map(0..5).unwrap();
@@ -137,7 +137,7 @@ fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store()
     assert!(store.share(&manifest, lent.as_fd()).is_err());
     let part = store.reserve_part(&manifest, 0..0).unwrap();
     let range = CHUNK as u64 + 1..CHUNK as u64 + 9;
-    drop(part.gather_beside(range, Some(&lent)).unwrap());
+    drop(part.gather_with_file(range, Some(&lent)).unwrap());
     assert_eq!(part.present(), run(1, 2));
     // Somebody has changed a file that was none of a store: what is not right is not taken.
     content[5] ^= 1;
@@ -145,7 +145,7 @@ fn store_too_small_for_a_blob_copies_only_the_needed_chunks_from_another_store()
     std::fs::write(&changed, &content).unwrap();
     let other = open(&dir.path().join("other"));
     let blob = other.reserve_part(&manifest, 0..0).unwrap();
-    drop(blob.gather_beside(0..SIZE as u64, Some(&File::open(changed).unwrap())).unwrap());
+    drop(blob.gather_with_file(0..SIZE as u64, Some(&File::open(changed).unwrap())).unwrap());
     assert_eq!(blob.missing(), run(0, 1));
 }
 

@@ -135,7 +135,7 @@ impl Model {
     /// What these chunks of a blob take.
     fn space(which: usize, chunks: impl IntoIterator<Item = u32>) -> u64 {
         let bytes = |index| SIZES[which].min((index as usize + 1) * CHUNK) - index as usize * CHUNK;
-        chunks.into_iter().map(|index| in_blocks(bytes(index) as u64)).sum()
+        chunks.into_iter().map(|index| round_to_blocks(bytes(index) as u64)).sum()
     }
 
     /// What a blob takes, with its entry.
@@ -253,13 +253,13 @@ impl Model {
                 let written = written.unwrap();
                 let expected = self.expected.get_mut(&which).unwrap();
                 match written {
-                    Written::Now => {
+                    WriteOutcome::Written => {
                         let here = !expected.here.insert(index);
                         // Chunks that were found at startup are verified before they are trusted.
                         assert!(!here || expected.spoilt.remove(&index));
                         expected.spoilt.remove(&index);
                     }
-                    Written::Before => assert!(expected.here.contains(&index)),
+                    WriteOutcome::AlreadyPresent => assert!(expected.here.contains(&index)),
                 }
                 self.forget_spoilt(which, &blob);
             }
@@ -268,7 +268,7 @@ impl Model {
                 let wrong = blob.write_chunk(index, b"wrong");
                 assert!(matches!(
                     wrong,
-                    Err(WriteError::Mismatch { .. } | WriteError::Beyond { .. })
+                    Err(WriteError::Mismatch { .. } | WriteError::OutOfRange { .. })
                 ));
             }
             Operation::Put(which) => {
@@ -406,7 +406,7 @@ impl Model {
                     Ok(()) => assert!(complete),
                     Err(SyncError::Incomplete { source, .. }) => {
                         self.check_read(which, 0..Self::chunks(which), Err(&source));
-                        let blob = self.store().hold(&self.id(which)).unwrap();
+                        let blob = self.store().peek(&self.id(which)).unwrap();
                         self.forget_spoilt(which, &blob);
                     }
                     Err(error) => panic!("{error:?}"),

@@ -13,26 +13,26 @@ use std::path::{Component, Path, PathBuf};
 
 use super::make_directory;
 use crate::tree::stamp::User;
-use crate::tree::{Listing, Style, cannot, pack, within};
+use crate::tree::{Listing, PathStyle, error_context, pack, under_root};
 
 /// Fills the empty directory `root` from the unpacked `packs`, and makes it read-only. Returns the number of its directories.
 pub(super) fn link(
     listing: &Listing,
-    style: Style,
+    style: PathStyle,
     packs: &[PathBuf],
     root: &Path,
 ) -> io::Result<u64> {
-    let mut directories = TreeDirectories { root, made: BTreeSet::from([root.to_owned()]) };
+    let mut directories = TreeDirectories { root, created: BTreeSet::from([root.to_owned()]) };
     let mut with_paths = Vec::new();
-    let is_relocated = style == Style::Relocated;
+    let is_relocated = style == PathStyle::Relocated;
     for pack in packs {
-        for (number, file) in pack::index(pack)?.into_iter().enumerate() {
+        for (number, file) in pack::read_index(pack)?.into_iter().enumerate() {
             let (from, to) = (pack.join(number.to_string()), directories.prepare(&file.path)?);
-            let has_paths = || has_paths(&to) || file.is_executable && is_script(&from, &to);
+            let has_paths = || is_path_config(&to) || file.is_executable && is_script(&from, &to);
             if is_relocated && listing.selection.library_path.is_some() && has_paths() {
-                with_paths.push((from, file, File::create_new(&to).map_err(cannot("make", &to))?));
+                with_paths.push((from, file, File::create_new(&to).map_err(error_context("make", &to))?));
             } else {
-                fs::hard_link(from, &to).map_err(cannot("make", &to))?;
+                fs::hard_link(from, &to).map_err(error_context("make", &to))?;
             }
         }
     }
@@ -43,27 +43,27 @@ pub(super) fn link(
     let links = listing.links.iter().map(|(link, target)| {
         let target = Path::new(target);
         let moves =
-            target.is_absolute() && (is_relocated || listing.stays_in_copy(link.as_ref(), target));
-        Ok((directories.prepare(link)?, if moves { within(root, target) } else { target.into() }))
+            target.is_absolute() && (is_relocated || listing.must_link_into_copy(link.as_ref(), target));
+        Ok((directories.prepare(link)?, if moves { under_root(root, target) } else { target.into() }))
     });
     for (link, target) in links.collect::<io::Result<Vec<_>>>()? {
-        symlink(target, &link).map_err(cannot("make", &link))?;
+        symlink(target, &link).map_err(error_context("make", &link))?;
     }
     for (from, file, mut to) in with_paths {
         let text = fs::read(&from)?;
         to.write_all(&match Path::new(&file.path).parent() {
-            Some(directory) if directory.ends_with("bin") => relocated_script(&text, directory, root),
-            _ => relocated(&text, root),
+            Some(directory) if directory.ends_with("bin") => relocate_script(&text, directory, root),
+            _ => relocate_paths(&text, root),
         })?;
         // A time of its own, for the sake of bytecode: the text differs from tree to tree.
         let of_tree = std::time::Duration::from_secs(super::XxHash3_64::oneshot(bytes(root)) >> 40);
         to.set_modified(fs::metadata(from)?.modified()? + of_tree)?;
         to.set_permissions(Permissions::from_mode(if file.is_executable { 0o555 } else { 0o444 }))?;
     }
-    for directory in &directories.made {
+    for directory in &directories.created {
         fs::set_permissions(directory, Permissions::from_mode(0o555))?;
     }
-    Ok(directories.made.len() as u64)
+    Ok(directories.created.len() as u64)
 }
 
 /// Makes the tree in `directory` share a bytecode cache under `all` with the other trees of `user`. After an installation, only the new package is then compiled.
@@ -72,22 +72,22 @@ pub(super) fn share_bytecode(directory: &Path, all: &Path, user: Option<User>) -
     make_directory(all, 0o711)?;
     make_directory(shared, 0o700)?;
     user.map_or(Ok(()), |(user, group)| lchown(shared, Some(user), Some(group)))?;
-    let mut directories = TreeDirectories { root: directory, made: BTreeSet::from([directory.to_owned()]) };
-    symlink(shared, directories.prepare(within("/bytecode".as_ref(), directory.join("root")).as_ref())?)
+    let mut directories = TreeDirectories { root: directory, created: BTreeSet::from([directory.to_owned()]) };
+    symlink(shared, directories.prepare(under_root("/bytecode".as_ref(), directory.join("root")).as_ref())?)
 }
 
 struct TreeDirectories<'a> {
     root: &'a Path,
-    made: BTreeSet<PathBuf>,
+    created: BTreeSet<PathBuf>,
 }
 
 impl TreeDirectories<'_> {
     /// The place of `path` in the tree. Makes the directories above it.
     fn prepare(&mut self, path: &OsStr) -> io::Result<PathBuf> {
         if Path::new(path).components().any(|component| component == Component::ParentDir) {
-            return Err(cannot("make", path.as_ref())(io::ErrorKind::InvalidFilename.into()));
+            return Err(error_context("make", path.as_ref())(io::ErrorKind::InvalidFilename.into()));
         }
-        let place = within(self.root, path);
+        let place = under_root(self.root, path);
         let above = place.parent().filter(|above| above.starts_with(self.root));
         above.map_or(Ok(()), |above| self.make(above))?;
         Ok(place)
@@ -95,17 +95,17 @@ impl TreeDirectories<'_> {
 
     fn make(&mut self, directory: &Path) -> io::Result<()> {
         let missing: Vec<&Path> =
-            directory.ancestors().take_while(|one| !self.made.contains(*one)).collect();
+            directory.ancestors().take_while(|one| !self.created.contains(*one)).collect();
         for directory in missing.into_iter().rev() {
             make_directory(directory, 0o755)?;
-            self.made.insert(directory.to_owned());
+            self.created.insert(directory.to_owned());
         }
         Ok(())
     }
 }
 
 /// Whether this is a file by which Python finds its library, or an editable package.
-fn has_paths(path: &Path) -> bool {
+fn is_path_config(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let is_installed = || path.parent().is_some_and(|directory| bytes(directory).ends_with(b"-packages"));
     name == "pyvenv.cfg"
@@ -122,7 +122,7 @@ fn is_script(file: &Path, place: &Path) -> bool {
 }
 
 /// Prefixes the script's interpreter path with `root`, if the interpreter is beside the script in `directory`. pip puts a long interpreter path in the second line.
-fn relocated_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
+fn relocate_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
     let head: usize = text.split_inclusive(|byte| *byte == b'\n').take(2).map(<[u8]>::len).sum();
     let directory = [bytes(directory), b"/"].concat();
     match text[..head].windows(directory.len()).position(|part| part == directory) {
@@ -132,9 +132,9 @@ fn relocated_script(text: &[u8], directory: &Path, root: &Path) -> Vec<u8> {
 }
 
 /// The text with `root` before each absolute path that the tree has. A path is a line, the rest of one after `=`, or a string of Python.
-fn relocated(text: &[u8], root: &Path) -> Vec<u8> {
+fn relocate_paths(text: &[u8], root: &Path) -> Vec<u8> {
     let is_here = |path: &[u8]| {
-        let place = within(root, OsStr::from_bytes(path));
+        let place = under_root(root, OsStr::from_bytes(path));
         // setuptools names a single module without its ending.
         path.len() > 1 && (place.exists() || place.with_added_extension("py").exists())
     };
@@ -147,7 +147,7 @@ fn relocated(text: &[u8], root: &Path) -> Vec<u8> {
             new.extend(&rest[..slash]);
             let mut length = 1;
             if let Some(&quote @ (b'\'' | b'"')) = before.last()
-                && let Some((path, written)) = string(from, quote)
+                && let Some((path, written)) = parse_python_string(from, quote)
                 && is_here(&path)
             {
                 for byte in bytes(root) {
@@ -170,7 +170,7 @@ fn relocated(text: &[u8], root: &Path) -> Vec<u8> {
 }
 
 /// Reads a string as Python's `repr` writes it, up to its closing `quote`. Returns its value, and its length in `text`.
-fn string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
+fn parse_python_string(text: &[u8], quote: u8) -> Option<(Vec<u8>, usize)> {
     let (mut value, mut rest) = (Vec::new(), text.iter().copied());
     loop {
         match rest.next()? {
@@ -226,7 +226,7 @@ mod tests {
             "import sys; sys.path.append('%/usr') # it's '/usr\n",
         ] {
             let plain = root.to_str().unwrap();
-            let moved = relocated(text.replace(['@', '%'], "").as_bytes(), &root);
+            let moved = relocate_paths(text.replace(['@', '%'], "").as_bytes(), &root);
             let expected = text.replace('%', &plain.replace('\'', r"\'")).replace('@', plain);
             assert_eq!(String::from_utf8(moved).unwrap(), expected);
         }

@@ -25,7 +25,7 @@ use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Fetch, FetchError, Fetched, Options, Report, Transfer};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
+use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -167,7 +167,7 @@ impl ChunkStore for TestStore {
         Ok(Found::Whole(lie.unwrap_or(found)))
     }
 
-    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         self.writes.fetch_add(1, Ordering::SeqCst);
         self.disk.write(blob, chunk, bytes)
     }

@@ -3,7 +3,7 @@
 use allhands_common::caching::{CacheSelection, Caching};
 use allhands_common::id::BatchId;
 use allhands_common::segment::DONE;
-use allhands_store::spool::{Spool, Spooled};
+use allhands_store::spool::{Spool, SpooledResult};
 
 use super::Service;
 use crate::cache::Owner;
@@ -29,7 +29,7 @@ impl Service {
         self.recover_spools(None);
         for (batch, spool) in Spool::all(&self.config.directory) {
             if spool.batch().is_some_and(|(_, of)| which.includes(&of.namespace, &of.function)) {
-                spool.empty();
+                spool.clear();
                 // This program's running calls began before the request, so their results do not count either.
                 self.spools.remove(&batch);
             }
@@ -48,7 +48,7 @@ impl Service {
             let (function, whose) = (self.name(&owner, &caching), Owner::of(&owner));
             self.write();
             let reader = table.read().ok();
-            spool.read(&mut |Spooled { key, codec, value, at_ms }| {
+            spool.read(&mut |SpooledResult { key, codec, value, at_ms }| {
                 let key = whose.key(&key);
                 let written = reader.as_ref().and_then(|reader| reader.head(&key));
                 if written.is_none_or(|head| head.at_ms < at_ms) {

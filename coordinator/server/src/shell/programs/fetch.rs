@@ -54,7 +54,7 @@ impl Others {
             let bytes = self.piece(other, id, Piece::Chunk(chunk)).await;
             let Some(bytes) = bytes else { return Ok(None) };
             let assembly = Arc::clone(&assembly);
-            blocking(move || assembly.take(chunk, bytes)).await?;
+            blocking(move || assembly.add_chunk(chunk, bytes)).await?;
         }
         blocking(move || Ok(Some(assembly.finish()?))).await
     }

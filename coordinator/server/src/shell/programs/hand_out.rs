@@ -49,7 +49,7 @@ impl Shell {
                 if manifest.bytes() > SHORT_PROGRAM_BYTES_MAX {
                     self.name_holders(worker, id);
                 }
-                let message = piece_response(id, piece, program::encoded(&manifest));
+                let message = piece_response(id, piece, program::encode_manifest(&manifest));
                 return self.links.send_to_worker(worker, message);
             }
             Piece::Chunk(chunk) => chunk,
@@ -62,7 +62,7 @@ impl Shell {
         tokio::spawn(async move {
             let _permit = under_way.acquire_owned().await.ok()?;
             let out = out.upgrade()?;
-            let read = spawn_blocking(move || program::chunk_of(&File::open(path)?, chunk));
+            let read = spawn_blocking(move || program::read_chunk(&File::open(path)?, chunk));
             let read = read.await.ok()?.map(|bytes| Bytes::from_owner(UnderWay { bytes, _permit }));
             out.send(piece_response(id, piece, read)).ok()
         });

@@ -123,8 +123,8 @@ pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
     let file = File::open(program::path(dir, id)).ok()?;
     let piece = match piece {
-        Piece::Manifest => manifest_of(&file).and_then(|manifest| program::encoded(&manifest)),
-        Piece::Chunk(chunk) => program::chunk_of(&file, chunk),
+        Piece::Manifest => manifest_of(&file).and_then(|manifest| program::encode_manifest(&manifest)),
+        Piece::Chunk(chunk) => program::read_chunk(&file, chunk),
         Piece::Compressed { .. } => return None,
     };
     piece.ok()

@@ -11,7 +11,7 @@ use allhands_common::time::ClusterTime;
 use allhands_common::wire::data::{Holder, Node};
 use allhands_scheduler::{Command, Entry};
 use allhands_store::program::compression::compress;
-use allhands_store::program::{encoded, id_of as name_of};
+use allhands_store::program::{encode_manifest, id_of as name_of};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -38,7 +38,7 @@ fn id_of(bytes: &[u8]) -> ProgramId {
 /// A piece of the program that these bytes are.
 fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
     match piece {
-        Piece::Manifest => encoded(&Manifest::of(bytes).unwrap()).unwrap(),
+        Piece::Manifest => encode_manifest(&Manifest::of(bytes).unwrap()).unwrap(),
         Piece::Chunk(chunk) => {
             Bytes::copy_from_slice(bytes.chunks(CHUNK).nth(chunk as usize).unwrap())
         }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
+use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
 use bytes::Bytes;
 
 /// Limit on cached chunks: 128 MiB, twice what may be in flight.
@@ -69,7 +69,7 @@ impl ChunkStore for Cache {
         Ok(self.chunk(blob, chunk).map_or(Found::Absent, Found::Whole))
     }
 
-    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
         let mut kept = self.kept();
         if kept.chunks.insert((blob, chunk), bytes.bytes().clone()).is_none() {
             kept.order.push_back((blob, chunk));

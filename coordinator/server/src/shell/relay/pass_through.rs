@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet, Holder};
 use allhands_transfer::node::{Fetch, Transfer};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
+use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
 use tokio::runtime::Handle;
 
 use super::cache::Cache;
@@ -108,7 +108,7 @@ impl ChunkStore for PassThrough {
         Err(keeps_nothing())
     }
 
-    fn write(&self, _blob: BlobId, _chunk: u32, _bytes: &Verified) -> Result<(), StoreError> {
+    fn write(&self, _blob: BlobId, _chunk: u32, _bytes: &VerifiedChunk) -> Result<(), StoreError> {
         Err(keeps_nothing())
     }
 }
