@@ -23,7 +23,7 @@ use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::FileRange;
 use allhands_store::scratch::usable_bytes;
 use allhands_transfer::node::FetchError as Unfetched;
-use allhands_transfer::store::Hold;
+use allhands_transfer::store::BlobGuard;
 use tokio::sync::watch;
 
 use self::kept::KeptBlobs;
@@ -173,7 +173,7 @@ impl Blobs {
         &self,
         content: Content,
         range: Range<u64>,
-    ) -> Result<Option<Hold>, Cause> {
+    ) -> Result<Option<BlobGuard>, Cause> {
         match (content, &self.0.fetcher) {
             (Content::Blob { id, bytes }, Some(fetcher)) => {
                 match fetcher.fetch(id, bytes, range).await {

@@ -35,11 +35,11 @@ use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
 use allhands_common::wire::worker::{FromWorker, StoreInfo};
 use allhands_store::blobs::Store;
 use allhands_transfer::exchange::Config;
-use allhands_transfer::inquiry::WITHIN;
+use allhands_transfer::inquiry::FETCH_TIMEOUT;
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Options, Report, Transfer};
 use allhands_transfer::obtain::obtain;
-use allhands_transfer::store::{Hold, WithPrograms};
+use allhands_transfer::store::{BlobGuard, ProgramOverlay};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -75,7 +75,7 @@ pub struct Fetcher {
     transfer: Transfer,
     neighbours: Option<Neighbours>,
     store: Store,
-    programs: Arc<WithPrograms>,
+    programs: Arc<ProgramOverlay>,
     wants: Wants,
     reporter: BlobReporter,
 }
@@ -100,10 +100,10 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let Bulk { endpoint, mut addresses, store, programs, scratch } = bulk;
     addresses.truncate(ADDRESSES_MAX);
     let place = blake3::hash(endpoint.identity().own().name.as_bytes());
-    let place = place.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-    let config = Config { place, ..Config::default() };
+    let seed = place.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    let config = Config { seed, ..Config::default() };
     let options = Options { addresses: addresses.clone(), config };
-    let programs = WithPrograms::new(programs, Arc::new(store.clone()));
+    let programs = ProgramOverlay::new(programs, Arc::new(store.clone()));
     let (transfer, reports) =
         Transfer::start(endpoint.clone(), Arc::clone(&programs) as _, options);
     let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
@@ -150,9 +150,9 @@ impl Fetcher {
         blob: BlobId,
         length: u64,
         range: Range<u64>,
-    ) -> Result<Hold, FetchError> {
+    ) -> Result<BlobGuard, FetchError> {
         let fetch =
-            Fetch { blob, length, bytes: Some(range.clone()), holders: Vec::new(), within: WITHIN };
+            Fetch { blob, length, bytes: Some(range.clone()), holders: Vec::new(), timeout: FETCH_TIMEOUT };
         if self.is_here(&fetch).await {
             match self.transfer.fetch(fetch.clone()).await {
                 Ok(fetched) => return Ok(fetched.hold),
@@ -166,10 +166,10 @@ impl Fetcher {
             && let Some(in_use) = neighbours.fetch(reference, range).await
         {
             self.reporter.report_now(blob);
-            return Ok(Hold::new(in_use));
+            return Ok(BlobGuard::new(in_use));
         }
         let mut want = self.wants.want(reference, &self.reporter).await?;
-        self.programs.takes_as_data(blob).await;
+        self.programs.wait_until_not_assembling(blob).await;
         let changed = want.changed();
         tokio::select! {
             biased;
@@ -313,11 +313,11 @@ async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
             Report::Damaged { blob, chunk } => {
                 _ = repairs.spawn(repair(fetcher.clone(), blob, chunk))
             }
-            Report::Wrong { node, blob } => {
+            Report::CorruptData { node, blob } => {
                 fetcher.send(FromWorker::CorruptData { node, blob }).await
             }
             // Already logged.
-            Report::OtherLength { .. } => {}
+            Report::LengthMismatch { .. } => {}
         }
     }
 }

@@ -52,8 +52,8 @@ fn run(words: &[String]) -> anyhow::Result<()> {
     let _inside = runtime.enter();
     let endpoint = bind(&files, ip)?;
     let address = endpoint.local_address()?;
-    let place = name.bytes().fold(0, |place, byte| place * 31 + u64::from(byte));
-    let config = Config { place, ..Config::default() };
+    let seed = name.bytes().fold(0, |place, byte| place * 31 + u64::from(byte));
+    let config = Config { seed, ..Config::default() };
     let options = Options { addresses: vec![address], config };
     let (transfer, _reports) = Transfer::start(endpoint, Arc::new(store.clone()), options);
     let inside = Arc::new(Inside { store, transfer, files, ip, directory: directory.into() });
@@ -103,7 +103,7 @@ impl Inside {
                 let begun = Instant::now();
                 let bytes = range.map(|(start, end)| start..end);
                 let holders = holders.into_iter().map(|holder| (holder, true)).collect();
-                let fetch = Fetch { blob, length, bytes, holders, within: FETCH_MAX };
+                let fetch = Fetch { blob, length, bytes, holders, timeout: FETCH_MAX };
                 self.transfer.fetch(fetch).await?;
                 Ok(Reply::Took { seconds: begun.elapsed().as_secs_f64() })
             }

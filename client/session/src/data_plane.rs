@@ -26,7 +26,7 @@ use allhands_store::scratch::Directory;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Options, Transfer, runtime_builder};
-use allhands_transfer::store::Hold;
+use allhands_transfer::store::BlobGuard;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -127,7 +127,7 @@ impl DataPlane {
     ///
     /// # Errors
     /// The bytes are lost, or unavailable for now.
-    pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, LoadError> {
+    pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<BlobGuard, LoadError> {
         let ended = || LoadError::Transient("the program's cluster session has ended".into());
         self.holdings().map_err(|error| LoadError::Transient(chain(&error)))?;
         let (reply, response) = blocking::sync_channel(1);

@@ -17,11 +17,11 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder, WITHIN};
+use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder, FETCH_TIMEOUT};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
-use allhands_transfer::obtain::{self, Asks};
-use allhands_transfer::store::Hold;
+use allhands_transfer::obtain::{self, HolderLookup};
+use allhands_transfer::store::BlobGuard;
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 
 use super::Session;
@@ -33,7 +33,7 @@ pub(super) enum FetchOrder {
     /// Fetch a whole result.
     Fetch(BlobRef),
     /// Fetch the bytes `range` of an array, and send the result to `reply`.
-    Load { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<Hold, LoadError>> },
+    Load { result: BlobRef, range: Range<u64>, reply: SyncSender<Result<BlobGuard, LoadError>> },
     /// Cancel the fetch of a whole result.
     Cancel(BlobId),
     /// The leader has named the holders of `blob`.
@@ -166,8 +166,8 @@ impl Fetching {
                 }
             }
             FetchOrder::RequestsResent => {
-                self.whole_fetches.values().for_each(|(inquiry, _)| inquiry.asked_anew());
-                self.loads.values().for_each(Inquiry::asked_anew);
+                self.whole_fetches.values().for_each(|(inquiry, _)| inquiry.on_leader_changed());
+                self.loads.values().for_each(Inquiry::on_leader_changed);
             }
         }
     }
@@ -191,7 +191,7 @@ impl Fetching {
         &mut self,
         result: BlobRef,
         range: Range<u64>,
-        reply: SyncSender<Result<Hold, LoadError>>,
+        reply: SyncSender<Result<BlobGuard, LoadError>>,
     ) {
         let key = (result.id, self.next_load);
         self.next_load += 1;
@@ -294,15 +294,15 @@ async fn obtain(
     bytes: Option<Range<u64>>,
     Sources { transfer, neighbours }: Sources,
     mut want: HolderQuery,
-) -> Result<Hold, FetchError> {
+) -> Result<BlobGuard, FetchError> {
     let BlobRef { id: blob, bytes: length } = reference;
     if let Some(neighbours) = neighbours
         && let Some(in_use) = neighbours.fetch(reference, bytes.clone().unwrap_or(0..length)).await
     {
-        return Ok(Hold::new(in_use));
+        return Ok(BlobGuard::new(in_use));
     }
-    want.ask(false).await?;
-    let fetch = Fetch { blob, length, bytes, holders: Vec::new(), within: WITHIN };
+    want.request_holders(false).await?;
+    let fetch = Fetch { blob, length, bytes, holders: Vec::new(), timeout: FETCH_TIMEOUT };
     obtain::obtain(&transfer, &fetch, &mut want).await
 }
 
@@ -320,10 +320,10 @@ async fn complete(mut received: ReceivedBlob) -> Result<Result<Arc<ReceivedBlob>
     }
 }
 
-impl Asks for HolderQuery {
+impl HolderLookup for HolderQuery {
     type Error = FetchError;
 
-    async fn ask(&mut self, pass_on: bool) -> Result<(), FetchError> {
+    async fn request_holders(&mut self, pass_on: bool) -> Result<(), FetchError> {
         self.session.request_holders(self.blob, pass_on);
         Ok(())
     }
@@ -332,7 +332,7 @@ impl Asks for HolderQuery {
         &mut self.responses
     }
 
-    fn unnamed(&self, why: NoHolder) -> FetchError {
+    fn no_holder_error(&self, why: NoHolder) -> FetchError {
         let blob = self.blob.id;
         match why {
             NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },

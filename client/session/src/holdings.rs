@@ -23,8 +23,8 @@ use allhands_store::blobs::{Blob, InUse, OpenStoreError, PutError, Store};
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map};
 use allhands_store::scratch::{Directory, usable_bytes};
-use allhands_transfer::neighbours::{Lender, Lent};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
+use allhands_transfer::neighbours::{Lender, LentBlob};
+use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 
 use super::Session;
 
@@ -287,7 +287,7 @@ impl ReceivedBlob {
 
     /// Copies `bytes` into the store from a file in place with the same content. The file may change, and a result must not.
     fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
-        let Lent { manifest, file, .. } = self.holdings.lend_file(self.id)?;
+        let LentBlob { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
         blob.gather_with_file(bytes, Some(&file.into())).ok()
     }
@@ -395,9 +395,9 @@ impl ChunkStore for Holdings {
         ChunkStore::manifest(&self.0.store, blob)
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         match self.files(manifest.id()).into_iter().next() {
-            Some(file) => Ok(Hold::new(file)),
+            Some(file) => Ok(BlobGuard::new(file)),
             None => ChunkStore::open(&self.0.store, manifest),
         }
     }
@@ -406,7 +406,7 @@ impl ChunkStore for Holdings {
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError> {
+    ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         match self.chunks_in_file(manifest.id()) {
             Some(chunks) => Ok((chunks, self.open(manifest)?)),
             None => ChunkStore::gather(&self.0.store, manifest, bytes),
@@ -420,11 +420,11 @@ impl ChunkStore for Holdings {
         }
     }
 
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
         for file in self.files(blob) {
             let read = file.manifest().and_then(|manifest| file.read_chunk(&manifest, chunk));
             match read {
-                Ok(bytes) => return Ok(Found::Whole(bytes)),
+                Ok(bytes) => return Ok(ChunkLookup::Intact(bytes)),
                 Err(error) => self.handle_read_error(blob, &file, &error),
             }
         }
@@ -438,7 +438,7 @@ impl ChunkStore for Holdings {
 
 /// Lends files to workers on this machine.
 impl Lender for Holdings {
-    fn lend(&self, blob: BlobId) -> Option<Lent> {
+    fn lend(&self, blob: BlobId) -> Option<LentBlob> {
         self.lend_file(blob).or_else(|| self.0.store.lend(blob))
     }
 }
@@ -449,11 +449,11 @@ impl Holdings {
     }
 
     /// Lends a file in place whose content is `blob`.
-    fn lend_file(&self, blob: BlobId) -> Option<Lent> {
+    fn lend_file(&self, blob: BlobId) -> Option<LentBlob> {
         self.files(blob).iter().find_map(|file| {
             let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
             let FileRange { file, .. } = file.file_range(0..manifest.bytes()).ok()?;
-            Some(Lent { manifest, file, stored: false })
+            Some(LentBlob { manifest, file, stored: false })
         })
     }
 

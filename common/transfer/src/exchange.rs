@@ -15,8 +15,8 @@ mod serve;
 
 pub use action::Action;
 pub use config::Config;
-pub use event::{Event, Refused};
-pub use fetch::{LocalChunks, Unfetched, Wanted};
+pub use event::{Event, RefusalReason};
+pub use fetch::{LocalChunks, WantFailure, WantSpec};
 pub use machine::{Exchange, Violation};
 
 /// Another node, by the number that the shell assigned. A node keeps its number.
@@ -25,11 +25,11 @@ pub struct Peer(pub u32);
 
 /// The id of a request that this node made. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Request(pub u64);
+pub struct FetchRequestId(pub u64);
 
 /// The id of a *want*: one local caller's wait for chunks. The shell assigns it, and never reuses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Want(pub u64);
+pub struct WantId(pub u64);
 
 /// Identifies a request from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

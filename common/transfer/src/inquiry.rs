@@ -16,22 +16,22 @@ pub const NO_HOLDER_TIMEOUT: Duration = Duration::from_millis(BLOB_TIMEOUT_MS);
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);
 
 /// The time limit of one fetch, even if it makes progress. A blob of 1 TiB takes 15 minutes at 10 Gbit/s.
-pub const WITHIN: Duration = Duration::from_secs(3600);
+pub const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How many sets of holders from the leader are tried before a fetch fails.
 pub const ROUNDS_MAX: u32 = 3;
 
 /// The interval for repeating the request. The leader reports new holders unasked; repeating covers a lost request, and a
 /// leader that believes that nobody waits any more.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leader's latest answer.
 #[derive(Debug, Clone)]
 struct LeaderResponse {
     /// The latest request has no response yet.
-    unanswered: bool,
+    is_pending: bool,
     /// The number of leaders that were asked before this one.
-    leader: u64,
+    leader_generation: u64,
     holders: Vec<(Holder, bool)>,
 }
 
@@ -46,10 +46,10 @@ pub struct HolderUpdates {
     /// The last response did not help, so only a newer one counts.
     stale: bool,
     /// The leader whose last response named no holder, and for how long it has been reporting none.
-    in_vain: Option<(u64, Duration)>,
+    no_holder_for: Option<(u64, Duration)>,
     /// When the last response came, or the wait began.
-    heard_at: Instant,
-    ask_at: Instant,
+    last_response_at: Instant,
+    resend_at: Instant,
 }
 
 /// What a waiter should do next.
@@ -75,7 +75,7 @@ pub enum NoHolder {
 impl Default for Inquiry {
     /// An inquiry without a response yet.
     fn default() -> Self {
-        Self(watch::Sender::new(LeaderResponse { unanswered: true, leader: 0, holders: Vec::new() }))
+        Self(watch::Sender::new(LeaderResponse { is_pending: true, leader_generation: 0, holders: Vec::new() }))
     }
 }
 
@@ -86,30 +86,30 @@ impl Inquiry {
         HolderUpdates {
             latest: self.0.subscribe(),
             stale: false,
-            in_vain: None,
-            heard_at: now,
-            ask_at: now + ASK_AGAIN,
+            no_holder_for: None,
+            last_response_at: now,
+            resend_at: now + RESEND_INTERVAL,
         }
     }
 
     /// Publishes the leader's response.
     pub fn publish(&self, holders: Vec<(Holder, bool)>) {
-        self.0.send_modify(|latest| (latest.unanswered, latest.holders) = (false, holders));
+        self.0.send_modify(|latest| (latest.is_pending, latest.holders) = (false, holders));
     }
 
     /// Marks the request as unanswered, because it goes to a new leader.
-    pub fn asked_anew(&self) {
-        self.0.send_modify(|latest| (latest.unanswered, latest.leader) = (true, latest.leader + 1));
+    pub fn on_leader_changed(&self) {
+        self.0.send_modify(|latest| (latest.is_pending, latest.leader_generation) = (true, latest.leader_generation + 1));
     }
 }
 
 impl HolderUpdates {
     /// Discards the current answer, whose holders did not help. The caller asks again.
-    pub fn anew(&mut self) {
+    pub fn discard_current(&mut self) {
         let now = Instant::now();
         self.latest.borrow_and_update();
-        (self.stale, self.ask_at) = (true, now + ASK_AGAIN);
-        (self.in_vain, self.heard_at) = (None, now);
+        (self.stale, self.resend_at) = (true, now + RESEND_INTERVAL);
+        (self.no_holder_for, self.last_response_at) = (None, now);
     }
 
     /// Waits until a holder is named, or it is time to ask again.
@@ -128,11 +128,11 @@ impl HolderUpdates {
                     changed.map_err(|_| NoHolder::Stopped)?;
                     self.latest.mark_changed();
                 }
-                () = sleep_until(self.ask_at) => {
-                    self.ask_at = Instant::now() + ASK_AGAIN;
+                () = sleep_until(self.resend_at) => {
+                    self.resend_at = Instant::now() + RESEND_INTERVAL;
                     return Ok(NextStep::AskAgain);
                 }
-                () = sleep_until(self.heard_at + LEADERLESS_MAX) => {
+                () = sleep_until(self.last_response_at + LEADERLESS_MAX) => {
                     return Err(NoHolder::Leaderless(LEADERLESS_MAX));
                 }
             }
@@ -143,7 +143,7 @@ impl HolderUpdates {
     fn read_response(&mut self) -> Option<Result<NextStep, NoHolder>> {
         let latest = self.latest.borrow_and_update();
         self.stale &= !latest.has_changed();
-        if latest.unanswered || self.stale {
+        if latest.is_pending || self.stale {
             return None;
         }
         if !latest.holders.is_empty() {
@@ -152,22 +152,22 @@ impl HolderUpdates {
         if !latest.has_changed() {
             return None;
         }
-        let gap = std::mem::replace(&mut self.heard_at, Instant::now()).elapsed();
-        let before = self.in_vain.filter(|(leader, _)| *leader == latest.leader);
-        let waited = before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * ASK_AGAIN));
-        self.in_vain = Some((latest.leader, waited));
+        let gap = std::mem::replace(&mut self.last_response_at, Instant::now()).elapsed();
+        let before = self.no_holder_for.filter(|(leader, _)| *leader == latest.leader_generation);
+        let waited = before.map_or(Duration::ZERO, |(_, waited)| waited + gap.min(2 * RESEND_INTERVAL));
+        self.no_holder_for = Some((latest.leader_generation, waited));
         (waited >= NO_HOLDER_TIMEOUT).then_some(Err(NoHolder::NobodyHasIt(NO_HOLDER_TIMEOUT)))
     }
 
     /// Waits for a further answer that names holders, while a fetch is running.
-    pub async fn more(&mut self) -> Vec<(Holder, bool)> {
+    pub async fn next_holders(&mut self) -> Vec<(Holder, bool)> {
         loop {
             if self.latest.changed().await.is_err() {
                 // The inquiry's owner ends the fetch as well.
                 std::future::pending().await
             }
-            let LeaderResponse { unanswered, holders, .. } = self.latest.borrow_and_update().clone();
-            if !unanswered && !holders.is_empty() {
+            let LeaderResponse { is_pending, holders, .. } = self.latest.borrow_and_update().clone();
+            if !is_pending && !holders.is_empty() {
                 return holders;
             }
         }
@@ -212,7 +212,7 @@ mod tests {
         assert_eq!(wait_on(late).await, (lost.clone(), 13));
         let replaced = |inquiry: &Inquiry, second| {
             if second == 4 {
-                inquiry.asked_anew();
+                inquiry.on_leader_changed();
             }
             inquiry.publish(Vec::new());
         };
@@ -234,7 +234,7 @@ mod tests {
             "who comes later"
         );
         drop(inquiry);
-        responses.anew();
+        responses.discard_current();
         assert_eq!(responses.next().await, Err(NoHolder::Stopped));
     }
 
@@ -244,7 +244,7 @@ mod tests {
         inquiry.publish(holders());
         let mut responses = inquiry.subscribe();
         assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
-        responses.anew();
+        responses.discard_current();
         assert_eq!(
             responses.next().await,
             Ok(NextStep::AskAgain),
@@ -254,7 +254,7 @@ mod tests {
         inquiry.publish(holders());
         assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())));
         inquiry.publish(holders());
-        responses.anew();
+        responses.discard_current();
         inquiry.publish(holders());
         assert_eq!(responses.next().await, Ok(NextStep::Holders(holders())), "it came in between");
     }
@@ -264,8 +264,8 @@ mod tests {
         let inquiry = Inquiry::default();
         inquiry.publish(Vec::new());
         let mut responses = inquiry.subscribe();
-        inquiry.asked_anew();
+        inquiry.on_leader_changed();
         inquiry.publish(holders());
-        assert_eq!(responses.more().await, holders());
+        assert_eq!(responses.next_holders().await, holders());
     }
 }

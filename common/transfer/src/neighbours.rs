@@ -34,13 +34,13 @@ use tokio::task::{JoinSet, spawn_blocking};
 const REQUESTERS_MAX: usize = 16;
 
 /// The most neighbours that are asked for one blob. Each takes some ten microseconds.
-const ASKED_MAX: usize = 64;
+const NEIGHBOURS_TRIED_MAX: usize = 64;
 
 /// How long a neighbour may take to say whether it has a blob. A stopped process never answers.
-const SILENCE: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a silent neighbour is not asked again.
-const AVOIDED: Duration = Duration::from_secs(60);
+const SILENT_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How long a neighbour may take for the next bytes.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ const CHUNK_ID_BYTES: usize = 32;
 
 /// A blob's bytes in a file.
 #[derive(Debug)]
-pub struct Lent {
+pub struct LentBlob {
     pub manifest: Arc<Manifest>,
     /// Open for reading. Its content is not evicted while it is open.
     pub file: OwnedFd,
@@ -63,17 +63,17 @@ pub struct Lent {
 /// A source of blobs that other processes on this machine may read.
 pub trait Lender: Send + Sync + 'static {
     /// All bytes of a blob, if they are in one file here. May block.
-    fn lend(&self, blob: BlobId) -> Option<Lent>;
+    fn lend(&self, blob: BlobId) -> Option<LentBlob>;
 }
 
 impl Lender for Store {
-    fn lend(&self, blob: BlobId) -> Option<Lent> {
+    fn lend(&self, blob: BlobId) -> Option<LentBlob> {
         let blob = self.peek(&blob)?;
         let file = blob.lend().unwrap_or_else(|error| {
             tracing::warn!(blob = %blob.id(), error = chain(&error), "cannot share a blob's file with another allhands process on this machine");
             None
         })?;
-        Some(Lent { manifest: Arc::clone(blob.manifest()), file, stored: true })
+        Some(LentBlob { manifest: Arc::clone(blob.manifest()), file, stored: true })
     }
 }
 
@@ -84,10 +84,10 @@ pub struct Neighbours {
     directory: PathBuf,
     socket: String,
     /// [`SILENCE`], except in tests.
-    silence: Duration,
+    response_timeout: Duration,
     /// Neighbours that did not respond, and when each was tried.
     silent: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
-    _lends: Arc<JoinSet<()>>,
+    _lending_task: Arc<JoinSet<()>>,
 }
 
 impl Neighbours {
@@ -107,27 +107,27 @@ impl Neighbours {
         let socket = format!("blobs-{:016x}", u64::from_le_bytes([a, b, c, d, e, f, g, h]));
         let listener = UnixListener::bind(directory.join(&socket))?;
         let mut lends = JoinSet::new();
-        lends.spawn(lend(listener, lender));
+        lends.spawn(serve_neighbours(listener, lender));
         let (directory, silent) = (directory.to_owned(), Arc::default());
-        let silence = SILENCE;
-        Ok(Self { store, directory, socket, silence, silent, _lends: Arc::new(lends) })
+        let response_timeout = RESPONSE_TIMEOUT;
+        Ok(Self { store, directory, socket, response_timeout, silent, _lending_task: Arc::new(lends) })
     }
 
     /// Brings these bytes of a blob into the store, if a neighbour has the blob. The returned guard keeps them there.
     pub async fn fetch(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
         let this = self.clone();
         // A panic counts as not found.
-        spawn_blocking(move || this.fetch_now(blob, bytes)).await.ok()?
+        spawn_blocking(move || this.fetch_blocking(blob, bytes)).await.ok()?
     }
 
-    fn fetch_now(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
+    fn fetch_blocking(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
         let mut others = scratch::find_in_siblings(&self.directory, &self.socket);
         let mut silent = self.silent();
-        silent.retain(|_, asked| asked.elapsed() < AVOIDED);
+        silent.retain(|_, asked| asked.elapsed() < SILENT_BACKOFF);
         others.retain(|socket| !silent.contains_key(socket));
         drop(silent);
-        others.iter().take(ASKED_MAX).find_map(|socket| {
-            let lent = ask(socket, self.silence, blob).unwrap_or_else(|error| {
+        others.iter().take(NEIGHBOURS_TRIED_MAX).find_map(|socket| {
+            let lent = request_blob(socket, self.response_timeout, blob).unwrap_or_else(|error| {
                 // Its process may have ended in this moment.
                 tracing::debug!(?socket, %error, "another allhands process on this machine does not answer a request for a blob");
                 if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
@@ -135,7 +135,7 @@ impl Neighbours {
                 }
                 None
             })?;
-            self.take(&lent, bytes.clone())
+            self.import(&lent, bytes.clone())
         })
     }
 
@@ -144,7 +144,7 @@ impl Neighbours {
     }
 
     /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still missing afterwards.
-    fn take(&self, lent: &Lent, bytes: Range<u64>) -> Option<InUse> {
+    fn import(&self, lent: &LentBlob, bytes: Range<u64>) -> Option<InUse> {
         let (manifest, id) = (&*lent.manifest, lent.manifest.id());
         let _shared = match lent.stored {
             // If the whole file does not fit, the wanted part still may.
@@ -162,7 +162,7 @@ impl Neighbours {
 }
 
 /// Accepts and serves neighbours' requests.
-async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
+async fn serve_neighbours(listener: UnixListener, lender: Arc<dyn Lender>) {
     let mut responses = JoinSet::new();
     loop {
         while responses.try_join_next().is_some() {}
@@ -190,12 +190,12 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
 fn respond(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
     requester.set_nonblocking(false)?;
     set_timeouts(&requester)?;
-    if !is_own(requester.as_fd())? {
+    if !is_same_user(requester.as_fd())? {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
     let mut blob = BlobId([0; 32]);
     requester.read_exact(&mut blob.0)?;
-    let Some(Lent { manifest, file, stored }) = lender.lend(blob) else { return Ok(()) };
+    let Some(LentBlob { manifest, file, stored }) = lender.lend(blob) else { return Ok(()) };
     let mut head = [u8::from(stored); HEAD_BYTES];
     head[1..].copy_from_slice(&manifest.bytes().to_le_bytes());
     fd_passing::send(&requester, &head, &[file.as_fd()])?;
@@ -203,9 +203,9 @@ fn respond(mut requester: UnixStream, lender: &dyn Lender) -> io::Result<()> {
 }
 
 /// Asks the neighbour at `socket` for all of a blob.
-fn ask(socket: &Path, silence: Duration, blob: BlobRef) -> io::Result<Option<Lent>> {
+fn request_blob(socket: &Path, response_timeout: Duration, blob: BlobRef) -> io::Result<Option<LentBlob>> {
     let wrong = || io::Error::from(io::ErrorKind::InvalidData);
-    let mut lender = connect(socket, silence)?;
+    let mut lender = connect(socket, response_timeout)?;
     lender.write_all(&blob.id.0)?;
     let (head, files) = fd_passing::receive(&lender, HEAD_BYTES)?;
     set_timeouts(&lender)?;
@@ -218,15 +218,15 @@ fn ask(socket: &Path, silence: Duration, blob: BlobRef) -> io::Result<Option<Len
     let (ids, _) = ids.as_chunks::<CHUNK_ID_BYTES>();
     let manifest = Manifest::new(blob.bytes, ids.iter().map(|id| ChunkId(*id)).collect());
     let manifest = manifest.ok().filter(|manifest| manifest.id() == blob.id).ok_or_else(wrong)?;
-    Ok(Some(Lent { manifest: Arc::new(manifest), file, stored: *stored != 0 }))
+    Ok(Some(LentBlob { manifest: Arc::new(manifest), file, stored: *stored != 0 }))
 }
 
 /// Connects with `silence` as the timeout of every operation, including the connect: a stopped process's backlog may be full.
-fn connect(socket: &Path, silence: Duration) -> io::Result<UnixStream> {
+fn connect(socket: &Path, response_timeout: Duration) -> io::Result<UnixStream> {
     let (family, kind, flags) = (AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC);
     let lender = rustix::net::socket_with(family, kind, flags, None)?;
     for way in [sockopt::Timeout::Send, sockopt::Timeout::Recv] {
-        sockopt::set_socket_timeout(&lender, way, Some(silence))?;
+        sockopt::set_socket_timeout(&lender, way, Some(response_timeout))?;
     }
     rustix::net::connect(&lender, &SocketAddrUnix::new(socket)?)?;
     Ok(lender.into())
@@ -238,7 +238,7 @@ fn set_timeouts(socket: &UnixStream) -> io::Result<()> {
 }
 
 /// Whether the other end is a process of this user. Others may not read what is here.
-fn is_own(socket: BorrowedFd<'_>) -> io::Result<bool> {
+fn is_same_user(socket: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(sockopt::socket_peercred(socket)?.uid == rustix::process::geteuid())
 }
 

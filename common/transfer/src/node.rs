@@ -40,10 +40,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::error::FetchError;
 use self::shell::{Input, NewWant, NodeHandles, Shell};
-use self::traffic::Counter;
+use self::traffic::TrafficCounter;
 pub use self::traffic::Traffic;
-use crate::exchange::{Config, Want};
-use crate::store::{ChunkStore, Hold};
+use crate::exchange::{Config, WantId};
+use crate::store::{ChunkStore, BlobGuard};
 
 /// The capacity of the loop's input queue. Each input may hold a chunk, so this is at most 32 MiB.
 const INPUTS_MAX: usize = 32;
@@ -52,7 +52,7 @@ const INPUTS_MAX: usize = 32;
 const REPORTS_MAX: usize = 64;
 
 /// Most direct links that wait to be served. Further ones are refused.
-const APPLICANTS_MAX: usize = 64;
+const PENDING_DIRECT_LINKS_MAX: usize = 64;
 
 const NETWORK_THREAD: &str = "allhands-chunks";
 const DISK_THREAD: &str = "allhands-disk";
@@ -80,24 +80,24 @@ pub struct Fetch {
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Holder, bool)>,
     /// The time limit.
-    pub within: Duration,
+    pub timeout: Duration,
 }
 
 /// The result of a fetch.
 #[derive(Debug, Clone)]
-pub struct Fetched {
+pub struct CompletedFetch {
     pub manifest: Arc<Manifest>,
     /// Keeps the bytes in the store. Drop it once they are pinned otherwise, or no longer needed.
-    pub hold: Hold,
+    pub hold: BlobGuard,
 }
 
 /// A problem that the leader should know about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
     /// A node sent wrong bytes.
-    Wrong { node: Node, blob: BlobId },
+    CorruptData { node: Node, blob: BlobId },
     /// A node and the blob's handle disagree about its length. Either may be wrong.
-    OtherLength {
+    LengthMismatch {
         node: Node,
         blob: BlobId,
         /// The length according to `node`.
@@ -113,8 +113,8 @@ pub enum Report {
 struct WantIds(Arc<AtomicU64>);
 
 impl WantIds {
-    fn next(&self) -> Want {
-        Want(self.0.fetch_add(1, Ordering::Relaxed))
+    fn next(&self) -> WantId {
+        WantId(self.0.fetch_add(1, Ordering::Relaxed))
     }
 }
 
@@ -125,7 +125,7 @@ pub struct Transfer {
     inputs: mpsc::Sender<Input>,
     store: DynStore,
     want_ids: WantIds,
-    counter: Counter,
+    counter: TrafficCounter,
     _stop: Arc<DropGuard>,
 }
 
@@ -204,7 +204,7 @@ impl Transfer {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let (reports, reported) = mpsc::channel(REPORTS_MAX);
         let stop = CancellationToken::new();
-        let (want_ids, counter) = (WantIds::default(), Counter::default());
+        let (want_ids, counter) = (WantIds::default(), TrafficCounter::default());
         let handles = NodeHandles {
             inputs: inputs.clone(),
             want_ids: want_ids.clone(),
@@ -220,7 +220,7 @@ impl Transfer {
     ///
     /// # Errors
     /// No holder is left, the length differs, the time is up, or the store cannot keep the bytes.
-    pub async fn fetch(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
+    pub async fn fetch(&self, fetch: Fetch) -> Result<CompletedFetch, FetchError> {
         self.want(fetch, false).await
     }
 
@@ -229,11 +229,11 @@ impl Transfer {
     ///
     /// # Errors
     /// As [`Self::fetch`].
-    pub async fn trail(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
+    pub async fn fetch_pipelined(&self, fetch: Fetch) -> Result<CompletedFetch, FetchError> {
         self.want(fetch, true).await
     }
 
-    async fn want(&self, fetch: Fetch, trails: bool) -> Result<Fetched, FetchError> {
+    async fn want(&self, fetch: Fetch, is_pipelined: bool) -> Result<CompletedFetch, FetchError> {
         let blob = fetch.blob;
         let local = store_io::open_existing(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
             .await
@@ -241,7 +241,7 @@ impl Transfer {
         let want = self.want_ids.next();
         let (done, outcome) = oneshot::channel();
         let (mut reply, replied) = oneshot::channel();
-        let new = NewWant { want, fetch, local, repair: false, trails, done };
+        let new = NewWant { want, fetch, local, repair: false, is_pipelined, done };
         let stopped = |_| FetchError::Stopped { blob };
         self.inputs
             .send(Input::Want(Box::new(new)))
@@ -269,7 +269,7 @@ impl Transfer {
     }
 
     /// The leader knows more holders of a blob that may be being fetched.
-    pub async fn holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
+    pub async fn add_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
         // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::Holders { blob, holders }).await;
     }
@@ -290,7 +290,7 @@ impl Transfer {
 
     /// Receives the direct links that clients open on this node's connections. Until this is called, they are refused.
     pub async fn direct_links(&self) -> mpsc::Receiver<IncomingLink> {
-        let (applicants, receiver) = mpsc::channel(APPLICANTS_MAX);
+        let (applicants, receiver) = mpsc::channel(PENDING_DIRECT_LINKS_MAX);
         // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::AcceptDirect(applicants)).await;
         receiver

@@ -6,50 +6,50 @@ use allhands_common::wire::data::Holder;
 
 use crate::inquiry::{HolderUpdates, NextStep, NoHolder, ROUNDS_MAX};
 use crate::node::{Fetch, FetchError, Transfer};
-use crate::store::Hold;
+use crate::store::BlobGuard;
 
 /// Asks the leader who has a blob.
 #[expect(
     async_fn_in_trait,
     reason = "whoever needs a future that is `Send` has a type whose futures are"
 )]
-pub trait Asks {
+pub trait HolderLookup {
     type Error: From<FetchError>;
 
     /// Sends the request once. `use_relay` means that some named holders are unreachable, so a coordinator should relay the blob.
     ///
     /// # Errors
     /// The link to the leader has ended for good.
-    async fn ask(&mut self, pass_on: bool) -> Result<(), Self::Error>;
+    async fn request_holders(&mut self, use_relay: bool) -> Result<(), Self::Error>;
 
     /// The leader's responses.
     fn responses(&mut self) -> &mut HolderUpdates;
 
     /// Builds the error for a blob without a named holder.
-    fn unnamed(&self, why: NoHolder) -> Self::Error;
+    fn no_holder_error(&self, why: NoHolder) -> Self::Error;
 }
 
 /// Fetches from the holders that the leader names. The caller has already asked once; this asks again if those holders fail.
 ///
 /// # Errors
 /// The blob has no holder, its holders do not deliver, or there is no leader.
-pub async fn obtain<A: Asks>(
+pub async fn obtain<A: HolderLookup>(
     transfer: &Transfer,
     fetch: &Fetch,
-    asks: &mut A,
-) -> Result<Hold, A::Error> {
-    let (mut round, mut pass_on) = (1, false);
+    lookup: &mut A,
+) -> Result<BlobGuard, A::Error> {
+    let (mut round, mut use_relay) = (1, false);
     loop {
-        let holders = holders(asks, pass_on).await?;
-        match fetch_from(transfer, fetch, holders, asks.responses()).await {
+        let holders = wait_for_holders(lookup, use_relay).await?;
+        match fetch_from(transfer, fetch, holders, lookup.responses()).await {
             Ok(hold) => return Ok(hold),
             Err(error @ FetchError::BlobLost { is_cut_off, .. }) if round < ROUNDS_MAX => {
                 let (blob, error) = (fetch.blob, chain(&error));
                 tracing::debug!(%blob, error, "fetch failed; asking the leader for the blob's locations again");
                 round += 1;
-                pass_on |= is_cut_off;
-                asks.responses().anew();
-                asks.ask(pass_on).await?;
+                use_relay |= is_cut_off;
+                lookup.responses().discard_current();
+                lookup.request_holders(use_relay).await?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -57,12 +57,12 @@ pub async fn obtain<A: Asks>(
 }
 
 /// Waits for a response that names a holder.
-async fn holders<A: Asks>(asks: &mut A, pass_on: bool) -> Result<Vec<(Holder, bool)>, A::Error> {
+async fn wait_for_holders<A: HolderLookup>(lookup: &mut A, use_relay: bool) -> Result<Vec<(Holder, bool)>, A::Error> {
     loop {
-        match asks.responses().next().await {
+        match lookup.responses().next().await {
             Ok(NextStep::Holders(holders)) => return Ok(holders),
-            Ok(NextStep::AskAgain) => asks.ask(pass_on).await?,
-            Err(why) => return Err(asks.unnamed(why)),
+            Ok(NextStep::AskAgain) => lookup.request_holders(use_relay).await?,
+            Err(why) => return Err(lookup.no_holder_error(why)),
         }
     }
 }
@@ -73,12 +73,12 @@ async fn fetch_from(
     fetch: &Fetch,
     holders: Vec<(Holder, bool)>,
     responses: &mut HolderUpdates,
-) -> Result<Hold, FetchError> {
+) -> Result<BlobGuard, FetchError> {
     let mut fetching = std::pin::pin!(transfer.fetch(Fetch { holders, ..fetch.clone() }));
     loop {
         tokio::select! {
             fetched = &mut fetching => return fetched.map(|fetched| fetched.hold),
-            more = responses.more() => transfer.holders(fetch.blob, more).await,
+            more = responses.next_holders() => transfer.add_holders(fetch.blob, more).await,
         }
     }
 }

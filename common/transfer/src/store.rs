@@ -18,7 +18,7 @@ use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::ChunkSet;
 use bytes::Bytes;
 
-pub use self::programs::{Arrival, WithPrograms};
+pub use self::programs::{AssemblyGuard, ProgramOverlay};
 
 /// A store of chunks, shared by the whole process.
 pub trait ChunkStore: Send + Sync + 'static {
@@ -32,7 +32,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// There is no room, or the store cannot be written.
-    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError>;
+    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError>;
 
     /// Prepares `bytes` of a blob for fetching, and returns the chunks that are present. Within `bytes`, stored chunks are
     /// checked, chunks that other blobs contain are copied, and room is reserved for the rest. The returned guard keeps those
@@ -44,7 +44,7 @@ pub trait ChunkStore: Send + Sync + 'static {
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError>;
+    ) -> Result<(ChunkSet, BlobGuard), StoreError>;
 
     /// The chunks of a blob that the store believes it has. Empty for an unknown blob.
     ///
@@ -56,7 +56,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// The store cannot be read.
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError>;
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError>;
 
     /// Stores a chunk of an open blob. Does nothing if the chunk is present.
     ///
@@ -67,9 +67,9 @@ pub trait ChunkStore: Send + Sync + 'static {
 
 /// The result of reading a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum ChunkLookup {
     /// The chunk is present and intact.
-    Whole(Bytes),
+    Intact(Bytes),
     /// The chunk is not in the store.
     Absent,
     /// The chunk failed verification, and counts as absent from now on.
@@ -78,16 +78,16 @@ pub enum Found {
 
 /// Keeps a blob in its store while any clone exists.
 #[derive(Clone)]
-pub struct Hold(Arc<dyn Any + Send + Sync>);
+pub struct BlobGuard(Arc<dyn Any + Send + Sync>);
 
-impl Hold {
+impl BlobGuard {
     /// Wraps a `guard` that keeps the blob until it is dropped.
     pub fn new(guard: impl Any + Send + Sync) -> Self {
         Self(Arc::new(guard))
     }
 }
 
-impl fmt::Debug for Hold {
+impl fmt::Debug for BlobGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Hold({})", Arc::strong_count(&self.0))
     }

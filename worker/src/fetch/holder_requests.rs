@@ -9,7 +9,7 @@ use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
 use allhands_transfer::inquiry::{HolderUpdates, Inquiry, NoHolder};
-use allhands_transfer::obtain::Asks;
+use allhands_transfer::obtain::HolderLookup;
 use tokio::sync::{mpsc, watch};
 
 use super::error::FetchError;
@@ -69,7 +69,7 @@ impl Wants {
             (want, entry.waiting == 1)
         };
         if first {
-            want.ask(false).await?;
+            want.request_holders(false).await?;
         }
         Ok(want)
     }
@@ -90,7 +90,7 @@ impl Wants {
     /// All open requests, for a new leader.
     pub(super) fn all_again(&self) -> Vec<FromWorker> {
         let again = |(blob, open): (&BlobId, &OpenRequest)| {
-            open.inquiry.asked_anew();
+            open.inquiry.on_leader_changed();
             let blob = BlobRef { id: *blob, bytes: open.bytes };
             FromWorker::WantBlob { blob, use_relay: false }
         };
@@ -126,10 +126,10 @@ impl Want {
     }
 }
 
-impl Asks for Want {
+impl HolderLookup for Want {
     type Error = FetchError;
 
-    async fn ask(&mut self, use_relay: bool) -> Result<(), FetchError> {
+    async fn request_holders(&mut self, use_relay: bool) -> Result<(), FetchError> {
         let message = FromWorker::WantBlob { blob: self.blob, use_relay };
         let stopped = |_| FetchError::Stopped { blob: self.blob.id };
         self.wants.to_leader.send(message).await.map_err(stopped)
@@ -139,7 +139,7 @@ impl Asks for Want {
         &mut self.responses
     }
 
-    fn unnamed(&self, why: NoHolder) -> FetchError {
+    fn no_holder_error(&self, why: NoHolder) -> FetchError {
         let blob = self.blob.id;
         match why {
             NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },

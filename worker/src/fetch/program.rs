@@ -5,9 +5,9 @@ use std::sync::Arc;
 use allhands_common::blob::BlobRef;
 use allhands_common::wire::data::Holder;
 use allhands_store::program::Assembly;
-use allhands_transfer::inquiry::WITHIN;
+use allhands_transfer::inquiry::FETCH_TIMEOUT;
 use allhands_transfer::node::{Fetch, FetchError, Transfer};
-use allhands_transfer::store::Arrival;
+use allhands_transfer::store::AssemblyGuard;
 
 use super::Fetcher;
 
@@ -16,7 +16,7 @@ use super::Fetcher;
 pub(crate) struct ProgramFetch {
     transfer: Transfer,
     blob: BlobRef,
-    _arrival: Arrival,
+    _arrival: AssemblyGuard,
 }
 
 impl Fetcher {
@@ -34,7 +34,7 @@ impl ProgramFetch {
     /// Fetches the missing chunks from `holder`, which may still be fetching them itself.
     pub(crate) async fn trail(&self, holder: Holder) -> Result<(), FetchError> {
         let (blob, length, holders) = (self.blob.id, self.blob.bytes, vec![(holder, true)]);
-        let fetch = Fetch { blob, length, bytes: None, holders, within: WITHIN };
-        self.transfer.trail(fetch).await.map(drop)
+        let fetch = Fetch { blob, length, bytes: None, holders, timeout: FETCH_TIMEOUT };
+        self.transfer.fetch_pipelined(fetch).await.map(drop)
     }
 }

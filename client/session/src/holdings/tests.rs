@@ -30,9 +30,9 @@ fn read(holdings: &Holdings, blob: BlobId) -> Option<Vec<u8>> {
     let mut all = Vec::new();
     for chunk in 0..u32::try_from(manifest.chunks().len()).unwrap() {
         match ChunkStore::read(holdings, blob, chunk).unwrap() {
-            Found::Whole(bytes) => all.extend_from_slice(&bytes),
-            Found::Absent => return None,
-            Found::Damaged => panic!("chunk {chunk} is damaged"),
+            ChunkLookup::Intact(bytes) => all.extend_from_slice(&bytes),
+            ChunkLookup::Absent => return None,
+            ChunkLookup::Damaged => panic!("chunk {chunk} is damaged"),
         }
     }
     Some(all)
@@ -158,7 +158,7 @@ fn shared_file_that_changed_is_reported_and_no_longer_served() {
     let offered = holdings.add_file(file).unwrap();
     assert_eq!(told(&session), [(offered.blob(), true)]);
     fs::write(&path, vec![2; 2 * MIB + 1]).unwrap();
-    assert!(matches!(ChunkStore::read(&holdings, offered.blob(), 0).unwrap(), Found::Absent));
+    assert!(matches!(ChunkStore::read(&holdings, offered.blob(), 0).unwrap(), ChunkLookup::Absent));
     assert!(ChunkStore::present(&holdings, offered.blob()).unwrap().is_empty());
     assert_eq!(read(&holdings, offered.blob()), None);
     let offers = std::mem::take(&mut session.state().offers);

@@ -7,17 +7,17 @@ use std::time::Duration;
 pub struct Config {
     /// A seed unique to this node. It decides where in a blob the node starts, so that nodes ask the source for different
     /// parts.
-    pub place: u64,
+    pub seed: u64,
     /// The most chunks requested from one peer and not yet stored. Eight keep a connection busy while chunks are sent, verified
     /// and written; more would only queue at the peer.
     pub peer_chunks_max: u32,
     /// The same limit over all peers. It bounds a node's memory for incoming chunks: 64 MiB.
     pub total_chunks_max: u32,
     /// A peer with outstanding requests is disconnected after being silent for this long. QUIC detects a dead peer in 1.5 s; this is for a live one that does not respond. Longer than `park_timeout`.
-    pub silence: Duration,
+    pub silence_timeout: Duration,
     /// A request is moved to another peer after this long, counted from the request or its peer's last response, whichever is
     /// later. It is moved after `peer_chunks_max` times this in any case.
-    pub reply: Duration,
+    pub response_timeout: Duration,
     /// How long a chunk may have no known holder before it counts as lost: adverts and redirects may be in flight.
     pub grace: Duration,
     /// The first delay before retrying a chunk that all holders failed to deliver. Doubles with each round.
@@ -29,14 +29,14 @@ pub struct Config {
     /// How many redirects a request follows before the last holder must serve it.
     pub hops_max: u32,
     /// How often a peer that is not a source may respond that it is busy or still fetching the chunk (each time after `park_timeout`) before another peer is tried.
-    pub waits_max: u32,
+    pub busy_retries_max: u32,
     /// The most holders that a node tracks for one blob.
     pub holders_max: usize,
 
     /// A request for a chunk that was served within this time is redirected to its recipient. Zero disables redirects.
-    pub redirect: Duration,
+    pub redirect_window: Duration,
     /// How long a request may wait for a chunk that this node is still fetching.
-    pub park: Duration,
+    pub park_timeout: Duration,
     /// The most chunks being read or sent for one requester.
     pub requester_sends_max: u32,
     /// The same limit over all requesters: 64 MiB.
@@ -44,7 +44,7 @@ pub struct Config {
     /// The most queued or parked requests of one requester. Several times what a well-behaved requester sends.
     pub requester_waiting_max: usize,
     /// How long newly arrived chunks are collected before followers are told.
-    pub tell: Duration,
+    pub advert_delay: Duration,
     /// The most blobs that one requester may follow.
     pub follows_max: usize,
 }
@@ -52,24 +52,24 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            place: 0,
+            seed: 0,
             peer_chunks_max: 8,
             total_chunks_max: 64,
-            silence: Duration::from_secs(5),
-            reply: Duration::from_secs(30),
+            silence_timeout: Duration::from_secs(5),
+            response_timeout: Duration::from_secs(30),
             grace: Duration::from_secs(2),
             backoff: Duration::from_millis(100),
             rounds_max: 4,
             redials_max: 2,
             hops_max: 4,
-            waits_max: 8,
+            busy_retries_max: 8,
             holders_max: 32,
-            redirect: Duration::from_secs(1),
-            park: Duration::from_secs(2),
+            redirect_window: Duration::from_secs(1),
+            park_timeout: Duration::from_secs(2),
             requester_sends_max: 4,
             total_sends_max: 64,
             requester_waiting_max: 64,
-            tell: Duration::from_millis(5),
+            advert_delay: Duration::from_millis(5),
             follows_max: 256,
         }
     }

@@ -3,11 +3,11 @@
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
-use super::{Peer, Request, Ticket, Want, Wanted};
+use super::{Peer, FetchRequestId, Ticket, WantId, WantSpec};
 
 /// Why a holder did not send a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
+pub enum RefusalReason {
     /// The holder does not have it, and is not fetching it.
     NotHere,
     /// The holder has too many requests at the moment.
@@ -21,9 +21,9 @@ pub enum Event {
     Tick,
 
     /// A local caller wants chunks.
-    Want { want: Want, wanted: Wanted },
+    Want { want: WantId, wanted: WantSpec },
     /// The caller has given up its want.
-    Unwant { want: Want },
+    Unwant { want: WantId },
     /// The leader knows more holders of a blob that may be being fetched.
     Holders {
         blob: BlobId,
@@ -31,30 +31,30 @@ pub enum Event {
         holders: Vec<(Peer, bool)>,
     },
     /// A response has arrived in full, and is being verified and stored. That time does not count against its peer.
-    Came { request: Request },
+    ResponseReceived { request: FetchRequestId },
     /// A manifest has been verified and stored.
-    ManifestCame {
-        request: Request,
+    ManifestStored {
+        request: FetchRequestId,
         blob: BlobId,
         /// The blob's length.
         bytes: u64,
     },
     /// The store has made room for a want.
     Reserved {
-        want: Want,
+        want: WantId,
         /// Which chunks of the blob the store has.
         present: ChunkSet,
     },
     /// A chunk has been verified and stored.
-    Stored { request: Request, blob: BlobId, chunk: u32 },
+    Stored { request: FetchRequestId, blob: BlobId, chunk: u32 },
     /// A stored chunk turned out to be damaged. Its waiters wait for it again.
     Damaged { blob: BlobId, chunk: u32 },
     /// A response failed verification.
-    Wrong { request: Request },
+    VerificationFailed { request: FetchRequestId },
     /// A holder redirected a request to another peer.
-    Redirected { request: Request, to: Peer },
+    Redirected { request: FetchRequestId, to: Peer },
     /// A holder refused a request.
-    Refused { request: Request, why: Refused },
+    Refused { request: FetchRequestId, reason: RefusalReason },
     /// The store cannot keep a blob. All its wants fail.
     StoreFailed { blob: BlobId },
     /// An advert: a holder lists chunks that it has, and other nodes that want the blob.
@@ -66,7 +66,7 @@ pub enum Event {
         others: Vec<Peer>,
     },
     /// Part of a response has arrived from `peer`.
-    Coming { peer: Peer },
+    PartialResponse { peer: Peer },
     /// `peer` cannot be asked: there is no link, or it has ended.
     HolderGone { peer: Peer },
 
@@ -79,7 +79,7 @@ pub enum Event {
     /// A requester has disconnected.
     RequesterGone { peer: Peer },
     /// A requester requests a chunk.
-    Asked {
+    ChunkRequested {
         ticket: Ticket,
         blob: BlobId,
         chunk: u32,

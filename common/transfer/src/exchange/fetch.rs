@@ -19,13 +19,13 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkSet;
 
-use self::blob::{Blob, RetryState};
+use self::blob::{BlobFetch, RetryState};
 use super::machine::Violation;
-use super::{Action, Config, Peer, Request};
+use super::{Action, Config, Peer, FetchRequestId};
 
 /// The description of a want.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
+pub struct WantSpec {
     pub blob: BlobId,
     /// The wanted bytes; `None` for all. Only the chunks that cover them are transferred.
     pub bytes: Option<Range<u64>>,
@@ -39,7 +39,7 @@ pub struct Wanted {
     pub repair: bool,
     /// The named holders may be fetching the blob themselves. Chunks are then requested from front to back, as they arrive
     /// there, and from no other node.
-    pub trails: bool,
+    pub is_pipelined: bool,
 }
 
 /// What a store has of a blob.
@@ -53,14 +53,14 @@ pub struct LocalChunks {
 
 /// Why a want was not met.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unfetched {
+pub enum WantFailure {
     /// No reachable holder has the missing chunks.
     Lost {
         /// All holders that were tried.
         holders: Vec<Peer>,
     },
     /// Its deadline has passed.
-    Late {
+    TimedOut {
         /// The number of missing chunks; `None` if the manifest is missing.
         missing: Option<u32>,
     },
@@ -81,9 +81,9 @@ struct InFlight {
     blob: BlobId,
     peer: Peer,
     piece: BlobPiece,
-    asked: Instant,
+    sent_at: Instant,
     /// When the response has arrived, if it is not stored yet.
-    came: Option<Instant>,
+    received_at: Option<Instant>,
     retry: RetryState,
 }
 
@@ -92,9 +92,9 @@ struct InFlight {
 struct PeerLoad {
     requests: u32,
     /// How many of the requests have a response that is not stored yet.
-    came: u32,
+    storing: u32,
     /// When any bytes last arrived from the peer.
-    heard: Instant,
+    last_bytes_at: Instant,
     /// When a complete answer last arrived.
     last_response_at: Instant,
 }
@@ -102,7 +102,7 @@ struct PeerLoad {
 impl PeerLoad {
     /// When the peer will count as silent. `None` if no response from it is outstanding.
     fn silent_at(&self, config: &Config) -> Option<Instant> {
-        (self.requests > self.came).then(|| self.heard + config.silence)
+        (self.requests > self.storing).then(|| self.last_bytes_at + config.silence_timeout)
     }
 }
 
@@ -110,11 +110,11 @@ impl PeerLoad {
 pub(super) struct Fetcher {
     /// Blobs, least recently requested first, so that a small blob does not wait for the end of a large one.
     order: BTreeMap<u64, BlobId>,
-    blobs: BTreeMap<BlobId, Blob>,
-    requests: BTreeMap<Request, InFlight>,
+    blobs: BTreeMap<BlobId, BlobFetch>,
+    requests: BTreeMap<FetchRequestId, InFlight>,
     loads: BTreeMap<Peer, PeerLoad>,
     next: u64,
-    wake: Option<Instant>,
+    wake_at: Option<Instant>,
 }
 
 impl Fetcher {
@@ -123,26 +123,26 @@ impl Fetcher {
     }
 
     /// Whether a chunk is missing and being fetched.
-    pub(super) fn is_coming(&self, blob: BlobId, chunk: u32) -> bool {
+    pub(super) fn is_fetching(&self, blob: BlobId, chunk: u32) -> bool {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
     /// Whether a request may be parked until this chunk arrives. False while a disk write hangs, since the request would wait for ever.
-    pub(super) fn is_promised(
+    pub(super) fn may_park_for(
         &self,
         config: &Config,
         now: Instant,
         blob: BlobId,
         chunk: u32,
     ) -> bool {
-        let hangs = |request: &InFlight| request.came.is_some_and(|came| came + config.park <= now);
-        self.blobs.get(&blob).is_some_and(|blob| blob.is_promised(chunk))
+        let hangs = |request: &InFlight| request.received_at.is_some_and(|came| came + config.park_timeout <= now);
+        self.blobs.get(&blob).is_some_and(|blob| blob.may_park_for(chunk))
             && !self.requests.values().any(hangs)
     }
 
     /// As of the last [`Self::pump`].
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.wake
+        self.wake_at
     }
 
     pub(super) fn has_holder(&self, peer: Peer) -> bool {
@@ -151,21 +151,21 @@ impl Fetcher {
 
     /// Handles timeouts, issues all requests that the limits allow, and computes the next deadline.
     pub(super) fn pump(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
-        self.overdue(config, now, out);
+        self.handle_timeouts(config, now, out);
         let order: Vec<BlobId> = self.order.values().copied().collect();
         for id in order {
-            self.ask_for(config, now, id, out);
-            self.lose_if_nobody_has_it(config, now, id, out);
+            self.issue_requests(config, now, id, out);
+            self.fail_if_unavailable(config, now, id, out);
         }
-        self.wake = self.wake_after(config, now);
+        self.wake_at = self.wake_after(config, now);
     }
 
     /// Removes a request, and updates the counts of its peer and blob.
-    fn take(&mut self, request: Request) -> Option<InFlight> {
+    fn remove_request(&mut self, request: FetchRequestId) -> Option<InFlight> {
         let taken = self.requests.remove(&request)?;
         if let Some(load) = self.loads.get_mut(&taken.peer) {
             load.requests -= 1;
-            load.came -= u32::from(taken.came.is_some());
+            load.storing -= u32::from(taken.received_at.is_some());
             if load.requests == 0 {
                 self.loads.remove(&taken.peer);
             }
@@ -177,38 +177,38 @@ impl Fetcher {
     }
 
     /// Records a complete answer from `peer`.
-    fn heard(&mut self, peer: Peer, now: Instant) {
+    fn record_response(&mut self, peer: Peer, now: Instant) {
         if let Some(load) = self.loads.get_mut(&peer) {
-            (load.heard, load.last_response_at) = (now, now);
+            (load.last_bytes_at, load.last_response_at) = (now, now);
         }
     }
 
     /// Records that a response has arrived and is being stored.
-    pub(super) fn came(&mut self, now: Instant, request: Request) {
+    pub(super) fn on_response_received(&mut self, now: Instant, request: FetchRequestId) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
-        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.came.is_none()) {
-            load.came += 1;
+        if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| asked.received_at.is_none()) {
+            load.storing += 1;
         }
-        asked.came.get_or_insert(now);
+        asked.received_at.get_or_insert(now);
         let peer = asked.peer;
-        self.heard(peer, now);
+        self.record_response(peer, now);
     }
 
     /// Records a partial answer from `peer`.
-    pub(super) fn coming(&mut self, now: Instant, peer: Peer) {
+    pub(super) fn on_partial_response(&mut self, now: Instant, peer: Peer) {
         if let Some(load) = self.loads.get_mut(&peer) {
-            load.heard = now;
+            load.last_bytes_at = now;
         }
     }
 
     /// When a request times out; `None` if its response has arrived.
     fn overdue_at(&self, config: &Config, request: &InFlight) -> Option<Instant> {
-        if request.came.is_some() {
+        if request.received_at.is_some() {
             return None;
         }
-        let responded = self.loads.get(&request.peer).map_or(request.asked, |load| load.last_response_at);
-        let last = request.asked + config.reply * config.peer_chunks_max;
-        Some((request.asked.max(responded) + config.reply).min(last))
+        let responded = self.loads.get(&request.peer).map_or(request.sent_at, |load| load.last_response_at);
+        let last = request.sent_at + config.response_timeout * config.peer_chunks_max;
+        Some((request.sent_at.max(responded) + config.response_timeout).min(last))
     }
 
     fn wake_after(&self, config: &Config, now: Instant) -> Option<Instant> {
@@ -235,11 +235,11 @@ impl Fetcher {
             ));
         }
         let mut loads: BTreeMap<Peer, (u32, u32)> = BTreeMap::new();
-        let mut pieces: BTreeMap<(BlobId, BlobPiece), Request> = BTreeMap::new();
+        let mut pieces: BTreeMap<(BlobId, BlobPiece), FetchRequestId> = BTreeMap::new();
         for (number, request) in &self.requests {
             let (requests, came) = loads.entry(request.peer).or_default();
             *requests += 1;
-            *came += u32::from(request.came.is_some());
+            *came += u32::from(request.received_at.is_some());
             if let Some(other) = pieces.insert((request.blob, request.piece), *number) {
                 return wrong(format!(
                     "requests {other:?} and {number:?} ask for the same part of the same blob"
@@ -251,7 +251,7 @@ impl Fetcher {
                 ));
             };
             if let BlobPiece::Chunk(chunk) = request.piece
-                && (blob.open.contains(chunk) || !blob.is_missing(chunk))
+                && (blob.unrequested.contains(chunk) || !blob.is_missing(chunk))
             {
                 return wrong(format!(
                     "request {number:?} is in flight, but its chunk is marked as not yet \
@@ -261,7 +261,7 @@ impl Fetcher {
         }
         if let Some((peer, load)) = loads.iter().find(|(peer, load)| {
             load.0 > config.peer_chunks_max
-                || self.loads.get(peer).is_none_or(|held| (held.requests, held.came) != **load)
+                || self.loads.get(peer).is_none_or(|held| (held.requests, held.storing) != **load)
         }) {
             return wrong(format!(
                 "too many requests to {peer:?} are in flight, or their counters are wrong: a \

@@ -30,47 +30,47 @@ impl Exchange {
         let (config, fetcher, server) = (&self.config, &mut self.fetcher, &mut self.server);
         match event {
             Event::Tick => {}
-            Event::Want { want, wanted } => fetcher.want(config, want, wanted, out),
-            Event::Unwant { want } => fetcher.unwant(want, out),
-            Event::Holders { blob, holders } => fetcher.holders(config, blob, &holders),
-            Event::ManifestCame { request, blob, bytes } => {
-                fetcher.manifest_came(config, now, request, blob, bytes, out);
+            Event::Want { want, wanted } => fetcher.add_want(config, want, wanted, out),
+            Event::Unwant { want } => fetcher.cancel_want(want, out),
+            Event::Holders { blob, holders } => fetcher.add_holders(config, blob, &holders),
+            Event::ManifestStored { request, blob, bytes } => {
+                fetcher.on_manifest_stored(config, now, request, blob, bytes, out);
             }
-            Event::Reserved { want, present } => fetcher.reserved(want, &present, out),
-            Event::Came { request } => fetcher.came(now, request),
+            Event::Reserved { want, present } => fetcher.on_reserved(want, &present, out),
+            Event::ResponseReceived { request } => fetcher.on_response_received(now, request),
             Event::Stored { request, blob, chunk } => {
-                fetcher.stored(now, request, blob, chunk, out);
-                server.arrived(config, now, blob, chunk);
+                fetcher.on_chunk_stored(now, request, blob, chunk, out);
+                server.on_chunk_stored(config, now, blob, chunk);
             }
-            Event::Damaged { blob, chunk } => fetcher.damaged(blob, chunk),
-            Event::Wrong { request } => fetcher.wrong(now, request, out),
-            Event::Redirected { request, to } => fetcher.redirected(config, now, request, to),
-            Event::Refused { request, why } => fetcher.refused(config, now, request, why),
+            Event::Damaged { blob, chunk } => fetcher.on_chunk_damaged(blob, chunk),
+            Event::VerificationFailed { request } => fetcher.on_verification_failed(now, request, out),
+            Event::Redirected { request, to } => fetcher.on_redirected(config, now, request, to),
+            Event::Refused { request, reason } => fetcher.on_refused(config, now, request, reason),
             Event::StoreFailed { blob } => fetcher.store_failed(blob, out),
             Event::Have { peer, blob, chunks, others } => {
-                fetcher.have(config, now, peer, blob, &chunks, &others);
+                fetcher.on_advert(config, now, peer, blob, &chunks, &others);
             }
-            Event::Coming { peer } => fetcher.coming(now, peer),
-            Event::HolderGone { peer } => fetcher.holder_gone(config, now, peer),
-            Event::RequesterConnected { peer, reachable } => server.came(peer, reachable),
-            Event::RequesterGone { peer } => server.gone(peer),
-            Event::Asked { ticket, blob, chunk, failed } => {
-                server.asked(config, now, ticket, (blob, chunk), failed, out);
+            Event::PartialResponse { peer } => fetcher.on_partial_response(now, peer),
+            Event::HolderGone { peer } => fetcher.on_holder_gone(config, now, peer),
+            Event::RequesterConnected { peer, reachable } => server.on_connected(peer, reachable),
+            Event::RequesterGone { peer } => server.on_disconnected(peer),
+            Event::ChunkRequested { ticket, blob, chunk, failed } => {
+                server.on_request(config, now, ticket, (blob, chunk), failed, out);
             }
-            Event::Withdrawn { ticket } => server.withdrawn(ticket),
+            Event::Withdrawn { ticket } => server.on_withdrawn(ticket),
             Event::Served { ticket, found } => {
-                let coming = |blob, chunk| fetcher.is_promised(config, now, blob, chunk);
-                server.served(config, now, ticket, found, &coming, out);
+                let may_park = |blob, chunk| fetcher.may_park_for(config, now, blob, chunk);
+                server.on_served(config, now, ticket, found, &may_park, out);
             }
-            Event::Followed { peer, blob } => server.followed(config, now, peer, blob, out),
-            Event::Unfollowed { peer, blob } => server.unfollowed(peer, blob),
+            Event::Followed { peer, blob } => server.add_follower(config, now, peer, blob, out),
+            Event::Unfollowed { peer, blob } => server.remove_follower(peer, blob),
             Event::Present { peer, blob, chunks } => {
-                server.present(config, now, peer, blob, &chunks);
+                server.advertise_present(config, now, peer, blob, &chunks);
             }
         }
         self.fetcher.pump(&self.config, now, out);
-        let coming = |blob, chunk| self.fetcher.is_promised(&self.config, now, blob, chunk);
-        self.server.pump(&self.config, now, &coming, out);
+        let may_park = |blob, chunk| self.fetcher.may_park_for(&self.config, now, blob, chunk);
+        self.server.pump(&self.config, now, &may_park, out);
     }
 
     /// When [`Event::Tick`] is due, if nothing else happens before.

@@ -13,9 +13,9 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 
 use self::adverts::Adverts;
-use self::redirects::Recent;
+use self::redirects::RecentSends;
 use super::machine::Violation;
-use super::{Action, Config, Peer, Refused, Ticket};
+use super::{Action, Config, Peer, RefusalReason, Ticket};
 
 /// One chunk of one blob.
 type ChunkKey = (BlobId, u32);
@@ -28,27 +28,27 @@ struct Requester {
     /// Queued requests, oldest first.
     queue: VecDeque<(u64, ChunkKey)>,
     /// Being read or sent.
-    sending: BTreeMap<u64, Sending>,
+    sending: BTreeMap<u64, ActiveSend>,
     /// Requests for chunks that this node is still fetching.
-    parked: BTreeMap<u64, Parked>,
+    parked: BTreeMap<u64, ParkedRequest>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Sending {
+struct ActiveSend {
     key: ChunkKey,
     /// Whether the chunk has arrived since the read began.
-    came: bool,
+    has_arrived: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Parked {
+struct ParkedRequest {
     key: ChunkKey,
     until: Instant,
 }
 
 impl Requester {
     /// Whether a request with this id is still unanswered.
-    fn has_asked(&self, request: u64) -> bool {
+    fn has_request(&self, request: u64) -> bool {
         self.sending.contains_key(&request)
             || self.parked.contains_key(&request)
             || self.queue.iter().any(|(queued, _)| *queued == request)
@@ -59,13 +59,13 @@ impl Requester {
 pub(super) struct Server {
     requesters: BTreeMap<Peer, Requester>,
     /// Requesters with queued requests, in round-robin order.
-    turn: VecDeque<Peer>,
+    round_robin: VecDeque<Peer>,
     /// Parked requests, by the chunk that they wait for.
     parked: BTreeMap<ChunkKey, BTreeSet<Ticket>>,
-    recent: Recent,
+    recent: RecentSends,
     adverts: Adverts,
     sending: u32,
-    wake: Option<Instant>,
+    wake_at: Option<Instant>,
 }
 
 impl Server {
@@ -74,19 +74,19 @@ impl Server {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.wake
+        self.wake_at
     }
 
-    pub(super) fn came(&mut self, peer: Peer, reachable: bool) {
-        self.gone(peer);
+    pub(super) fn on_connected(&mut self, peer: Peer, reachable: bool) {
+        self.on_disconnected(peer);
         let (queue, sending, parked) = (VecDeque::new(), BTreeMap::new(), BTreeMap::new());
         self.requesters.insert(peer, Requester { reachable, queue, sending, parked });
     }
 
-    pub(super) fn gone(&mut self, peer: Peer) {
-        self.adverts.gone(peer);
+    pub(super) fn on_disconnected(&mut self, peer: Peer) {
+        self.adverts.remove_peer(peer);
         let Some(requester) = self.requesters.remove(&peer) else { return };
-        self.turn.retain(|other| *other != peer);
+        self.round_robin.retain(|other| *other != peer);
         self.sending -= u32::try_from(requester.sending.len()).unwrap_or(u32::MAX);
         for (request, parked) in &requester.parked {
             unpark(&mut self.parked, parked.key, Ticket { peer, request: *request });
@@ -98,7 +98,7 @@ impl Server {
         waiting.for_each(|key| self.recent.withdraw(key, peer));
     }
 
-    pub(super) fn asked(
+    pub(super) fn on_request(
         &mut self,
         config: &Config,
         now: Instant,
@@ -109,7 +109,7 @@ impl Server {
     ) {
         let requesters = &self.requesters;
         let Some(requester) = requesters.get(&ticket.peer) else { return };
-        if requester.has_asked(ticket.request) {
+        if requester.has_request(ticket.request) {
             // The requester reused a request id. It gets one answer.
             return;
         }
@@ -121,10 +121,10 @@ impl Server {
             return;
         }
         if requester.queue.len() + requester.parked.len() >= config.requester_waiting_max {
-            out.push(Action::Refuse { ticket, why: Refused::Busy });
+            out.push(Action::Refuse { ticket, reason: RefusalReason::Busy });
             return;
         }
-        if config.redirect > core::time::Duration::ZERO {
+        if config.redirect_window > core::time::Duration::ZERO {
             self.recent.accept(key, ticket.peer);
         }
         self.queue(ticket, key);
@@ -133,12 +133,12 @@ impl Server {
     fn queue(&mut self, ticket: Ticket, key: ChunkKey) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
         requester.queue.push_back((ticket.request, key));
-        if !self.turn.contains(&ticket.peer) {
-            self.turn.push_back(ticket.peer);
+        if !self.round_robin.contains(&ticket.peer) {
+            self.round_robin.push_back(ticket.peer);
         }
     }
 
-    pub(super) fn withdrawn(&mut self, ticket: Ticket) {
+    pub(super) fn on_withdrawn(&mut self, ticket: Ticket) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
         if let Some(parked) = requester.parked.remove(&ticket.request) {
             unpark(&mut self.parked, parked.key, ticket);
@@ -150,43 +150,43 @@ impl Server {
         {
             self.recent.withdraw(key, ticket.peer);
             if requester.queue.is_empty() {
-                self.turn.retain(|peer| *peer != ticket.peer);
+                self.round_robin.retain(|peer| *peer != ticket.peer);
             }
         }
     }
 
-    pub(super) fn served(
+    pub(super) fn on_served(
         &mut self,
         config: &Config,
         now: Instant,
         ticket: Ticket,
         found: bool,
-        coming: &dyn Fn(BlobId, u32) -> bool,
+        may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
         let Some(requester) = self.requesters.get_mut(&ticket.peer) else { return };
-        let Some(Sending { key, came }) = requester.sending.remove(&ticket.request) else { return };
+        let Some(ActiveSend { key, has_arrived }) = requester.sending.remove(&ticket.request) else { return };
         self.sending -= 1;
         if found {
-            self.recent.served(key, ticket.peer, now + config.redirect);
-        } else if came {
+            self.recent.served(key, ticket.peer, now + config.redirect_window);
+        } else if has_arrived {
             self.queue(ticket, key);
-        } else if coming(key.0, key.1) {
-            let until = now + config.park;
-            requester.parked.insert(ticket.request, Parked { key, until });
+        } else if may_park(key.0, key.1) {
+            let until = now + config.park_timeout;
+            requester.parked.insert(ticket.request, ParkedRequest { key, until });
             self.parked.entry(key).or_default().insert(ticket);
         } else {
             self.recent.withdraw(key, ticket.peer);
-            out.push(Action::Refuse { ticket, why: Refused::NotHere });
+            out.push(Action::Refuse { ticket, reason: RefusalReason::NotHere });
         }
     }
 
     /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to followers.
-    pub(super) fn arrived(&mut self, config: &Config, now: Instant, blob: BlobId, chunk: u32) {
-        self.adverts.arrived(now + config.tell, blob, chunk);
+    pub(super) fn on_chunk_stored(&mut self, config: &Config, now: Instant, blob: BlobId, chunk: u32) {
+        self.adverts.on_chunk_stored(now + config.advert_delay, blob, chunk);
         // A read that is under way may have just missed it.
         let sending = self.requesters.values_mut().flat_map(|requester| requester.sending.values_mut());
-        sending.filter(|one| one.key == (blob, chunk)).for_each(|one| one.came = true);
+        sending.filter(|one| one.key == (blob, chunk)).for_each(|one| one.has_arrived = true);
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
             if let Some(requester) = self.requesters.get_mut(&ticket.peer) {
                 requester.parked.remove(&ticket.request);
@@ -195,7 +195,7 @@ impl Server {
         }
     }
 
-    pub(super) fn followed(
+    pub(super) fn add_follower(
         &mut self,
         config: &Config,
         now: Instant,
@@ -206,16 +206,16 @@ impl Server {
         let requesters = &self.requesters;
         let Some(requester) = requesters.get(&peer) else { return };
         let reachable = |peer: Peer| requesters.get(&peer).is_some_and(|requester| requester.reachable);
-        if self.adverts.followed(config, now, peer, blob, requester.reachable, &reachable) {
+        if self.adverts.add_follower(config, now, peer, blob, requester.reachable, &reachable) {
             out.push(Action::LookUp { blob, peer });
         }
     }
 
-    pub(super) fn unfollowed(&mut self, peer: Peer, blob: BlobId) {
-        self.adverts.unfollowed(peer, blob);
+    pub(super) fn remove_follower(&mut self, peer: Peer, blob: BlobId) {
+        self.adverts.remove_follower(peer, blob);
     }
 
-    pub(super) fn present(
+    pub(super) fn advertise_present(
         &mut self,
         config: &Config,
         now: Instant,
@@ -223,7 +223,7 @@ impl Server {
         blob: BlobId,
         chunks: &allhands_common::wire::data::ChunkSet,
     ) {
-        self.adverts.present(now + config.tell, peer, blob, chunks);
+        self.adverts.advertise_present(now + config.advert_delay, peer, blob, chunks);
     }
 
     /// Starts as many sends as the limits allow, round robin, and emits the adverts and refusals that are due.
@@ -231,41 +231,41 @@ impl Server {
         &mut self,
         config: &Config,
         now: Instant,
-        coming: &dyn Fn(BlobId, u32) -> bool,
+        may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
-        self.recent.forget(now);
-        self.unpark_overdue(now, coming, out);
-        self.adverts.tell(now, out);
+        self.recent.remove_expired(now);
+        self.unpark_overdue(now, may_park, out);
+        self.adverts.send_due(now, out);
         let mut skipped = 0;
-        while self.sending < config.total_sends_max && skipped < self.turn.len() {
-            let Some(peer) = self.turn.pop_front() else { break };
+        while self.sending < config.total_sends_max && skipped < self.round_robin.len() {
+            let Some(peer) = self.round_robin.pop_front() else { break };
             let Some(requester) = self.requesters.get_mut(&peer) else { continue };
             if requester.sending.len() >= config.requester_sends_max as usize {
-                self.turn.push_back(peer);
+                self.round_robin.push_back(peer);
                 skipped += 1;
                 continue;
             }
             skipped = 0;
             let Some((request, key)) = requester.queue.pop_front() else { continue };
-            requester.sending.insert(request, Sending { key, came: false });
+            requester.sending.insert(request, ActiveSend { key, has_arrived: false });
             self.sending += 1;
             let ticket = Ticket { peer, request };
             out.push(Action::Serve { ticket, blob: key.0, chunk: key.1 });
             if !requester.queue.is_empty() {
-                self.turn.push_back(peer);
+                self.round_robin.push_back(peer);
             }
         }
         let parked = self.requesters.values().flat_map(|requester| requester.parked.values());
         let parked = parked.map(|parked| parked.until);
-        self.wake = parked.chain(self.adverts.due()).min();
+        self.wake_at = parked.chain(self.adverts.due()).min();
     }
 
     /// Refuses requests that were parked for too long, because the requester would take further silence for a failure. If the chunk is still being fetched, the response is `Busy`, and the requester tries again.
     fn unpark_overdue(
         &mut self,
         now: Instant,
-        coming: &dyn Fn(BlobId, u32) -> bool,
+        may_park: &dyn Fn(BlobId, u32) -> bool,
         out: &mut Vec<Action>,
     ) {
         for (peer, requester) in &mut self.requesters {
@@ -277,8 +277,8 @@ impl Server {
                 let ticket = Ticket { peer: *peer, request };
                 unpark(&mut self.parked, key, ticket);
                 self.recent.withdraw(key, *peer);
-                let why = if coming(key.0, key.1) { Refused::Busy } else { Refused::NotHere };
-                out.push(Action::Refuse { ticket, why });
+                let reason = if may_park(key.0, key.1) { RefusalReason::Busy } else { RefusalReason::NotHere };
+                out.push(Action::Refuse { ticket, reason });
             }
         }
     }
@@ -303,7 +303,7 @@ impl Server {
             if requester.sending.len() > config.requester_sends_max as usize {
                 return wrong("too many chunks are in flight to one peer");
             }
-            if requester.queue.is_empty() == self.turn.contains(peer) {
+            if requester.queue.is_empty() == self.round_robin.contains(peer) {
                 return wrong(
                     "a peer must be in the round-robin send queue if and only if it has queued \
                      requests",

@@ -32,7 +32,7 @@ fn start(
     let store = Store::open(own.path(), CLUSTER, quota_bytes).unwrap();
     let lender = lender(&store);
     let started = Neighbours::start(cluster, directory.path(), store.clone(), lender).unwrap();
-    let neighbours = Neighbours { silence: AMPLE, ..started };
+    let neighbours = Neighbours { response_timeout: AMPLE, ..started };
     Process { neighbours, store, _directories: (directory, own) }
 }
 
@@ -48,9 +48,9 @@ fn of_store(store: &Store) -> Arc<dyn Lender> {
 struct InPlace(File);
 
 impl Lender for InPlace {
-    fn lend(&self, _: BlobId) -> Option<Lent> {
+    fn lend(&self, _: BlobId) -> Option<LentBlob> {
         let manifest = Arc::new(Manifest::of(&content()).unwrap());
-        Some(Lent { manifest, file: self.0.try_clone().unwrap().into(), stored: false })
+        Some(LentBlob { manifest, file: self.0.try_clone().unwrap().into(), stored: false })
     }
 }
 
@@ -102,9 +102,9 @@ async fn unresponsive_store_on_the_same_machine_is_asked_only_once() {
         (std::os::unix::net::UnixListener::bind(socket).unwrap(), directory)
     });
     let unknown = BlobRef { id: BlobId([1; 32]), bytes: 3 };
-    requester.neighbours.silence = Duration::from_millis(100);
+    requester.neighbours.response_timeout = Duration::from_millis(100);
     assert!(requester.neighbours.fetch(unknown, 0..3).await.is_none());
-    requester.neighbours.silence = AMPLE;
+    requester.neighbours.response_timeout = AMPLE;
     let lender = start(&machine, CLUSTER, 1 << 30, of_store);
     for content in [&b"one"[..], b"two"] {
         let blob = lender.store.put_bytes(content).unwrap();

@@ -27,14 +27,14 @@ pub enum FetchError {
         "blob {blob} is {bytes} bytes long, but the handle says {expected}; use the handle that \
          was returned when the data was stored"
     )]
-    Length { blob: BlobId, expected: u64, bytes: u64 },
+    HandleLengthMismatch { blob: BlobId, expected: u64, bytes: u64 },
     #[error(
         "cannot fetch blob {blob}: the only copy, on {node}, is {bytes} bytes long instead of the \
          expected {expected}; store the data again with `put`"
     )]
-    OtherLength { node: Node, blob: BlobId, expected: u64, bytes: u64 },
+    HolderLengthMismatch { node: Node, blob: BlobId, expected: u64, bytes: u64 },
     #[error("timed out fetching blob {blob}{missing}", missing = Missing(missing))]
-    Late { blob: BlobId, missing: Option<u32> },
+    TimedOut { blob: BlobId, missing: Option<u32> },
     #[error("cannot fetch blob {blob}")]
     Store { blob: BlobId, source: Arc<StoreError> },
     #[error("cannot fetch blob {blob}: the process that was fetching it is shutting down")]
@@ -45,11 +45,11 @@ impl FetchError {
     /// Whether a retry can succeed without anyone's intervention.
     pub fn retry_can_help(&self) -> bool {
         match self {
-            Self::Late { .. } => true,
+            Self::TimedOut { .. } => true,
             Self::Store { source, .. } => source.retry_can_help,
             Self::BlobLost { .. }
-            | Self::Length { .. }
-            | Self::OtherLength { .. }
+            | Self::HandleLengthMismatch { .. }
+            | Self::HolderLengthMismatch { .. }
             | Self::Stopped { .. } => false,
         }
     }
@@ -66,7 +66,7 @@ struct Lost<'a> {
 impl core::fmt::Display for Lost<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let Self { blob, holders, unreached, closed } = self;
-        let (asked, absent) = (Names(holders), Absent(unreached));
+        let (asked, absent) = (NodeList(holders), AbsentClients(unreached));
         match closed {
             [] if unreached.is_empty() => write!(
                 f,
@@ -90,9 +90,9 @@ impl core::fmt::Display for Lost<'_> {
     }
 }
 
-struct Names<'a>(&'a [Node]);
+struct NodeList<'a>(&'a [Node]);
 
-impl core::fmt::Display for Names<'_> {
+impl core::fmt::Display for NodeList<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         if self.0.is_empty() {
             return f.write_str("nobody");
@@ -104,9 +104,9 @@ impl core::fmt::Display for Names<'_> {
     }
 }
 
-struct Absent<'a>(&'a [Node]);
+struct AbsentClients<'a>(&'a [Node]);
 
-impl core::fmt::Display for Absent<'_> {
+impl core::fmt::Display for AbsentClients<'_> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self.0 {
             [] => Ok(()),
@@ -114,7 +114,7 @@ impl core::fmt::Display for Absent<'_> {
                 f,
                 "; a program that should have it is not connected: {}; check that the program \
                  still runs, and can reach the cluster's machines over UDP",
-                Names(clients)
+                NodeList(clients)
             ),
         }
     }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::BUILD;
 use super::shell::Input;
-use super::traffic::Counter;
+use super::traffic::TrafficCounter;
 use crate::exchange::{Event, Peer};
 
 /// How long connecting to one address may take. A live node takes a few milliseconds.
@@ -24,11 +24,11 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow peer does not count as
 /// silent.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The capacity of a link's request queue. The exchange bounds chunk requests; follows and cancels come on top. The link is
 /// closed if the queue fills up.
-pub(super) const ASKS_MAX: usize = 1024;
+pub(super) const QUEUED_REQUESTS_MAX: usize = 1024;
 
 /// A holder, and how to reach it.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct Route {
     pub(super) addresses: Vec<SocketAddr>,
     /// An existing connection, if any.
     pub(super) connection: Option<Connection>,
-    pub(super) counter: Counter,
+    pub(super) counter: TrafficCounter,
 }
 
 /// A response from a holder.
@@ -72,24 +72,24 @@ pub(super) async fn run(
     peer: Peer,
     link: u64,
     route: Route,
-    here: Vec<SocketAddr>,
-    asks: mpsc::Receiver<DataRequest>,
+    own_addresses: Vec<SocketAddr>,
+    requests: mpsc::Receiver<DataRequest>,
     inputs: mpsc::Sender<Input>,
 ) {
-    let why = match serve(peer, link, route, here, asks, &inputs).await {
+    let why = match serve(peer, link, route, own_addresses, requests, &inputs).await {
         Ok(()) => HolderLinkError::Ended,
         Err(why) => why,
     };
     // Fails only if the loop has ended.
-    let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
+    let _ = inputs.send(Input::HolderLinkEnded { peer, link, why }).await;
 }
 
 async fn serve(
     peer: Peer,
     number: u64,
     route: Route,
-    here: Vec<SocketAddr>,
-    asks: mpsc::Receiver<DataRequest>,
+    own_addresses: Vec<SocketAddr>,
+    requests: mpsc::Receiver<DataRequest>,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), HolderLinkError> {
     let connection = match route.connection {
@@ -103,9 +103,9 @@ async fn serve(
     };
     let (link, _): (Link<DataRequest, DataResponse>, _) = open_link(&connection, Purpose::Chunks, BUILD).await?;
     let (mut sender, receiver) = link.split();
-    sender.feed_message(DataRequest::Hello { addresses: here }).await?;
+    sender.feed_message(DataRequest::Hello { addresses: own_addresses }).await?;
     tokio::select! {
-        written = write(sender, asks) => written,
+        written = write(sender, requests) => written,
         read = read(peer, number, receiver, &route.counter, inputs) => read,
     }
 }
@@ -129,11 +129,11 @@ pub(super) async fn dial(
 
 async fn write(
     mut sender: LinkSender<DataRequest>,
-    mut asks: mpsc::Receiver<DataRequest>,
+    mut requests: mpsc::Receiver<DataRequest>,
 ) -> Result<(), HolderLinkError> {
-    while let Some(ask) = asks.recv().await {
+    while let Some(ask) = requests.recv().await {
         sender.feed_message(ask).await?;
-        if asks.is_empty() {
+        if requests.is_empty() {
             sender.flush().await?;
         }
     }
@@ -144,14 +144,14 @@ async fn read(
     peer: Peer,
     link: u64,
     mut receiver: LinkReceiver<DataResponse>,
-    counter: &Counter,
+    counter: &TrafficCounter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), HolderLinkError> {
     let mut received = receiver.received_bytes();
     loop {
-        let Ok(heard) = timeout(SIGN_OF_LIFE, receiver.recv_scattered()).await else {
+        let Ok(heard) = timeout(PROGRESS_INTERVAL, receiver.recv_scattered()).await else {
             let before = std::mem::replace(&mut received, receiver.received_bytes());
-            let coming = Input::Happened(Event::Coming { peer });
+            let coming = Input::ExchangeEvent(Event::PartialResponse { peer });
             if received > before && inputs.send(coming).await.is_err() {
                 break;
             }

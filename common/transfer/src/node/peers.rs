@@ -16,7 +16,7 @@ use allhands_common::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::exchange::Peer;
 
 /// With this many known peers, nodes that only a peer has named are no longer added.
-const HEARD_OF_MAX: usize = 1 << 14;
+const KNOWN_PEERS_MAX: usize = 1 << 14;
 
 #[derive(Debug)]
 struct PeerEntry {
@@ -38,16 +38,16 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Like [`Self::of_holder`] for a holder that a peer has named. Subject to [`HEARD_OF_MAX`].
-    pub(super) fn introduced(&mut self, holder: Holder) -> Vec<Peer> {
-        if self.entries.len() >= HEARD_OF_MAX && !self.by_node.contains_key(&holder.node) {
+    /// Like [`Self::resolve_holder`] for a holder that a peer has named. Subject to [`KNOWN_PEERS_MAX`].
+    pub(super) fn resolve_introduced(&mut self, holder: Holder) -> Vec<Peer> {
+        if self.entries.len() >= KNOWN_PEERS_MAX && !self.by_node.contains_key(&holder.node) {
             return Vec::new();
         }
-        self.of_holder(holder)
+        self.resolve_holder(holder)
     }
 
     /// The peers that `holder` stands for: one node, or every connected client of that name.
-    pub(super) fn of_holder(&mut self, holder: Holder) -> Vec<Peer> {
+    pub(super) fn resolve_holder(&mut self, holder: Holder) -> Vec<Peer> {
         if holder.node.name.len() > NAME_BYTES_MAX {
             // No certificate has such a long name.
             return Vec::new();
@@ -62,21 +62,21 @@ impl Peers {
                 return named.map(|(peer, _)| *peer).collect();
             }
         }
-        let peer = self.of_node(holder.node);
+        let peer = self.get_or_add(holder.node);
         if let Some(entry) = self.entries.get_mut(&peer)
             && !holder.addresses.is_empty()
         {
-            entry.addresses = first_of(&holder.addresses);
+            entry.addresses = truncated_addresses(&holder.addresses);
         }
         vec![peer]
     }
 
     /// Registers a connection, and returns its peer. It replaces an older connection of that peer.
-    pub(super) fn of_connection(&mut self, connection: &Connection) -> Peer {
+    pub(super) fn register_connection(&mut self, connection: &Connection) -> Peer {
         let certified = connection.peer();
         let node = Node { role: certified.role, name: certified.name.clone() };
         let peer = match node.role {
-            Role::Coordinator | Role::Worker => self.of_node(node),
+            Role::Coordinator | Role::Worker => self.get_or_add(node),
             Role::Client | Role::Admin => self.add(node),
         };
         if let Some(entry) = self.entries.get_mut(&peer) {
@@ -92,11 +92,11 @@ impl Peers {
     }
 
     /// Whether a client of that name is connected.
-    pub(super) fn is_there(&self, client: &Node) -> bool {
+    pub(super) fn is_client_connected(&self, client: &Node) -> bool {
         self.entries.values().any(|entry| is_client(&entry.node, &client.name))
     }
 
-    fn of_node(&mut self, node: Node) -> Peer {
+    fn get_or_add(&mut self, node: Node) -> Peer {
         if let Some(peer) = self.by_node.get(&node) {
             return *peer;
         }
@@ -128,14 +128,14 @@ impl Peers {
     }
 
     /// Records the addresses at which `peer` can be dialled.
-    pub(super) fn may_be_dialled(&mut self, peer: Peer, addresses: &[SocketAddr]) {
+    pub(super) fn set_addresses(&mut self, peer: Peer, addresses: &[SocketAddr]) {
         if let Some(entry) = self.entries.get_mut(&peer) {
-            entry.addresses = first_of(addresses);
+            entry.addresses = truncated_addresses(addresses);
         }
     }
 
     /// The number of a node, if it ever got one.
-    pub(super) fn numbered(&self, node: &Node) -> Option<Peer> {
+    pub(super) fn peer_of(&self, node: &Node) -> Option<Peer> {
         self.by_node.get(node).copied()
     }
 
@@ -143,14 +143,14 @@ impl Peers {
         self.entries.get(&peer).map(|entry| &entry.node)
     }
 
-    /// Describes `peer` as a holder, even without addresses, for passing back to [`Self::of_holder`].
-    pub(super) fn named(&self, peer: Peer) -> Option<Holder> {
+    /// Describes `peer` as a holder, even without addresses, for passing back to [`Self::resolve_holder`].
+    pub(super) fn as_holder(&self, peer: Peer) -> Option<Holder> {
         let entry = self.entries.get(&peer)?;
         Some(Holder { node: entry.node.clone(), addresses: entry.addresses.clone() })
     }
 
     /// Describes `peer` for other nodes. Returns `None` if it cannot be dialled.
-    pub(super) fn holder(&self, peer: Peer) -> Option<Holder> {
+    pub(super) fn dialable_holder(&self, peer: Peer) -> Option<Holder> {
         let entry = self.entries.get(&peer)?;
         let addresses = entry.addresses.clone();
         (!addresses.is_empty()).then(|| Holder { node: entry.node.clone(), addresses })
@@ -168,7 +168,7 @@ impl Peers {
 }
 
 /// Copies the first addresses into a new vector: the received list may have thousands.
-fn first_of(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+fn truncated_addresses(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
     addresses.iter().take(ADDRESSES_MAX).copied().collect()
 }
 
@@ -183,13 +183,13 @@ mod tests {
     #[test]
     fn node_remembers_only_a_limited_number_of_peers_learned_from_other_peers() {
         let mut peers = Peers::default();
-        let familiar = peers.of_holder(holder("known".into()));
-        assert!(peers.introduced(holder("x".repeat(NAME_BYTES_MAX + 1))).is_empty());
-        for at in 0..2 * HEARD_OF_MAX {
-            peers.introduced(holder(format!("w{at}")));
+        let familiar = peers.resolve_holder(holder("known".into()));
+        assert!(peers.resolve_introduced(holder("x".repeat(NAME_BYTES_MAX + 1))).is_empty());
+        for at in 0..2 * KNOWN_PEERS_MAX {
+            peers.resolve_introduced(holder(format!("w{at}")));
         }
-        assert_eq!((peers.entries.len(), peers.by_node.len()), (HEARD_OF_MAX, HEARD_OF_MAX));
-        assert_eq!(peers.introduced(holder("known".into())), familiar);
-        assert_eq!(peers.of_holder(holder("of the leader".into())).len(), 1);
+        assert_eq!((peers.entries.len(), peers.by_node.len()), (KNOWN_PEERS_MAX, KNOWN_PEERS_MAX));
+        assert_eq!(peers.resolve_introduced(holder("known".into())), familiar);
+        assert_eq!(peers.resolve_holder(holder("of the leader".into())).len(), 1);
     }
 }

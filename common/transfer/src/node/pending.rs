@@ -5,44 +5,44 @@ use std::collections::{BTreeMap, VecDeque};
 use allhands_common::blob::{BlobId, ChunkId};
 use bytes::Bytes;
 
-use crate::exchange::{Peer, Request};
+use crate::exchange::{Peer, FetchRequestId};
 
 /// The most cancelled requests whose answer is still accepted: twice the limit of requests in flight.
-const LATE_MAX: usize = 128;
+const CANCELLED_MAX: usize = 128;
 
 /// One request.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     pub(super) peer: Peer,
     pub(super) blob: BlobId,
-    pub(super) part: Expecting,
+    pub(super) part: ExpectedPart,
 }
 
 #[derive(Debug)]
-pub(super) enum Expecting {
+pub(super) enum ExpectedPart {
     Chunk { chunk: u32, id: ChunkId },
-    Manifest(Pages),
+    Manifest(PartialManifest),
 }
 
 /// A partly received manifest.
 #[derive(Debug, Default)]
-pub(super) struct Pages {
+pub(super) struct PartialManifest {
     bytes: Option<u64>,
     ids: Vec<ChunkId>,
 }
 
 /// The state of a manifest after a page was added.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Paged {
+pub(super) enum ManifestProgress {
     /// The next page starts here.
     More(u32),
-    Whole(u64, Vec<ChunkId>),
+    Complete(u64, Vec<ChunkId>),
     /// The page does not fit the earlier ones.
-    Wrong,
+    Invalid,
 }
 
-impl Pages {
-    pub(super) fn add(&mut self, bytes: u64, first: u32, page: &Bytes) -> Paged {
+impl PartialManifest {
+    pub(super) fn add(&mut self, bytes: u64, first: u32, page: &Bytes) -> ManifestProgress {
         let wanted = bytes.div_ceil(allhands_common::blob::CHUNK_BYTES.into());
         let fits = *self.bytes.get_or_insert(bytes) == bytes
             && self.ids.len() == first as usize
@@ -50,47 +50,47 @@ impl Pages {
             && (self.ids.len() + page.len() / 32) as u64 <= wanted
             && (wanted == 0 || !page.is_empty());
         if !fits {
-            return Paged::Wrong;
+            return ManifestProgress::Invalid;
         }
         let (ids, _) = page.as_chunks::<32>();
         self.ids.extend(ids.iter().map(|id| ChunkId(*id)));
         if self.ids.len() as u64 == wanted {
-            return Paged::Whole(bytes, core::mem::take(&mut self.ids));
+            return ManifestProgress::Complete(bytes, core::mem::take(&mut self.ids));
         }
-        u32::try_from(self.ids.len()).map_or(Paged::Wrong, Paged::More)
+        u32::try_from(self.ids.len()).map_or(ManifestProgress::Invalid, ManifestProgress::More)
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    pending: BTreeMap<Request, Pending>,
-    late: VecDeque<Request>,
+    pending: BTreeMap<FetchRequestId, PendingRequest>,
+    cancelled: VecDeque<FetchRequestId>,
 }
 
 impl Requests {
-    pub(super) fn insert(&mut self, request: Request, pending: Pending) {
+    pub(super) fn insert(&mut self, request: FetchRequestId, pending: PendingRequest) {
         self.pending.insert(request, pending);
     }
 
     /// Removes and returns the request with this id, if it was sent to `peer`.
-    pub(super) fn take(&mut self, peer: Peer, request: u64) -> Option<Pending> {
-        let request = Request(request);
+    pub(super) fn take(&mut self, peer: Peer, request: u64) -> Option<PendingRequest> {
+        let request = FetchRequestId(request);
         self.pending.get(&request).is_some_and(|pending| pending.peer == peer).then_some(())?;
         self.pending.remove(&request)
     }
 
     /// Marks a request as cancelled. If its response still arrives, it is used.
-    pub(super) fn cancel(&mut self, request: Request) {
-        self.late.push_back(request);
-        if self.late.len() > LATE_MAX
-            && let Some(oldest) = self.late.pop_front()
+    pub(super) fn cancel(&mut self, request: FetchRequestId) {
+        self.cancelled.push_back(request);
+        if self.cancelled.len() > CANCELLED_MAX
+            && let Some(oldest) = self.cancelled.pop_front()
         {
             self.pending.remove(&oldest);
         }
     }
 
     /// Drops all requests to `peer`.
-    pub(super) fn gone(&mut self, peer: Peer) {
+    pub(super) fn remove_peer(&mut self, peer: Peer) {
         self.pending.retain(|_, pending| pending.peer != peer);
     }
 }
@@ -107,19 +107,19 @@ mod tests {
 
     #[test]
     fn blob_manifest_is_assembled_from_its_pages() {
-        let mut pages = Pages::default();
-        assert_eq!(pages.add(3 * MIB, 0, &ids(2)), Paged::More(2));
+        let mut pages = PartialManifest::default();
+        assert_eq!(pages.add(3 * MIB, 0, &ids(2)), ManifestProgress::More(2));
         let whole =
-            Paged::Whole(3 * MIB, vec![ChunkId([0; 32]), ChunkId([1; 32]), ChunkId([0; 32])]);
+            ManifestProgress::Complete(3 * MIB, vec![ChunkId([0; 32]), ChunkId([1; 32]), ChunkId([0; 32])]);
         assert_eq!(pages.add(3 * MIB, 2, &ids(1)), whole);
-        assert_eq!(Pages::default().add(0, 0, &Bytes::new()), Paged::Whole(0, Vec::new()));
+        assert_eq!(PartialManifest::default().add(0, 0, &Bytes::new()), ManifestProgress::Complete(0, Vec::new()));
     }
 
     #[test]
     fn inconsistent_pages_of_a_blob_manifest_are_rejected() {
         let after_two = |bytes, first, page: Bytes| {
-            let mut pages = Pages::default();
-            assert_eq!(pages.add(3 * MIB, 0, &ids(2)), Paged::More(2));
+            let mut pages = PartialManifest::default();
+            assert_eq!(pages.add(3 * MIB, 0, &ids(2)), ManifestProgress::More(2));
             pages.add(bytes, first, &page)
         };
         for (bytes, first, page) in [
@@ -129,7 +129,7 @@ mod tests {
             (4 * MIB, 2, ids(1)),
             (3 * MIB, 2, ids(1).slice(1..)),
         ] {
-            assert_eq!(after_two(bytes, first, page.clone()), Paged::Wrong, "{first} {page:?}");
+            assert_eq!(after_two(bytes, first, page.clone()), ManifestProgress::Invalid, "{first} {page:?}");
         }
     }
 }

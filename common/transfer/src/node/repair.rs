@@ -25,7 +25,7 @@ const TRIES_MAX: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// How long one try may take.
-const WITHIN: Duration = Duration::from_secs(10);
+const TRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The chunks that are being repaired.
 #[derive(Debug, Default)]
@@ -81,8 +81,8 @@ async fn fetch(
     let local = store_io::open_existing(store, blob, bytes.clone()).await?;
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();
-    let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], within: WITHIN };
-    let new = NewWant { want: want_ids.next(), fetch, local, repair: true, trails: false, done };
+    let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], timeout: TRY_TIMEOUT };
+    let new = NewWant { want: want_ids.next(), fetch, local, repair: true, is_pipelined: false, done };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::BUILD;
 use super::shell::Input;
-use super::traffic::Counter;
+use super::traffic::TrafficCounter;
 use crate::exchange::{Event, Peer, Ticket};
 
 /// The capacity of a link's response queue. The exchange bounds chunks; adverts, redirects and refusals come on top. A requester
@@ -24,9 +24,9 @@ const LINKS_MAX: usize = 2;
 
 /// An outgoing answer, and the chunk request that it completes.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(super) struct OutgoingResponse {
     pub(super) response: DataResponse,
-    pub(super) settles: Option<Ticket>,
+    pub(super) completes: Option<Ticket>,
 }
 
 /// Accepts connections until the endpoint is closed.
@@ -52,10 +52,10 @@ pub(super) async fn accept(endpoint: Endpoint, inputs: mpsc::Sender<Input>) {
 }
 
 /// Serves every link that `peer` opens on a connection, until that ends.
-pub(super) async fn connection(
+pub(super) async fn serve_connection(
     peer: Peer,
     connection: Connection,
-    counter: Counter,
+    counter: TrafficCounter,
     inputs: mpsc::Sender<Input>,
 ) {
     let mut links = JoinSet::new();
@@ -77,7 +77,7 @@ pub(super) async fn connection(
                 }
                 let (counter, inputs) = (counter.clone(), inputs.clone());
                 links.spawn(async move {
-                    if let Err(error) = link(peer, applicant, &counter, &inputs).await {
+                    if let Err(error) = serve_link(peer, applicant, &counter, &inputs).await {
                         tracing::debug!(
                             error = chain(&*error),
                             "the connection from a peer that was fetching data ended"
@@ -99,10 +99,10 @@ pub(super) async fn connection(
     let _ = inputs.send(Input::Disconnected(peer)).await;
 }
 
-async fn link(
+async fn serve_link(
     peer: Peer,
     applicant: IncomingLink,
-    counter: &Counter,
+    counter: &TrafficCounter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let link: Link<DataResponse, DataRequest> = applicant.welcome(BUILD).await?;
@@ -124,15 +124,15 @@ async fn link(
 async fn read(
     peer: Peer,
     mut receiver: LinkReceiver<DataRequest>,
-    responses: mpsc::Sender<Outgoing>,
+    responses: mpsc::Sender<OutgoingResponse>,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), LinkError> {
     let name = responses.downgrade();
     let mut first = Some(responses);
-    while let Some(ask) = receiver.recv_message().await? {
+    while let Some(message) = receiver.recv_message().await? {
         // The loop drops the sender if the requester does not read its responses, or has opened another link.
         let Some(responses) = first.take().or_else(|| name.upgrade()) else { break };
-        if inputs.send(Input::Asked { peer, ask, responses }).await.is_err() {
+        if inputs.send(Input::RequestReceived { peer, message, responses }).await.is_err() {
             break;
         }
     }
@@ -141,18 +141,18 @@ async fn read(
 
 async fn write(
     mut sender: LinkSender<DataResponse>,
-    mut queue: mpsc::Receiver<Outgoing>,
-    counter: &Counter,
+    mut queue: mpsc::Receiver<OutgoingResponse>,
+    counter: &TrafficCounter,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), LinkError> {
-    while let Some(Outgoing { response, settles }) = queue.recv().await {
+    while let Some(OutgoingResponse { response, completes }) = queue.recv().await {
         counter.sent(&response);
         sender.feed_message(response).await?;
-        if queue.is_empty() || settles.is_some() {
+        if queue.is_empty() || completes.is_some() {
             sender.flush().await?;
         }
-        if let Some(ticket) = settles {
-            let served = Input::Happened(Event::Served { ticket, found: true });
+        if let Some(ticket) = completes {
+            let served = Input::ExchangeEvent(Event::Served { ticket, found: true });
             if inputs.send(served).await.is_err() {
                 break;
             }

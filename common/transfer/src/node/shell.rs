@@ -26,28 +26,28 @@ use self::expected_clients::ExpectedClients;
 use self::idle::Sweeper;
 use super::holder_link::{HolderResponse, HolderLinkError};
 use super::error::FetchError;
-use super::store_io::{Opened, Store, WriteResult};
+use super::store_io::{OpenedBlob, Store, WriteResult};
 use super::peers::Peers;
 use super::pending::Requests;
 use super::repair::Repairs;
-use super::serving::{self, Outgoing};
-use super::traffic::Counter;
-use super::{Fetch, Fetched, Options, Report, WantIds};
-use crate::exchange::{Action, Event, Exchange, Peer, Request, Ticket, Want};
-use crate::store::{Found, Hold, StoreError};
+use super::serving::{self, OutgoingResponse};
+use super::traffic::TrafficCounter;
+use super::{Fetch, CompletedFetch, Options, Report, WantIds};
+use crate::exchange::{Action, Event, Exchange, Peer, FetchRequestId, Ticket, WantId};
+use crate::store::{ChunkLookup, BlobGuard, StoreError};
 
-type Outcome = Result<Fetched, FetchError>;
+type Outcome = Result<CompletedFetch, FetchError>;
 
 /// A new want, with the channel for its result.
 #[derive(Debug)]
 pub(super) struct NewWant {
-    pub(super) want: Want,
+    pub(super) want: WantId,
     pub(super) fetch: Fetch,
-    pub(super) local: Option<Opened>,
+    pub(super) local: Option<OpenedBlob>,
     /// Whether the want replaces a damaged chunk.
     pub(super) repair: bool,
-    /// See [`Transfer::trail`](super::Transfer::trail).
-    pub(super) trails: bool,
+    /// See [`Transfer::fetch_pipelined`](super::Transfer::fetch_pipelined).
+    pub(super) is_pipelined: bool,
     pub(super) done: oneshot::Sender<Outcome>,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct NewWant {
 #[derive(Debug)]
 pub(super) enum Input {
     Want(Box<NewWant>),
-    Unwant(Want),
+    Unwant(WantId),
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     Connected(Connection),
     Disconnected(Peer),
@@ -64,28 +64,28 @@ pub(super) enum Input {
     Direct(Box<IncomingLink>),
 
     ResponseReceived { peer: Peer, link: u64, response: HolderResponse },
-    AskingEnded { peer: Peer, link: u64, why: HolderLinkError },
-    ChunkKept { request: Request, blob: BlobId, chunk: u32, kept: WriteResult<()> },
-    ManifestKept { request: Request, blob: BlobId, kept: WriteResult<Fetched> },
-    Reserved { want: Want, blob: BlobId, reserved: Result<Opened, StoreError> },
+    HolderLinkEnded { peer: Peer, link: u64, why: HolderLinkError },
+    ChunkStored { request: FetchRequestId, blob: BlobId, chunk: u32, result: WriteResult<()> },
+    ManifestStored { request: FetchRequestId, blob: BlobId, result: WriteResult<CompletedFetch> },
+    Reserved { want: WantId, blob: BlobId, reserved: Result<OpenedBlob, StoreError> },
 
-    Asked { peer: Peer, ask: DataRequest, responses: mpsc::Sender<Outgoing> },
-    RequesterLinkEnded { peer: Peer, responses: mpsc::Sender<Outgoing> },
-    ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: Found },
+    RequestReceived { peer: Peer, message: DataRequest, responses: mpsc::Sender<OutgoingResponse> },
+    RequesterLinkEnded { peer: Peer, responses: mpsc::Sender<OutgoingResponse> },
+    ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: ChunkLookup },
     ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
     Repaired { blob: BlobId, chunk: u32 },
     LookedUp { blob: BlobId, peer: Peer, chunks: ChunkSet },
-    Happened(Event),
+    ExchangeEvent(Event),
 }
 
 /// The link on which a request arrived. A requester may reconnect during a read, and reuse request ids on its new link.
-type ReplyLink = mpsc::WeakSender<Outgoing>;
+type ReplyLink = mpsc::WeakSender<OutgoingResponse>;
 
 /// An open link to a holder.
 #[derive(Debug)]
-struct Asking {
+struct HolderLink {
     link: u64,
-    asks: mpsc::Sender<DataRequest>,
+    requests: mpsc::Sender<DataRequest>,
     task: AbortHandle,
 }
 
@@ -93,10 +93,10 @@ struct Asking {
 #[derive(Debug, Default)]
 struct BlobWaiters {
     /// The manifest, kept in the store while there are waiters.
-    fetched: Option<Fetched>,
-    waiters: BTreeMap<Want, Waiter>,
+    fetched: Option<CompletedFetch>,
+    waiters: BTreeMap<WantId, Waiter>,
     /// Peers that report a length which no waiter expects, and that length.
-    lengths: BTreeMap<Peer, u64>,
+    mismatched_lengths: BTreeMap<Peer, u64>,
     /// Why the store cannot keep it.
     failure: Option<Arc<StoreError>>,
     /// Clients that were named as holders, and may still connect.
@@ -110,7 +110,7 @@ struct Waiter {
     length: u64,
     bytes: Option<Range<u64>>,
     /// Keeps the wanted bytes in the store, once room is reserved.
-    hold: Option<Hold>,
+    hold: Option<BlobGuard>,
     done: oneshot::Sender<Outcome>,
 }
 
@@ -136,7 +136,7 @@ impl BlobWaiters {
 pub(super) struct NodeHandles {
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) want_ids: WantIds,
-    pub(super) counter: Counter,
+    pub(super) counter: TrafficCounter,
 }
 
 #[derive(Debug)]
@@ -154,18 +154,18 @@ pub(super) struct Shell {
     sweeper: Sweeper,
     requests: Requests,
     blobs: BTreeMap<BlobId, BlobWaiters>,
-    asking: BTreeMap<Peer, Asking>,
+    holder_links: BTreeMap<Peer, HolderLink>,
     /// Peers whose last dial failed.
-    undialled: BTreeSet<Peer>,
-    requesters: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
-    links: u64,
+    failed_dials: BTreeSet<Peer>,
+    requesters: BTreeMap<Peer, mpsc::Sender<OutgoingResponse>>,
+    last_link_id: u64,
     /// Receives the direct links that peers open.
     direct: Option<mpsc::Sender<IncomingLink>>,
     repairs: Repairs,
     want_ids: WantIds,
-    counter: Counter,
+    counter: TrafficCounter,
     /// The number of manifest pages being read for requesters.
-    manifests_read: usize,
+    manifest_reads: usize,
     /// Running [`Action::LookUp`]s.
     look_ups: BTreeSet<(Peer, BlobId)>,
     tasks: JoinSet<()>,
@@ -196,15 +196,15 @@ impl Shell {
             sweeper: Sweeper::default(),
             requests: Requests::default(),
             blobs: BTreeMap::new(),
-            asking: BTreeMap::new(),
-            undialled: BTreeSet::new(),
+            holder_links: BTreeMap::new(),
+            failed_dials: BTreeSet::new(),
             requesters: BTreeMap::new(),
-            links: 0,
+            last_link_id: 0,
             direct: None,
             repairs: Repairs::default(),
             want_ids,
             counter,
-            manifests_read: 0,
+            manifest_reads: 0,
             look_ups: BTreeSet::new(),
             tasks: JoinSet::new(),
             out: Vec::new(),
@@ -223,11 +223,11 @@ impl Shell {
             let sweep = self.sweeper.due;
             tokio::select! {
                 input = queue.recv() => match input {
-                    Some(input) => self.take(input),
+                    Some(input) => self.handle_input(input),
                     None => break,
                 },
                 () = sleep_until(due.unwrap_or(self.start)), if due.is_some() => {
-                    self.tell(Event::Tick);
+                    self.handle_event(Event::Tick);
                 }
                 () = sleep_until(sweep.unwrap_or(self.start)), if sweep.is_some() => {
                     self.close_idle_connections();
@@ -250,29 +250,29 @@ impl Shell {
     }
 
     /// Passes an event to the exchange, and carries out the resulting actions.
-    fn tell(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let now = self.now();
         self.exchange.handle(now, event, &mut self.out);
         // Failures are fed back only after all actions of this step have been carried out.
         let mut failed = Vec::new();
         for action in core::mem::take(&mut self.out) {
-            self.act(action, &mut failed);
+            self.perform(action, &mut failed);
         }
         for event in failed {
-            self.tell(event);
+            self.handle_event(event);
         }
     }
 
-    fn asking_ended(&mut self, peer: Peer, link: u64, why: &HolderLinkError) {
-        if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
+    fn on_holder_link_ended(&mut self, peer: Peer, link: u64, why: &HolderLinkError) {
+        if self.holder_links.get(&peer).is_some_and(|asking| asking.link == link) {
             let node = self.peers.node(peer).map(ToString::to_string).unwrap_or_default();
             tracing::debug!(node, why = chain(why), "cannot request chunks from a peer");
-            self.asking.remove(&peer);
+            self.holder_links.remove(&peer);
             if matches!(why, HolderLinkError::Connect(_)) {
-                self.undialled.insert(peer);
+                self.failed_dials.insert(peer);
             }
-            self.requests.gone(peer);
-            self.tell(Event::HolderGone { peer });
+            self.requests.remove_peer(peer);
+            self.handle_event(Event::HolderGone { peer });
         }
     }
 }

@@ -8,8 +8,8 @@ use allhands_common::chain::chain;
 use allhands_common::wire::data::{ChunkSet, MANIFEST_PAGE_IDS_MAX};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::Fetched;
-use crate::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
+use super::CompletedFetch;
+use crate::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_transfer::node::jobs";
@@ -18,21 +18,21 @@ pub(super) type Store = Arc<dyn ChunkStore>;
 
 /// A blob in the store, with room for the wanted bytes, and the chunks that are already present.
 #[derive(Debug)]
-pub(super) struct Opened {
+pub(super) struct OpenedBlob {
     pub(super) manifest: Arc<Manifest>,
     pub(super) present: ChunkSet,
     /// Keeps the wanted bytes in the store.
-    pub(super) hold: Hold,
+    pub(super) hold: BlobGuard,
 }
 
 fn open(
     store: &dyn ChunkStore,
     manifest: Arc<Manifest>,
     bytes: Option<Range<u64>>,
-) -> Result<Opened, StoreError> {
+) -> Result<OpenedBlob, StoreError> {
     let bytes = bytes.unwrap_or_else(|| 0..manifest.bytes());
     let (present, hold) = store.gather(&manifest, bytes)?;
-    Ok(Opened { manifest, present, hold })
+    Ok(OpenedBlob { manifest, present, hold })
 }
 
 /// The result of verifying and storing a chunk or manifest.
@@ -40,7 +40,7 @@ fn open(
 pub(super) enum WriteResult<T> {
     Written(T),
     /// Verification failed.
-    Wrong,
+    Corrupt,
     Failed(StoreError),
 }
 
@@ -70,7 +70,7 @@ pub(super) async fn open_existing(
     store: Store,
     blob: BlobId,
     bytes: Option<Range<u64>>,
-) -> Result<Option<Opened>, StoreError> {
+) -> Result<Option<OpenedBlob>, StoreError> {
     blocking(move || {
         let Some(manifest) = store.manifest(blob)? else { return Ok(None) };
         open(&*store, manifest, bytes).map(Some)
@@ -79,7 +79,7 @@ pub(super) async fn open_existing(
 }
 
 /// Joins the pieces of a chunk, verifies it and writes it.
-pub(super) async fn keep_chunk(
+pub(super) async fn store_chunk(
     store: Store,
     blob: BlobId,
     chunk: u32,
@@ -92,7 +92,7 @@ pub(super) async fn keep_chunk(
     });
     match kept.await {
         Ok(Some(())) => WriteResult::Written(()),
-        Ok(None) => WriteResult::Wrong,
+        Ok(None) => WriteResult::Corrupt,
         Err(error) => WriteResult::Failed(error),
     }
 }
@@ -102,43 +102,43 @@ pub(super) async fn reserve(
     store: Store,
     manifest: Arc<Manifest>,
     bytes: Option<Range<u64>>,
-) -> Result<Opened, StoreError> {
+) -> Result<OpenedBlob, StoreError> {
     blocking(move || open(&*store, manifest, bytes)).await
 }
 
 /// Verifies a manifest and keeps it.
-pub(super) async fn keep_manifest(
+pub(super) async fn store_manifest(
     store: Store,
     blob: BlobId,
     bytes: u64,
     ids: Vec<ChunkId>,
-) -> WriteResult<Fetched> {
+) -> WriteResult<CompletedFetch> {
     let kept = blocking(move || {
         let Ok(manifest) = Manifest::new(bytes, ids) else { return Ok(None) };
         if manifest.id() != blob {
             return Ok(None);
         }
         let hold = store.open(&manifest)?;
-        Ok(Some(Fetched { manifest: Arc::new(manifest), hold }))
+        Ok(Some(CompletedFetch { manifest: Arc::new(manifest), hold }))
     });
     match kept.await {
         Ok(Some(kept)) => WriteResult::Written(kept),
-        Ok(None) => WriteResult::Wrong,
+        Ok(None) => WriteResult::Corrupt,
         Err(error) => WriteResult::Failed(error),
     }
 }
 
 /// Reads a chunk for a requester. A read error counts as absent.
-pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found {
+pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> ChunkLookup {
     let read = blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET, %blob, chunk, error = chain(&error), "cannot send a chunk to a peer");
-        Found::Absent
+        ChunkLookup::Absent
     })
 }
 
 /// The chunks of a blob that this node can serve.
-pub(super) async fn present(store: Store, blob: BlobId) -> ChunkSet {
+pub(super) async fn present_chunks(store: Store, blob: BlobId) -> ChunkSet {
     blocking(move || store.present(blob)).await.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET, %blob, error = chain(&error), "cannot list the stored chunks of a blob");
         ChunkSet::new()

@@ -16,7 +16,7 @@ pub struct Traffic {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Counter(Arc<Counts>);
+pub(super) struct TrafficCounter(Arc<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -24,7 +24,7 @@ struct Counts {
     received: AtomicU64,
 }
 
-impl Counter {
+impl TrafficCounter {
     pub(super) fn sent(&self, response: &DataResponse) {
         let bytes = match response {
             DataResponse::Manifest { ids, .. } => ids.bytes.len(),

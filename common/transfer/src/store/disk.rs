@@ -9,7 +9,7 @@ use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::blobs::{Blob, GatherError, ReadError, Store, VerifiedChunk, WriteError};
 
-use super::{ChunkStore, Found, Hold, StoreError};
+use super::{ChunkStore, ChunkLookup, BlobGuard, StoreError};
 
 /// The caller names the blob, and the source says what is wrong.
 const NOT_STORED: &str = "cannot store the data";
@@ -19,45 +19,45 @@ impl ChunkStore for Store {
         Ok(self.get_part(&blob).map(|blob| Arc::clone(blob.manifest())))
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         // Space is reserved later, by `gather`.
         let blob =
-            self.reserve_part(manifest, 0..0).map_err(|source| failed(NOT_STORED, true, source))?;
-        Ok(Hold::new(blob))
+            self.reserve_part(manifest, 0..0).map_err(|source| store_error(NOT_STORED, true, source))?;
+        Ok(BlobGuard::new(blob))
     }
 
     fn gather(
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError> {
+    ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         let held = self.reserve_part(manifest, 0..0).map_err(GatherError::NoSpace);
         let in_use = held
             .and_then(|held| held.gather(bytes))
-            .map_err(|source| failed(NOT_STORED, true, source))?;
-        Ok((here(in_use.blob()), Hold::new(in_use)))
+            .map_err(|source| store_error(NOT_STORED, true, source))?;
+        Ok((present_chunks(in_use.blob()), BlobGuard::new(in_use)))
     }
 
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
-        Ok(self.get_part(&blob).as_ref().map(here).unwrap_or_default())
+        Ok(self.get_part(&blob).as_ref().map(present_chunks).unwrap_or_default())
     }
 
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
-        let Some(held) = self.get_part(&blob) else { return Ok(Found::Absent) };
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
+        let Some(held) = self.get_part(&blob) else { return Ok(ChunkLookup::Absent) };
         match held.read_chunk(chunk) {
-            Ok(bytes) => Ok(Found::Whole(bytes)),
-            Err(ReadError::Damaged { .. }) => Ok(Found::Damaged),
+            Ok(bytes) => Ok(ChunkLookup::Intact(bytes)),
+            Err(ReadError::Damaged { .. }) => Ok(ChunkLookup::Damaged),
             Err(ReadError::Missing { .. } | ReadError::OutOfRange { .. } | ReadError::Gone { .. }) => {
-                Ok(Found::Absent)
+                Ok(ChunkLookup::Absent)
             }
             Err(source @ (ReadError::Io { .. } | ReadError::Map { .. })) => {
-                Err(failed("the stored copy is unusable", true, source))
+                Err(store_error("the stored copy is unusable", true, source))
             }
         }
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
-        let gone = || failed(NOT_STORED, true, WriteError::Gone { id: blob });
+        let gone = || store_error(NOT_STORED, true, WriteError::Gone { id: blob });
         let held = self.get_part(&blob).ok_or_else(gone)?;
         let written = held.write_verified(chunk, bytes);
         written.map(drop).map_err(|source| {
@@ -65,16 +65,16 @@ impl ChunkStore for Store {
                 WriteError::Gone { .. } | WriteError::NoSpace(_) | WriteError::Io { .. } => true,
                 WriteError::OutOfRange { .. } | WriteError::Mismatch { .. } => false,
             };
-            failed(NOT_STORED, retry_can_help, source)
+            store_error(NOT_STORED, retry_can_help, source)
         })
     }
 }
 
-fn here(blob: &Blob) -> ChunkSet {
+fn present_chunks(blob: &Blob) -> ChunkSet {
     blob.present().into_iter().map(|run| ChunkRange::new(run.start, run.end)).collect()
 }
 
-fn failed(
+fn store_error(
     what: &str,
     retry_can_help: bool,
     source: impl Error + Send + Sync + 'static,

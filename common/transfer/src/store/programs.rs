@@ -17,10 +17,10 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_store::program::{self, Assembly};
 use tokio::sync::watch;
 
-use super::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
+use super::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 
 /// Has the chunks of programs, and passes on what concerns any other blob.
-pub struct WithPrograms {
+pub struct ProgramOverlay {
     directory: Option<PathBuf>,
     arriving: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
     data: Arc<dyn ChunkStore>,
@@ -28,26 +28,26 @@ pub struct WithPrograms {
 
 /// While this exists, fetched chunks of one blob go into a program's file.
 #[derive(Debug)]
-pub struct Arrival {
-    store: Arc<WithPrograms>,
+pub struct AssemblyGuard {
+    store: Arc<ProgramOverlay>,
     blob: BlobId,
 }
 
-impl WithPrograms {
+impl ProgramOverlay {
     /// Serves the programs in `directory`, if there is one.
     pub fn new(directory: Option<PathBuf>, data: Arc<dyn ChunkStore>) -> Arc<Self> {
         Arc::new(Self { directory, arriving: watch::Sender::default(), data })
     }
 
     /// Starts to keep and serve the chunks of a program that is being assembled.
-    pub fn receive(self: &Arc<Self>, assembly: Arc<Assembly>) -> Arrival {
+    pub fn receive(self: &Arc<Self>, assembly: Arc<Assembly>) -> AssemblyGuard {
         let blob = assembly.manifest().id();
         self.arriving.send_modify(|arriving| _ = arriving.insert(blob, assembly));
-        Arrival { store: Arc::clone(self), blob }
+        AssemblyGuard { store: Arc::clone(self), blob }
     }
 
     /// Waits until fetched chunks of `blob` go to the store for data. A program's file may be used as data too.
-    pub async fn takes_as_data(&self, blob: BlobId) {
+    pub async fn wait_until_not_assembling(&self, blob: BlobId) {
         // This cannot fail: `self` holds the sender.
         _ = self.arriving.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
     }
@@ -64,7 +64,7 @@ impl WithPrograms {
     }
 }
 
-impl ChunkStore for WithPrograms {
+impl ChunkStore for ProgramOverlay {
     /// A complete program has none here: workers get that from the leader.
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         match self.assembly(blob) {
@@ -73,9 +73,9 @@ impl ChunkStore for WithPrograms {
         }
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         match self.assembly(manifest.id()) {
-            Some(assembly) => Ok(Hold::new(assembly)),
+            Some(assembly) => Ok(BlobGuard::new(assembly)),
             None => self.data.open(manifest),
         }
     }
@@ -84,9 +84,9 @@ impl ChunkStore for WithPrograms {
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError> {
+    ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         match self.assembly(manifest.id()) {
-            Some(assembly) => Ok((present(&assembly), Hold::new(assembly))),
+            Some(assembly) => Ok((present(&assembly), BlobGuard::new(assembly))),
             None => self.data.gather(manifest, bytes),
         }
     }
@@ -96,12 +96,12 @@ impl ChunkStore for WithPrograms {
             return Ok(present(&assembly));
         }
         match self.file(blob) {
-            Some((_, chunks)) => Ok(first(chunks)),
+            Some((_, chunks)) => Ok(first_chunks(chunks)),
             None => self.data.present(blob),
         }
     }
 
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
         let read = match self.assembly(blob) {
             Some(assembly) => assembly.read(chunk),
             None => match self.file(blob) {
@@ -109,8 +109,8 @@ impl ChunkStore for WithPrograms {
                 Some(_) | None => Ok(None),
             },
         };
-        match read.map_err(|source| failed("read", blob, chunk, source))? {
-            Some(bytes) => Ok(Found::Whole(bytes)),
+        match read.map_err(|source| store_error("read", blob, chunk, source))? {
+            Some(bytes) => Ok(ChunkLookup::Intact(bytes)),
             None => self.data.read(blob, chunk),
         }
     }
@@ -119,35 +119,35 @@ impl ChunkStore for WithPrograms {
         let Some(assembly) = self.assembly(blob) else {
             return self.data.write(blob, chunk, bytes);
         };
-        assembly.write(chunk, bytes).map_err(|source| failed("write", blob, chunk, source))
+        assembly.write(chunk, bytes).map_err(|source| store_error("write", blob, chunk, source))
     }
 }
 
-impl fmt::Debug for WithPrograms {
+impl fmt::Debug for ProgramOverlay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WithPrograms").field("directory", &self.directory).finish_non_exhaustive()
     }
 }
 
-impl Drop for Arrival {
+impl Drop for AssemblyGuard {
     fn drop(&mut self) {
         self.store.arriving.send_modify(|arriving| _ = arriving.remove(&self.blob));
     }
 }
 
-fn first(chunks: u32) -> ChunkSet {
+fn first_chunks(chunks: u32) -> ChunkSet {
     (chunks > 0).then(|| ChunkRange::new(0, chunks)).into_iter().collect()
 }
 
 fn present(assembly: &Assembly) -> ChunkSet {
-    let mut present = first(chunks_of(0..assembly.manifest().bytes()).end);
+    let mut present = first_chunks(chunks_of(0..assembly.manifest().bytes()).end);
     for chunk in assembly.missing() {
         present.remove(ChunkRange::new(chunk, chunk + 1));
     }
     present
 }
 
-fn failed(
+fn store_error(
     verb: &str,
     blob: BlobId,
     chunk: u32,
@@ -173,7 +173,7 @@ mod tests {
     fn partly_downloaded_executable_is_served_and_does_not_count_toward_the_store_quota() {
         let (programs, blobs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = Store::open(blobs.path(), ClusterId([1; 16]), 1 << 20).unwrap();
-        let store = WithPrograms::new(Some(programs.path().into()), Arc::new(data.clone()));
+        let store = ProgramOverlay::new(Some(programs.path().into()), Arc::new(data.clone()));
         let chunks = [Bytes::from(vec![1; CHUNK_BYTES as usize]), Bytes::from("the end")];
         let manifest = Manifest::of(&chunks.concat()).unwrap();
         let (blob, list) = (manifest.id(), program::encode_manifest(&manifest).unwrap());
@@ -185,21 +185,21 @@ mod tests {
         };
 
         let arrival = store.receive(Arc::clone(&assembly));
-        let mut as_data = pin!(store.takes_as_data(blob));
+        let mut as_data = pin!(store.wait_until_not_assembling(blob));
         let mut context = Context::from_waker(Waker::noop());
         assert!(as_data.as_mut().poll(&mut context).is_pending());
         write(0);
-        assert_eq!(store.gather(&manifest, 0..manifest.bytes()).unwrap().0, first(1));
-        assert_eq!(store.read(blob, 0).unwrap(), Found::Whole(chunks[0].clone()));
-        assert_eq!(store.read(blob, 1).unwrap(), Found::Absent);
+        assert_eq!(store.gather(&manifest, 0..manifest.bytes()).unwrap().0, first_chunks(1));
+        assert_eq!(store.read(blob, 0).unwrap(), ChunkLookup::Intact(chunks[0].clone()));
+        assert_eq!(store.read(blob, 1).unwrap(), ChunkLookup::Absent);
         write(1);
         assembly.finish().unwrap();
         drop(arrival);
 
         assert!(as_data.poll(&mut context).is_ready());
-        assert_eq!(store.present(blob).unwrap(), first(2));
-        assert_eq!(store.read(blob, 1).unwrap(), Found::Whole(chunks[1].clone()));
-        assert_eq!(store.read(blob, 2).unwrap(), Found::Absent);
+        assert_eq!(store.present(blob).unwrap(), first_chunks(2));
+        assert_eq!(store.read(blob, 1).unwrap(), ChunkLookup::Intact(chunks[1].clone()));
+        assert_eq!(store.read(blob, 2).unwrap(), ChunkLookup::Absent);
         assert!(data.list().is_empty());
     }
 }

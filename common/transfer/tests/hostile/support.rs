@@ -21,7 +21,7 @@ use allhands_common::wire::data::{Holder, Node};
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
-use allhands_transfer::node::{Fetch, FetchError, Fetched, Options, Transfer};
+use allhands_transfer::node::{Fetch, FetchError, CompletedFetch, Options, Transfer};
 use tempfile::TempDir;
 
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
@@ -97,8 +97,8 @@ impl Cluster {
         let endpoint = self.endpoint(Role::Worker, name);
         let addresses = vec![endpoint.local_address().unwrap()];
         let ms = Duration::from_millis;
-        let (silence, grace, backoff) = (DEADLINE, ms(50), ms(10));
-        let config = Config { silence, grace, backoff, redials_max: 0, ..Config::default() };
+        let (silence_timeout, grace, backoff) = (DEADLINE, ms(50), ms(10));
+        let config = Config { silence_timeout, grace, backoff, redials_max: 0, ..Config::default() };
         let options = Options { addresses: addresses.clone(), config };
         let (transfer, _) = Transfer::start(endpoint, Arc::new(store.clone()), options);
         let node = Node { role: Role::Worker, name: name.to_owned() };
@@ -127,7 +127,7 @@ impl Honest {
         self.store.get(&put.blob).unwrap().map(0..put.length).unwrap()
     }
 
-    pub(crate) async fn fetch(&self, put: Put, from: &[Holder]) -> Result<Fetched, FetchError> {
+    pub(crate) async fn fetch(&self, put: Put, from: &[Holder]) -> Result<CompletedFetch, FetchError> {
         self.fetch_bytes(put, None, from).await
     }
 
@@ -136,7 +136,7 @@ impl Honest {
         put: Put,
         chunk: u64,
         from: &[Holder],
-    ) -> Result<Fetched, FetchError> {
+    ) -> Result<CompletedFetch, FetchError> {
         self.fetch_bytes(put, Some(chunk << 20..(chunk + 1) << 20), from).await
     }
 
@@ -145,10 +145,10 @@ impl Honest {
         put: Put,
         bytes: Option<std::ops::Range<u64>>,
         from: &[Holder],
-    ) -> Result<Fetched, FetchError> {
+    ) -> Result<CompletedFetch, FetchError> {
         let holders = from.iter().map(|holder| (holder.clone(), true)).collect();
         let Put { blob, length } = put;
-        self.transfer.fetch(Fetch { blob, length, bytes, holders, within: DEADLINE }).await
+        self.transfer.fetch(Fetch { blob, length, bytes, holders, timeout: DEADLINE }).await
     }
 
     /// A connection that somebody else has made to it.

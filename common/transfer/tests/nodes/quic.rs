@@ -61,7 +61,7 @@ async fn workers_close_their_idle_connections_and_dial_again_for_the_next_blob()
     let (source, sink) = (TestStore::new(), TestStore::new());
     let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
     let connection = to.transfer.dial(&to.endpoint, &from.holder).await.unwrap();
-    to.transfer.trail(source.put(&content(MIB)).fetch(&[&from])).await.unwrap();
+    to.transfer.fetch_pipelined(source.put(&content(MIB)).fetch(&[&from])).await.unwrap();
     from.fetch(sink.put(&content(7)), &[&to]).await.unwrap();
     connection.closed().await;
     let content = content(3 * MIB);
@@ -106,9 +106,9 @@ async fn fetch_rejects_corrupt_data_and_reports_the_peer_that_sent_it() {
     liar.put(&content);
     let fetching = to.spawn_fetch(blob, &[&bad]);
     let report = to.report().await;
-    assert_eq!(report, Report::Wrong { node: bad.holder.node.clone(), blob: blob.blob });
+    assert_eq!(report, Report::CorruptData { node: bad.holder.node.clone(), blob: blob.blob });
     // Named before, the other might have given all of it before the liar is asked.
-    to.transfer.holders(blob.blob, vec![(good.holder.clone(), true)]).await;
+    to.transfer.add_holders(blob.blob, vec![(good.holder.clone(), true)]).await;
     fetching.await.unwrap().unwrap();
     assert!(*sink.bytes(blob.blob) == *content);
     assert!(to.reports.try_recv().is_err(), "reported once");
@@ -155,7 +155,7 @@ fn fetch_switches_source_when_one_is_killed_in_mid_transfer() {
         // The sixth read hangs, so the victim has an outstanding request when it dies.
         eventually_async("six chunks are read", async || dying.reads.load(Ordering::SeqCst) >= 6)
             .await;
-        to.transfer.holders(blob.blob, vec![(from.holder.clone(), true)]).await;
+        to.transfer.add_holders(blob.blob, vec![(from.holder.clone(), true)]).await;
     });
     victim_runtime.shutdown_background();
     runtime.block_on(async {
@@ -177,7 +177,7 @@ async fn fetch_switches_source_when_one_stops_responding() {
     stalled.put(&content);
     let (bad, good) = (cluster.worker("stalled", &stalled), cluster.worker("good", &living));
     // The other one may be as silent for a while: it is asked again.
-    let config = Config { silence: Duration::from_millis(300), ..patient() };
+    let config = Config { silence_timeout: Duration::from_millis(300), ..patient() };
     let to = cluster.node(Role::Worker, "sink", &sink, config);
     to.fetch(blob, &[&bad, &good]).await.unwrap();
     assert!(*sink.bytes(blob.blob) == *content);

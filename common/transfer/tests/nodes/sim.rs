@@ -10,7 +10,7 @@ mod world;
 
 use std::time::Duration;
 
-use allhands_transfer::exchange::{Config, Unfetched};
+use allhands_transfer::exchange::{Config, WantFailure};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
@@ -180,7 +180,7 @@ proptest! {
         for worker in 1..=WORKERS {
             match world.results(worker) {
                 [Ok(())] => prop_assert_eq!(world.chunks_at(worker), CHUNKS),
-                [Err(Unfetched::Lost { holders })] => prop_assert!(!holders.is_empty()),
+                [Err(WantFailure::Lost { holders })] => prop_assert!(!holders.is_empty()),
                 other => prop_assert!(false, "{worker} ended {other:?}, seed {seed}"),
             }
         }
@@ -241,7 +241,7 @@ fn fetch_fails_at_its_deadline() {
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want_within(1, None, &[0], Duration::from_millis(700));
     world.run();
-    assert_eq!(world.results(1), [Err(Unfetched::Late { missing: None })]);
+    assert_eq!(world.results(1), [Err(WantFailure::TimedOut { missing: None })]);
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn fetch_fails_if_its_source_never_answers() {
     let mut world = World::new(Setup { seed: 1, nodes: 2, chunks: 16, faults, config });
     world.want(1, None, &[0]);
     world.run();
-    assert!(matches!(world.results(1), [Err(Unfetched::Lost { .. })]), "{:?}", world.results(1));
+    assert!(matches!(world.results(1), [Err(WantFailure::Lost { .. })]), "{:?}", world.results(1));
 }
 
 /// The sanity check: a pipelined broadcast takes about as long as one copy, a naive one as many as there are
@@ -260,7 +260,7 @@ fn fetch_fails_if_its_source_never_answers() {
 fn pipelined_broadcast_is_much_faster_than_a_single_source() {
     for seed in [1, 2, 3] {
         let ours = broadcast(seed, Faults::default(), Config::default());
-        let alone = Config { redirect: Duration::ZERO, holders_max: 1, ..Config::default() };
+        let alone = Config { redirect_window: Duration::ZERO, holders_max: 1, ..Config::default() };
         let naive = broadcast(seed, Faults::default(), alone);
         assert_all_done(&naive, &[]);
         assert!(ratio(naive.sent(0)) > 7.9);

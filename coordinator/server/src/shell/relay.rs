@@ -27,7 +27,7 @@ use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{self, Options, Transfer};
-use allhands_transfer::store::WithPrograms;
+use allhands_transfer::store::ProgramOverlay;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
@@ -129,9 +129,9 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
     let cache = Arc::new(Cache::default());
     let pass_through = Arc::new(PassThrough::new(Arc::clone(&cache), sources, Handle::current()));
     // Never redirect: nodes use the relay because they cannot reach the others.
-    let config = Config { redirect: Duration::ZERO, ..Config::default() };
+    let config = Config { redirect_window: Duration::ZERO, ..Config::default() };
     let options = Options { addresses: vec![address], config };
-    let served = WithPrograms::new(Some(programs), Arc::clone(&pass_through) as _);
+    let served = ProgramOverlay::new(Some(programs), Arc::clone(&pass_through) as _);
     // The reports are not needed: failures are logged too.
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));

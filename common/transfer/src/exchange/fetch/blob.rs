@@ -7,7 +7,7 @@ use allhands_common::blob::{BlobId, chunks_of};
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
-use super::super::{Config, Peer, Want};
+use super::super::{Config, Peer, WantId};
 use super::Violation;
 
 /// One want for the blob.
@@ -22,7 +22,7 @@ pub(super) struct Waiter {
     /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
     /// How many of `chunks` are missing.
-    pub(super) left: u32,
+    pub(super) missing_count: u32,
     pub(super) repair: bool,
 }
 
@@ -32,11 +32,11 @@ pub(super) struct RetryState {
     /// Peers that failed to deliver it in this round.
     pub(super) tried: Vec<Peer>,
     /// The peer to which we were redirected.
-    pub(super) via: Option<Peer>,
+    pub(super) redirected_to: Option<Peer>,
     /// Redirects since the last failure.
     pub(super) hops: u32,
     /// `Busy` answers since the last failure.
-    pub(super) waits: u32,
+    pub(super) busy_count: u32,
     /// Rounds in which all holders failed.
     pub(super) rounds: u32,
     /// The earliest time of the next request.
@@ -44,14 +44,14 @@ pub(super) struct RetryState {
 }
 
 impl RetryState {
-    pub(super) fn failed_at(&mut self, peer: Peer) {
+    pub(super) fn record_failure(&mut self, peer: Peer) {
         if !self.tried.contains(&peer) {
             self.tried.push(peer);
         }
-        if self.via == Some(peer) {
-            self.via = None;
+        if self.redirected_to == Some(peer) {
+            self.redirected_to = None;
         }
-        (self.hops, self.waits) = (0, 0);
+        (self.hops, self.busy_count) = (0, 0);
     }
 }
 
@@ -59,86 +59,86 @@ impl RetryState {
 #[derive(Debug, Default)]
 pub(super) struct HolderState {
     /// The chunks that a fellow has advertised. A source has all.
-    pub(super) has: ChunkSet,
-    pub(super) source: bool,
+    pub(super) advertised: ChunkSet,
+    pub(super) is_source: bool,
     pub(super) followed: bool,
 }
 
 impl HolderState {
     pub(super) fn has(&self, chunk: u32) -> bool {
-        self.source || self.has.contains(chunk)
+        self.is_source || self.advertised.contains(chunk)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Blob {
+pub(super) struct BlobFetch {
     pub(super) id: BlobId,
     /// The blob's key in the fetcher's `order`.
-    pub(super) turn: u64,
+    pub(super) order_key: u64,
     /// The blob's length; `None` until the manifest is known.
     pub(super) bytes: Option<u64>,
-    pub(super) waiters: BTreeMap<Want, Waiter>,
+    pub(super) waiters: BTreeMap<WantId, Waiter>,
     pub(super) wanted: ChunkSet,
-    pub(super) here: ChunkSet,
+    pub(super) stored: ChunkSet,
     /// Missing chunks that are neither in flight nor waiting for a retry.
-    pub(super) open: ChunkSet,
+    pub(super) unrequested: ChunkSet,
     /// Missing chunks that wait for a retry.
     pub(super) retries: BTreeMap<u32, RetryState>,
     /// The retry state of the manifest.
     pub(super) manifest: RetryState,
     pub(super) holders: BTreeMap<Peer, HolderState>,
     /// Chunks that fellows have. They are not requested from a source.
-    pub(super) elsewhere: ChunkSet,
+    pub(super) at_secondaries: ChunkSet,
     /// When to redial each source whose link was lost.
     pub(super) redial_at: BTreeMap<Peer, Instant>,
     pub(super) redials: BTreeMap<Peer, u32>,
     pub(super) quarantined: BTreeSet<Peer>,
     /// Every peer that ever was a holder, for the error message.
-    pub(super) ever_holders: BTreeSet<Peer>,
+    pub(super) past_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
     /// See [`Wanted::trails`](super::Wanted::trails). The first want decides.
-    pub(super) trails: bool,
+    pub(super) is_pipelined: bool,
     pub(super) in_flight: u32,
     /// Since when no holder has had the missing chunks.
-    pub(super) starved: Option<Instant>,
+    pub(super) unavailable_since: Option<Instant>,
 }
 
-impl Blob {
-    pub(super) fn new(id: BlobId, turn: u64) -> Self {
+impl BlobFetch {
+    pub(super) fn new(id: BlobId, order_key: u64) -> Self {
         Self {
             id,
-            turn,
+            order_key,
             bytes: None,
             waiters: BTreeMap::new(),
             wanted: ChunkSet::new(),
-            here: ChunkSet::new(),
-            open: ChunkSet::new(),
+            stored: ChunkSet::new(),
+            unrequested: ChunkSet::new(),
             retries: BTreeMap::new(),
             manifest: RetryState::default(),
             holders: BTreeMap::new(),
-            elsewhere: ChunkSet::new(),
+            at_secondaries: ChunkSet::new(),
             redial_at: BTreeMap::new(),
             redials: BTreeMap::new(),
             quarantined: BTreeSet::new(),
-            ever_holders: BTreeSet::new(),
+            past_holders: BTreeSet::new(),
             cursor: 0,
-            trails: false,
+            is_pipelined: false,
             in_flight: 0,
-            starved: None,
+            unavailable_since: None,
         }
     }
 
     pub(super) fn is_missing(&self, chunk: u32) -> bool {
         match self.bytes {
-            Some(_) => self.wanted.contains(chunk) && !self.here.contains(chunk),
+            Some(_) => self.wanted.contains(chunk) && !self.stored.contains(chunk),
             // Without the manifest, any chunk may turn out to be wanted.
             None => true,
         }
     }
 
     /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the requester itself.
-    pub(super) fn is_promised(&self, chunk: u32) -> bool {
+    pub(super) fn may_park_for(&self, chunk: u32) -> bool {
         let promised = |waiter: &Waiter| !waiter.repair && waiter.chunks.contains(chunk);
         self.is_missing(chunk) && (self.bytes.is_none() || self.waiters.values().any(promised))
     }
@@ -151,39 +151,39 @@ impl Blob {
         if self.holders.len() >= config.holders_max && !self.holders.contains_key(&peer) {
             return;
         }
-        self.ever_holders.insert(peer);
+        self.past_holders.insert(peer);
         self.redial_at.remove(&peer);
         let holder = self.holders.entry(peer).or_default();
-        if source && !holder.source {
-            holder.source = true;
-            self.update_elsewhere();
+        if source && !holder.is_source {
+            holder.is_source = true;
+            self.update_secondary_chunks();
         }
     }
 
     /// Removes a holder, and returns its state if it was one.
     pub(super) fn remove_holder(&mut self, peer: Peer) -> Option<HolderState> {
         let holder = self.holders.remove(&peer)?;
-        self.update_elsewhere();
+        self.update_secondary_chunks();
         Some(holder)
     }
 
     /// Recomputes `elsewhere`, after a fellow has gone or turned out to lack a chunk.
-    pub(super) fn update_elsewhere(&mut self) {
-        let fellows = self.holders.values().filter(|holder| !holder.source);
-        self.elsewhere = fellows.flat_map(|holder| holder.has.iter()).collect();
+    pub(super) fn update_secondary_chunks(&mut self) {
+        let secondaries = self.holders.values().filter(|holder| !holder.is_source);
+        self.at_secondaries = secondaries.flat_map(|holder| holder.advertised.iter()).collect();
     }
 
     /// Recomputes `wanted` and `open`, after the manifest has arrived or the wants have changed.
-    pub(super) fn update_open(&mut self, asked: &ChunkSet) {
+    pub(super) fn update_unrequested(&mut self, requested: &ChunkSet) {
         let wanted: ChunkSet = self.waiters.values().map(|waiter| waiter.chunks).collect();
         self.wanted = wanted;
         let missing: Vec<_> =
-            self.wanted.iter().flat_map(|run| self.here.gaps(run).collect::<Vec<_>>()).collect();
+            self.wanted.iter().flat_map(|run| self.stored.gaps(run).collect::<Vec<_>>()).collect();
         self.retries.retain(|chunk, _| missing.iter().any(|run| run.contains(*chunk)));
-        self.open = missing.into_iter().collect();
-        asked.iter().for_each(|run| self.open.remove(run));
+        self.unrequested = missing.into_iter().collect();
+        requested.iter().for_each(|run| self.unrequested.remove(run));
         let retries: Vec<u32> = self.retries.keys().copied().collect();
-        retries.into_iter().for_each(|chunk| self.open.remove(one(chunk)));
+        retries.into_iter().for_each(|chunk| self.unrequested.remove(single_chunk(chunk)));
     }
 
     fn chunks_for(&self, range: Option<Range<u64>>) -> Option<ChunkRange> {
@@ -196,26 +196,26 @@ impl Blob {
     /// Whether `present` lacks a chunk of these bytes that counts as stored.
     pub(super) fn contradicts(&self, bytes: Option<Range<u64>>, present: &ChunkSet) -> bool {
         let chunks = self.chunks_for(bytes).unwrap_or_default();
-        self.here.intersection(chunks).any(|run| present.gaps(run).next().is_some())
+        self.stored.intersection(chunks).any(|run| present.gaps(run).next().is_some())
     }
 
     /// Records that room is reserved for `want`, and that the store has `present`. Chunks that were here before may have been
     /// evicted or damaged since.
-    pub(super) fn reserved(&mut self, want: Want, present: &ChunkSet) {
+    pub(super) fn on_reserved(&mut self, want: WantId, present: &ChunkSet) {
         let bytes = self.waiters.get(&want).map(|waiter| waiter.bytes.clone());
         let Some(chunks) = bytes.and_then(|bytes| self.chunks_for(bytes)) else { return };
-        let before = self.here.clone();
-        self.here.remove(chunks);
-        present.intersection(chunks).for_each(|run| self.here.insert(run));
+        let before = self.stored.clone();
+        self.stored.remove(chunks);
+        present.intersection(chunks).for_each(|run| self.stored.insert(run));
         if let Some(waiter) = self.waiters.get_mut(&want) {
             waiter.reserved = true;
             waiter.chunks = chunks;
             // Only another want keeps a chunk from eviction.
             let held = waiter.arrived.iter().flat_map(|run| self.wanted.intersection(run));
-            held.flat_map(|run| before.intersection(run)).for_each(|run| self.here.insert(run));
+            held.flat_map(|run| before.intersection(run)).for_each(|run| self.stored.insert(run));
         }
         for waiter in self.waiters.values_mut() {
-            waiter.left = self.here.gaps(waiter.chunks).map(ChunkRange::len).sum();
+            waiter.missing_count = self.stored.gaps(waiter.chunks).map(ChunkRange::len).sum();
         }
     }
 
@@ -225,7 +225,7 @@ impl Blob {
         if self.waiters.len() > 1 {
             let all = self.wanted.len();
             let short = self.waiters.values().filter(|waiter| waiter.chunks.len() < all);
-            ranges.extend(short.map(|waiter| (waiter.left, waiter.chunks)));
+            ranges.extend(short.map(|waiter| (waiter.missing_count, waiter.chunks)));
             ranges.sort_unstable_by_key(|(left, chunks)| (*left, chunks.start));
         }
         let ranges = ranges.into_iter().map(|(_, chunks)| chunks);
@@ -233,14 +233,14 @@ impl Blob {
     }
 
     /// The open chunks of these [ranges](Self::priority_ranges). Each range starts at the cursor and wraps around.
-    pub(super) fn open_of<'a>(
+    pub(super) fn unrequested_in<'a>(
         &'a self,
         ranges: &'a [ChunkRange],
     ) -> impl Iterator<Item = ChunkRange> + 'a {
         ranges.iter().flat_map(|range| {
             let cursor = self.cursor.clamp(range.start, range.end);
-            let after = self.open.intersection(ChunkRange::new(cursor, range.end));
-            after.chain(self.open.intersection(ChunkRange::new(range.start, cursor)))
+            let after = self.unrequested.intersection(ChunkRange::new(cursor, range.end));
+            after.chain(self.unrequested.intersection(ChunkRange::new(range.start, cursor)))
         })
     }
 
@@ -248,7 +248,7 @@ impl Blob {
     pub(super) fn deadlines(&self, config: &Config) -> impl Iterator<Item = Instant> + '_ {
         let waiters = self.waiters.values().map(|waiter| waiter.deadline);
         let retries = self.retries.values().map(|retry| retry.not_before);
-        let starved = self.starved.map(|since| since + config.grace);
+        let starved = self.unavailable_since.map(|since| since + config.grace);
         let manifest = core::iter::once(self.manifest.not_before);
         waiters
             .chain(retries)
@@ -276,12 +276,12 @@ impl Blob {
                  blob",
             );
         }
-        if self.open.iter().any(|run| self.here.intersection(run).next().is_some()) {
+        if self.unrequested.iter().any(|run| self.stored.intersection(run).next().is_some()) {
             return wrong(
                 "a chunk is already stored, but is still on the list of chunks to request",
             );
         }
-        if self.retries.keys().any(|chunk| self.open.contains(*chunk) || self.here.contains(*chunk))
+        if self.retries.keys().any(|chunk| self.unrequested.contains(*chunk) || self.stored.contains(*chunk))
         {
             return wrong(
                 "a chunk on the retry list is already stored, or is also on the list of chunks to \
@@ -289,8 +289,8 @@ impl Blob {
             );
         }
         if self.waiters.values().any(|waiter| {
-            waiter.left != self.here.gaps(waiter.chunks).map(ChunkRange::len).sum::<u32>()
-                || (waiter.reserved && waiter.left == 0)
+            waiter.missing_count != self.stored.gaps(waiter.chunks).map(ChunkRange::len).sum::<u32>()
+                || (waiter.reserved && waiter.missing_count == 0)
         }) {
             return wrong(
                 "a download has miscounted its missing chunks, or is still waiting although all \
@@ -301,6 +301,6 @@ impl Blob {
     }
 }
 
-pub(super) const fn one(chunk: u32) -> ChunkRange {
+pub(super) const fn single_chunk(chunk: u32) -> ChunkRange {
     ChunkRange::new(chunk, chunk + 1)
 }

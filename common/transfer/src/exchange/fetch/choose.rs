@@ -6,19 +6,19 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
 
-use super::super::{Action, Config, Peer, Request};
-use super::blob::{Blob, RetryState, one};
-use super::{BlobPiece, Fetcher, InFlight, PeerLoad, Unfetched};
+use super::super::{Action, Config, Peer, FetchRequestId};
+use super::blob::{BlobFetch, RetryState, single_chunk};
+use super::{BlobPiece, Fetcher, InFlight, PeerLoad, WantFailure};
 
 /// The decision for a chunk that needs a retry.
 #[derive(Debug, PartialEq, Eq)]
-enum Pick {
+enum RetryDecision {
     Ask(Peer),
     /// Every suitable holder is at its request limit.
     Wait,
     /// Every holder of the chunk has failed to deliver it.
     AllFailed,
-    Nobody,
+    NoHolder,
 }
 
 /// The blob, and the piece of it, that a new request asks for.
@@ -28,7 +28,7 @@ struct RequestTarget {
 }
 
 impl Fetcher {
-    pub(super) fn ask_for(
+    pub(super) fn issue_requests(
         &mut self,
         config: &Config,
         now: Instant,
@@ -43,15 +43,15 @@ impl Fetcher {
             }
         }
         if blob.bytes.is_none() {
-            self.ask_for_manifest(config, now, id, out);
+            self.request_manifest(config, now, id, out);
             return;
         }
-        self.ask_again(config, now, id, out);
-        self.ask_sources(config, now, id, out);
-        self.ask_fellows(config, now, id, out);
+        self.retry_chunks(config, now, id, out);
+        self.request_from_sources(config, now, id, out);
+        self.request_from_secondaries(config, now, id, out);
     }
 
-    fn ask_for_manifest(
+    fn request_manifest(
         &mut self,
         config: &Config,
         now: Instant,
@@ -65,11 +65,11 @@ impl Fetcher {
         }
         let tried = &blob.manifest.tried;
         let usable = blob.holders.iter().filter(|(peer, _)| !tried.contains(peer));
-        let pick = usable.min_by_key(|(peer, holder)| (!holder.source, load(&self.loads, **peer)));
+        let pick = usable.min_by_key(|(peer, holder)| (!holder.is_source, load(&self.loads, **peer)));
         match pick.map(|(peer, _)| *peer) {
             Some(peer) if load(&self.loads, peer) < config.peer_chunks_max => {
                 let retry = core::mem::take(&mut blob.manifest);
-                self.ask(
+                self.send_request(
                     config,
                     now,
                     RequestTarget { id, piece: BlobPiece::Manifest },
@@ -84,20 +84,20 @@ impl Fetcher {
         }
     }
 
-    fn ask_again(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
+    fn retry_chunks(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         let due = blob.retries.iter().filter(|(_, retry)| retry.not_before <= now);
         let due: Vec<u32> = due.map(|(chunk, _)| *chunk).collect();
         for chunk in due {
             let Some(blob) = self.blobs.get_mut(&id) else { return };
             let Some(retry) = blob.retries.get(&chunk) else { continue };
-            match pick(blob, &self.loads, config, chunk, retry) {
-                Pick::Ask(peer) => {
+            match decide_retry(blob, &self.loads, config, chunk, retry) {
+                RetryDecision::Ask(peer) => {
                     if self.requests.len() >= config.total_chunks_max as usize {
                         return;
                     }
                     let retry = blob.retries.remove(&chunk).unwrap_or_default();
-                    self.ask(
+                    self.send_request(
                         config,
                         now,
                         RequestTarget { id, piece: BlobPiece::Chunk(chunk) },
@@ -106,62 +106,62 @@ impl Fetcher {
                         out,
                     );
                 }
-                Pick::AllFailed => {
+                RetryDecision::AllFailed => {
                     if let Some(retry) = blob.retries.get_mut(&chunk) {
                         next_round(config, now, retry);
                     }
                 }
-                Pick::Wait | Pick::Nobody => {}
+                RetryDecision::Wait | RetryDecision::NoHolder => {}
             }
         }
     }
 
     /// Asks sources for chunks that no fellow has. Pending retries count against the limit, so a node that was redirected for
     /// many chunks fetches some of those first.
-    fn ask_sources(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
-        let ranges = self.blobs.get(&id).map(Blob::priority_ranges).unwrap_or_default();
+    fn request_from_sources(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
+        let ranges = self.blobs.get(&id).map(BlobFetch::priority_ranges).unwrap_or_default();
         loop {
             let Some(blob) = self.blobs.get(&id) else { return };
             if self.requests.len() + blob.retries.len() >= config.total_chunks_max as usize {
                 return;
             }
-            let sources = blob.holders.iter().filter(|(_, holder)| holder.source);
+            let sources = blob.holders.iter().filter(|(_, holder)| holder.is_source);
             let idle = sources
                 .map(|(peer, _)| (load(&self.loads, *peer), *peer))
                 .filter(|(load, _)| *load < config.peer_chunks_max)
                 .min();
-            let chunk = blob.open_of(&ranges).find_map(|run| blob.elsewhere.gaps(run).next());
+            let chunk = blob.unrequested_in(&ranges).find_map(|run| blob.at_secondaries.gaps(run).next());
             let (Some((_, peer)), Some(ChunkRange { start: chunk, .. })) = (idle, chunk) else {
                 return;
             };
-            self.ask_first(config, now, id, chunk, peer, out);
+            self.request_new_chunk(config, now, id, chunk, peer, out);
         }
     }
 
-    fn ask_fellows(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
-        let ranges = self.blobs.get(&id).map(Blob::priority_ranges).unwrap_or_default();
+    fn request_from_secondaries(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
+        let ranges = self.blobs.get(&id).map(BlobFetch::priority_ranges).unwrap_or_default();
         loop {
             let Some(blob) = self.blobs.get(&id) else { return };
             if self.requests.len() >= config.total_chunks_max as usize {
                 return;
             }
-            let fellows = blob.holders.iter().filter(|(_, holder)| !holder.source);
-            let next = fellows
+            let secondaries = blob.holders.iter().filter(|(_, holder)| !holder.is_source);
+            let next = secondaries
                 .map(|(peer, holder)| (load(&self.loads, *peer), *peer, holder))
                 .filter(|(load, _, _)| *load < config.peer_chunks_max)
                 .filter_map(|(load, peer, holder)| {
                     let chunk = blob
-                        .open_of(&ranges)
-                        .find_map(|run| holder.has.intersection(run).next())?;
+                        .unrequested_in(&ranges)
+                        .find_map(|run| holder.advertised.intersection(run).next())?;
                     Some((load, peer, chunk.start))
                 })
                 .min();
             let Some((_, peer, chunk)) = next else { return };
-            self.ask_first(config, now, id, chunk, peer, out);
+            self.request_new_chunk(config, now, id, chunk, peer, out);
         }
     }
 
-    fn ask_first(
+    fn request_new_chunk(
         &mut self,
         config: &Config,
         now: Instant,
@@ -171,9 +171,9 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         if let Some(blob) = self.blobs.get_mut(&id) {
-            blob.open.remove(one(chunk));
+            blob.unrequested.remove(single_chunk(chunk));
         }
-        self.ask(
+        self.send_request(
             config,
             now,
             RequestTarget { id, piece: BlobPiece::Chunk(chunk) },
@@ -183,7 +183,7 @@ impl Fetcher {
         );
     }
 
-    fn ask(
+    fn send_request(
         &mut self,
         config: &Config,
         now: Instant,
@@ -193,34 +193,34 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         debug_assert!(self.requests.len() < config.total_chunks_max as usize);
-        let request = Request(self.next);
+        let request = FetchRequestId(self.next);
         self.next += 1;
         out.push(match piece {
-            BlobPiece::Manifest => Action::AskManifest { peer, request, blob: id },
+            BlobPiece::Manifest => Action::RequestManifest { peer, request, blob: id },
             BlobPiece::Chunk(chunk) => {
-                Action::Ask { peer, request, blob: id, chunk, failed: retry.tried.clone() }
+                Action::RequestChunk { peer, request, blob: id, chunk, failed: retry.tried.clone() }
             }
         });
-        let load = || PeerLoad { requests: 0, came: 0, heard: now, last_response_at: now };
+        let load = || PeerLoad { requests: 0, storing: 0, last_bytes_at: now, last_response_at: now };
         let load = self.loads.entry(peer).or_insert_with(load);
-        if load.requests == load.came {
+        if load.requests == load.storing {
             // No response from the peer was outstanding until now, so its timeouts start here.
-            (load.heard, load.last_response_at) = (now, now);
+            (load.last_bytes_at, load.last_response_at) = (now, now);
         }
         load.requests += 1;
         if let Some(blob) = self.blobs.get_mut(&id) {
             blob.in_flight += 1;
-            blob.starved = None;
-            self.order.remove(&blob.turn);
-            blob.turn = request.0;
-            self.order.insert(blob.turn, id);
+            blob.unavailable_since = None;
+            self.order.remove(&blob.order_key);
+            blob.order_key = request.0;
+            self.order.insert(blob.order_key, id);
         }
-        let asked = InFlight { blob: id, peer, piece, asked: now, came: None, retry };
+        let asked = InFlight { blob: id, peer, piece, sent_at: now, received_at: None, retry };
         self.requests.insert(request, asked);
     }
 
     /// Fails a blob's wants if no holder has had its missing chunks for the grace period.
-    pub(super) fn lose_if_nobody_has_it(
+    pub(super) fn fail_if_unavailable(
         &mut self,
         config: &Config,
         now: Instant,
@@ -228,60 +228,60 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        let hope = blob.in_flight > 0
+        let may_progress = blob.in_flight > 0
             || !blob.redial_at.is_empty()
             || (blob.bytes.is_some() && blob.waiters.values().any(|waiter| !waiter.reserved))
             || match blob.bytes {
                 None => !blob.holders.is_empty() && blob.manifest.rounds <= config.rounds_max,
                 Some(_) => {
                     // While retries fill the limit, `ask_sources` asks for no further chunk.
-                    let source = blob.holders.values().any(|holder| holder.source)
+                    let source = blob.holders.values().any(|holder| holder.is_source)
                         && blob.retries.len() < config.total_chunks_max as usize;
                     let open = blob
-                        .open
+                        .unrequested
                         .iter()
-                        .any(|run| source || blob.elsewhere.intersection(run).next().is_some());
+                        .any(|run| source || blob.at_secondaries.intersection(run).next().is_some());
                     open || blob.retries.iter().any(|(chunk, retry)| {
                         retry.not_before > now
-                            || pick(blob, &self.loads, config, *chunk, retry) != Pick::Nobody
+                            || decide_retry(blob, &self.loads, config, *chunk, retry) != RetryDecision::NoHolder
                     })
                 }
             };
-        if hope {
-            blob.starved = None;
+        if may_progress {
+            blob.unavailable_since = None;
             return;
         }
-        let since = *blob.starved.get_or_insert(now);
+        let since = *blob.unavailable_since.get_or_insert(now);
         // No advert can bring another holder to a node that trails.
-        if blob.trails || since + config.grace <= now {
-            let holders = blob.ever_holders.iter().copied().collect();
-            self.fail_all(id, &Unfetched::Lost { holders }, out);
+        if blob.is_pipelined || since + config.grace <= now {
+            let holders = blob.past_holders.iter().copied().collect();
+            self.fail_all(id, &WantFailure::Lost { holders }, out);
         }
     }
 }
 
-fn pick(
-    blob: &Blob,
+fn decide_retry(
+    blob: &BlobFetch,
     loads: &BTreeMap<Peer, PeerLoad>,
     config: &Config,
     chunk: u32,
     retry: &RetryState,
-) -> Pick {
+) -> RetryDecision {
     let free = |peer: Peer| load(loads, peer) < config.peer_chunks_max;
-    let via = retry.via.filter(|peer| blob.holders.contains_key(peer));
+    let via = retry.redirected_to.filter(|peer| blob.holders.contains_key(peer));
     if let Some(via) = via.filter(|peer| free(*peer)) {
-        return Pick::Ask(via);
+        return RetryDecision::Ask(via);
     }
     let having = || blob.holders.iter().filter(|(_, holder)| holder.has(chunk));
     let fit = || having().filter(|(peer, _)| !retry.tried.contains(peer));
     let best = fit()
-        .filter(|(peer, holder)| free(**peer) && !(via.is_some() && holder.source))
-        .min_by_key(|(peer, holder)| (holder.source, load(loads, **peer)));
+        .filter(|(peer, holder)| free(**peer) && !(via.is_some() && holder.is_source))
+        .min_by_key(|(peer, holder)| (holder.is_source, load(loads, **peer)));
     match best {
-        Some((peer, _)) => Pick::Ask(*peer),
-        None if via.is_some() || fit().next().is_some() => Pick::Wait,
-        None if having().next().is_some() && retry.rounds <= config.rounds_max => Pick::AllFailed,
-        None => Pick::Nobody,
+        Some((peer, _)) => RetryDecision::Ask(*peer),
+        None if via.is_some() || fit().next().is_some() => RetryDecision::Wait,
+        None if having().next().is_some() && retry.rounds <= config.rounds_max => RetryDecision::AllFailed,
+        None => RetryDecision::NoHolder,
     }
 }
 

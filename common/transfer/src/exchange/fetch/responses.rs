@@ -4,88 +4,88 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, HAVE_RUNS_MAX};
 
-use super::super::{Action, Config, Peer, Refused, Request};
-use super::blob::one;
-use super::wants::scatter;
+use super::super::{Action, Config, Peer, RefusalReason, FetchRequestId};
+use super::blob::single_chunk;
+use super::wants::random_below;
 use super::{BlobPiece, Fetcher, InFlight};
 
 impl Fetcher {
-    pub(in super::super) fn manifest_came(
+    pub(in super::super) fn on_manifest_stored(
         &mut self,
         config: &Config,
         now: Instant,
-        request: Request,
+        request: FetchRequestId,
         id: BlobId,
         bytes: u64,
         out: &mut Vec<Action>,
     ) {
-        if let Some(taken) = self.take(request) {
-            self.heard(taken.peer, now);
+        if let Some(taken) = self.remove_request(request) {
+            self.record_response(taken.peer, now);
         }
         if self.blobs.get(&id).is_some_and(|blob| blob.bytes.is_none()) {
-            self.learn(config, id, bytes, out);
+            self.set_length(config, id, bytes, out);
         }
     }
 
-    pub(in super::super) fn stored(
+    pub(in super::super) fn on_chunk_stored(
         &mut self,
         now: Instant,
-        request: Request,
+        request: FetchRequestId,
         id: BlobId,
         chunk: u32,
         out: &mut Vec<Action>,
     ) {
-        let from = self.take(request).map(|taken| taken.peer);
+        let from = self.remove_request(request).map(|taken| taken.peer);
         if let Some(peer) = from {
-            self.heard(peer, now);
+            self.record_response(peer, now);
         }
         // This may be a late response, for a chunk that has since been requested from another peer.
         let other = self.requests.iter().find(|(_, other)| {
             other.blob == id && matches!(other.piece, BlobPiece::Chunk(asked) if asked == chunk)
         });
         if let Some(request) = other.map(|(number, _)| *number)
-            && let Some(taken) = self.take(request)
+            && let Some(taken) = self.remove_request(request)
         {
             out.push(Action::Cancel { peer: taken.peer, request });
         }
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        if blob.here.contains(chunk) {
+        if blob.stored.contains(chunk) {
             return;
         }
-        blob.here.insert(one(chunk));
-        blob.open.remove(one(chunk));
+        blob.stored.insert(single_chunk(chunk));
+        blob.unrequested.remove(single_chunk(chunk));
         blob.retries.remove(&chunk);
-        blob.starved = None;
+        blob.unavailable_since = None;
         from.iter().for_each(|peer| _ = blob.redials.remove(peer));
         let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
-        waiters.for_each(|waiter| waiter.left -= 1);
+        waiters.for_each(|waiter| waiter.missing_count -= 1);
         let unreserved = blob.waiters.values_mut().filter(|waiter| !waiter.reserved);
-        unreserved.for_each(|waiter| waiter.arrived.insert(one(chunk)));
+        unreserved.for_each(|waiter| waiter.arrived.insert(single_chunk(chunk)));
         if blob.bytes.is_some() {
-            self.finish_met(id, out);
+            self.finish_satisfied_wants(id, out);
         }
     }
 
-    pub(in super::super) fn damaged(&mut self, id: BlobId, chunk: u32) {
+    pub(in super::super) fn on_chunk_damaged(&mut self, id: BlobId, chunk: u32) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        if blob.here.contains(chunk) {
-            blob.here.remove(one(chunk));
+        if blob.stored.contains(chunk) {
+            blob.stored.remove(single_chunk(chunk));
             let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
-            waiters.for_each(|waiter| waiter.left += 1);
-            self.update_open(id);
+            waiters.for_each(|waiter| waiter.missing_count += 1);
+            self.update_unrequested(id);
         }
     }
 
-    pub(in super::super) fn wrong(
+    pub(in super::super) fn on_verification_failed(
         &mut self,
         now: Instant,
-        request: Request,
+        request: FetchRequestId,
         out: &mut Vec<Action>,
     ) {
         let Some(InFlight { blob: id, peer, .. }) = self.requests.get(&request) else { return };
         let (id, peer) = (*id, *peer);
-        self.heard(peer, now);
-        out.push(Action::Report { peer, blob: id });
+        self.record_response(peer, now);
+        out.push(Action::ReportCorruption { peer, blob: id });
         if let Some(blob) = self.blobs.get_mut(&id) {
             blob.quarantined.insert(peer);
             if blob.remove_holder(peer).is_some_and(|holder| holder.followed) {
@@ -100,72 +100,72 @@ impl Fetcher {
         }
     }
 
-    pub(in super::super) fn redirected(
+    pub(in super::super) fn on_redirected(
         &mut self,
         config: &Config,
         now: Instant,
-        request: Request,
+        request: FetchRequestId,
         to: Peer,
     ) {
-        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.take(request) else {
+        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request) else {
             return;
         };
-        self.heard(peer, now);
+        self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        if blob.trails {
+        if blob.is_pipelined {
             // The holder serves the chunk itself once the request names `to` as failed.
-            retry.failed_at(to);
-            return self.put_back(id, piece, retry);
+            retry.record_failure(to);
+            return self.requeue(id, piece, retry);
         }
         blob.add_holder(config, to, false);
         retry.hops += 1;
         let is_holder = blob.holders.contains_key(&to);
         if is_holder && !retry.tried.contains(&to) && retry.hops <= config.hops_max {
-            retry.via = Some(to);
+            retry.redirected_to = Some(to);
         } else {
-            retry.failed_at(to);
+            retry.record_failure(to);
         }
-        if blob.holders.get(&peer).is_some_and(|holder| holder.source) {
+        if blob.holders.get(&peer).is_some_and(|holder| holder.is_source) {
             // Another node is just ahead of us at this offset: jump elsewhere.
             let end = blob.wanted.iter().next_back().map_or(0, |run| run.end);
-            blob.cursor = scatter(config.place ^ request.0, end);
+            blob.cursor = random_below(config.seed ^ request.0, end);
         }
-        self.put_back(id, piece, retry);
+        self.requeue(id, piece, retry);
     }
 
-    pub(in super::super) fn refused(
+    pub(in super::super) fn on_refused(
         &mut self,
         config: &Config,
         now: Instant,
-        request: Request,
-        why: Refused,
+        request: FetchRequestId,
+        why: RefusalReason,
     ) {
-        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.take(request) else {
+        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.remove_request(request) else {
             return;
         };
-        self.heard(peer, now);
+        self.record_response(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         // A source is busy because many nodes ask it. A fellow may itself be waiting for the chunk, even from us: if it has
         // lost the chunk, or if another holder failed before.
-        let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.source);
-        let may_be_in_a_circle = retry.via == Some(peer) && !retry.tried.is_empty();
-        let waits = is_source || (retry.waits < config.waits_max && !may_be_in_a_circle);
-        if why == Refused::Busy && waits {
+        let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.is_source);
+        let may_be_in_a_circle = retry.redirected_to == Some(peer) && !retry.tried.is_empty();
+        let waits = is_source || (retry.busy_count < config.busy_retries_max && !may_be_in_a_circle);
+        if why == RefusalReason::Busy && waits {
             retry.not_before = now + config.backoff;
-            retry.waits += 1;
+            retry.busy_count += 1;
         } else {
-            retry.failed_at(peer);
+            retry.record_failure(peer);
             if let Some(holder) = blob.holders.get_mut(&peer)
                 && let BlobPiece::Chunk(chunk) = piece
             {
-                holder.has.remove(one(chunk));
-                blob.update_elsewhere();
+                holder.advertised.remove(single_chunk(chunk));
+                blob.update_secondary_chunks();
             }
         }
-        self.put_back(id, piece, retry);
+        self.requeue(id, piece, retry);
     }
 
-    pub(in super::super) fn have(
+    pub(in super::super) fn on_advert(
         &mut self,
         config: &Config,
         now: Instant,
@@ -174,14 +174,14 @@ impl Fetcher {
         chunks: &[ChunkRange],
         others: &[Peer],
     ) {
-        self.heard(peer, now);
-        let Some(blob) = self.blobs.get_mut(&id).filter(|blob| !blob.trails) else { return };
+        self.record_response(peer, now);
+        let Some(blob) = self.blobs.get_mut(&id).filter(|blob| !blob.is_pipelined) else { return };
         blob.add_holder(config, peer, false);
         if let Some(holder) = blob.holders.get_mut(&peer) {
             let runs = || chunks.iter().take(HAVE_RUNS_MAX).copied();
-            runs().for_each(|run| holder.has.insert(run));
-            if !holder.source {
-                runs().for_each(|run| blob.elsewhere.insert(run));
+            runs().for_each(|run| holder.advertised.insert(run));
+            if !holder.is_source {
+                runs().for_each(|run| blob.at_secondaries.insert(run));
             }
         }
         for other in others {
@@ -189,26 +189,26 @@ impl Fetcher {
         }
     }
 
-    pub(in super::super) fn holder_gone(&mut self, config: &Config, now: Instant, peer: Peer) {
+    pub(in super::super) fn on_holder_gone(&mut self, config: &Config, now: Instant, peer: Peer) {
         for blob in self.blobs.values_mut() {
             let Some(holder) = blob.remove_holder(peer) else { continue };
             let redials = blob.redials.entry(peer).or_default();
-            if holder.source && *redials < config.redials_max {
+            if holder.is_source && *redials < config.redials_max {
                 *redials += 1;
                 blob.redial_at.insert(peer, now + config.backoff * *redials);
             }
         }
         // Answers that have arrived are stored even though their sender is gone.
-        let is_outstanding = |request: &Request| {
-            self.requests.get(request).is_some_and(|asked| asked.came.is_none())
+        let is_outstanding = |request: &FetchRequestId| {
+            self.requests.get(request).is_some_and(|asked| asked.received_at.is_none())
         };
-        let outstanding: Vec<Request> = self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
+        let outstanding: Vec<FetchRequestId> = self.requests_of(peer, None).into_iter().filter(is_outstanding).collect();
         outstanding.into_iter().for_each(|request| self.fail(request));
     }
 
     /// Handles all deadlines that have passed by `now`.
-    pub(super) fn overdue(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
-        self.too_late(now, out);
+    pub(super) fn handle_timeouts(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
+        self.fail_expired_wants(now, out);
         let silent: Vec<Peer> = self
             .loads
             .iter()
@@ -216,14 +216,14 @@ impl Fetcher {
             .map(|(peer, _)| *peer)
             .collect();
         for peer in silent {
-            out.push(Action::GiveUp { peer });
+            out.push(Action::Disconnect { peer });
             // Its disk may hang. Whoever trails has others to ask, and each redial would cost another silence.
-            for blob in self.blobs.values_mut().filter(|blob| blob.trails) {
+            for blob in self.blobs.values_mut().filter(|blob| blob.is_pipelined) {
                 blob.redials.insert(peer, config.redials_max);
             }
-            self.holder_gone(config, now, peer);
+            self.on_holder_gone(config, now, peer);
         }
-        let slow: Vec<(Request, Peer)> = self
+        let slow: Vec<(FetchRequestId, Peer)> = self
             .requests
             .iter()
             .filter(|(_, request)| self.overdue_at(config, request).is_some_and(|at| at <= now))
@@ -250,7 +250,7 @@ impl Fetcher {
         }
     }
 
-    fn requests_of(&self, peer: Peer, id: Option<BlobId>) -> Vec<Request> {
+    fn requests_of(&self, peer: Peer, id: Option<BlobId>) -> Vec<FetchRequestId> {
         let of = self
             .requests
             .iter()
@@ -259,15 +259,15 @@ impl Fetcher {
     }
 
     /// Marks a request as failed at its peer, and queues it for a retry.
-    fn fail(&mut self, request: Request) {
-        let Some(InFlight { blob, peer, piece, mut retry, .. }) = self.take(request) else {
+    fn fail(&mut self, request: FetchRequestId) {
+        let Some(InFlight { blob, peer, piece, mut retry, .. }) = self.remove_request(request) else {
             return;
         };
-        retry.failed_at(peer);
-        self.put_back(blob, piece, retry);
+        retry.record_failure(peer);
+        self.requeue(blob, piece, retry);
     }
 
-    fn put_back(&mut self, id: BlobId, piece: BlobPiece, retry: super::RetryState) {
+    fn requeue(&mut self, id: BlobId, piece: BlobPiece, retry: super::RetryState) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         match piece {
             BlobPiece::Manifest if blob.bytes.is_none() => blob.manifest = retry,

@@ -9,12 +9,12 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
 use super::LocalChunks;
 use crate::exchange::{
-    Action, Config, Event, Exchange, Peer, Refused, Request, Ticket, Unfetched, Want, Wanted,
+    Action, Config, Event, Exchange, Peer, RefusalReason, FetchRequestId, Ticket, WantFailure, WantId, WantSpec,
 };
 
 const BLOB: BlobId = BlobId([1; 32]);
 const SOURCE: Peer = Peer(1);
-const FELLOW: Peer = Peer(2);
+const SECONDARY: Peer = Peer(2);
 
 /// A node that wants a blob of so many chunks, of which it knows a fellow.
 struct Wants(Exchange);
@@ -23,38 +23,38 @@ impl Wants {
     fn chunks(chunks: u64) -> Self {
         let mut wants = Self(Exchange::new(Config::default()));
         let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
-        let (holders, deadline) = (vec![(FELLOW, false)], Instant(u64::MAX));
-        let wanted = Wanted {
+        let (holders, deadline) = (vec![(SECONDARY, false)], Instant(u64::MAX));
+        let wanted = WantSpec {
             blob: BLOB,
             bytes: None,
             holders,
             local,
             deadline,
             repair: false,
-            trails: false,
+            is_pipelined: false,
         };
-        wants.hears(0, Event::Want { want: Want(0), wanted });
+        wants.hears(0, Event::Want { want: WantId(0), wanted });
         wants
     }
 
     /// Whom it asks then, and whom it gives up.
-    fn hears(&mut self, now_ms: u64, event: Event) -> Vec<(Peer, Option<Request>)> {
+    fn hears(&mut self, now_ms: u64, event: Event) -> Vec<(Peer, Option<FetchRequestId>)> {
         let mut out = Vec::new();
         self.0.handle(Instant(now_ms * 1000), event, &mut out);
         self.0.check().unwrap();
         let asked = out.into_iter().filter_map(|action| match action {
-            Action::Ask { peer, request, .. } | Action::AskManifest { peer, request, .. } => {
+            Action::RequestChunk { peer, request, .. } | Action::RequestManifest { peer, request, .. } => {
                 Some((peer, Some(request)))
             }
-            Action::GiveUp { peer } => Some((peer, None)),
+            Action::Disconnect { peer } => Some((peer, None)),
             _ => None,
         });
         asked.collect()
     }
 
-    fn fellow_has(&mut self, now_ms: u64, chunks: u32) -> Vec<(Peer, Option<Request>)> {
+    fn secondary_has(&mut self, now_ms: u64, chunks: u32) -> Vec<(Peer, Option<FetchRequestId>)> {
         let (chunks, others) = (vec![ChunkRange::new(0, chunks)], Vec::new());
-        self.hears(now_ms, Event::Have { peer: FELLOW, blob: BLOB, chunks, others })
+        self.hears(now_ms, Event::Have { peer: SECONDARY, blob: BLOB, chunks, others })
     }
 }
 
@@ -62,7 +62,7 @@ impl Wants {
 #[test]
 fn chunk_is_fetched_from_the_original_source_if_a_peer_keeps_answering_busy() {
     let mut wants = Wants::chunks(1);
-    let mut asked = wants.fellow_has(0, 1);
+    let mut asked = wants.secondary_has(0, 1);
     wants.hears(0, Event::Holders { blob: BLOB, holders: vec![(SOURCE, true)] });
     for round in 1..20 {
         let [(peer, Some(request))] = asked[..] else { panic!("{asked:?} in round {round}") };
@@ -71,7 +71,7 @@ fn chunk_is_fetched_from_the_original_source_if_a_peer_keeps_answering_busy() {
         }
         // After it had it wait.
         let now = round * 3000;
-        asked = wants.hears(now, Event::Refused { request, why: Refused::Busy });
+        asked = wants.hears(now, Event::Refused { request, reason: RefusalReason::Busy });
         asked.extend(wants.hears(now + 500, Event::Tick));
     }
     panic!("the source was not asked");
@@ -81,36 +81,36 @@ fn chunk_is_fetched_from_the_original_source_if_a_peer_keeps_answering_busy() {
 #[test]
 fn peer_without_open_requests_does_not_time_out() {
     let mut wants = Wants::chunks(2);
-    let [(FELLOW, Some(first))] = wants.fellow_has(0, 1)[..] else { panic!("it is asked") };
-    wants.hears(10, Event::Came { request: first });
+    let [(SECONDARY, Some(first))] = wants.secondary_has(0, 1)[..] else { panic!("it is asked") };
+    wants.hears(10, Event::ResponseReceived { request: first });
     let late = Duration::from_secs(20).as_millis() as u64;
-    let again = wants.fellow_has(late, 2);
-    assert!(matches!(again[..], [(FELLOW, Some(_))]), "{again:?}");
+    let again = wants.secondary_has(late, 2);
+    assert!(matches!(again[..], [(SECONDARY, Some(_))]), "{again:?}");
     assert_eq!(wants.hears(late + 1, Event::Tick), []);
 }
 
 #[test]
 fn node_whose_write_hangs_sends_those_away_who_wait_for_its_chunks() {
     let mut wants = Wants::chunks(2);
-    let [(FELLOW, Some(first)), _] = wants.fellow_has(0, 2)[..] else { panic!("it is asked") };
+    let [(SECONDARY, Some(first)), _] = wants.secondary_has(0, 2)[..] else { panic!("it is asked") };
     let ticket = Ticket { peer: Peer(3), request: 0 };
     wants.hears(0, Event::RequesterConnected { peer: ticket.peer, reachable: true });
     let refusal = |wants: &mut Wants, from_ms: u64| {
-        wants.hears(from_ms, Event::Asked { ticket, blob: BLOB, chunk: 1, failed: Vec::new() });
+        wants.hears(from_ms, Event::ChunkRequested { ticket, blob: BLOB, chunk: 1, failed: Vec::new() });
         wants.hears(from_ms, Event::Served { ticket, found: false });
         let mut out = Vec::new();
-        wants.0.handle(Instant(from_ms * 1000) + Config::default().park, Event::Tick, &mut out);
+        wants.0.handle(Instant(from_ms * 1000) + Config::default().park_timeout, Event::Tick, &mut out);
         out
     };
-    assert_eq!(refusal(&mut wants, 0), [Action::Refuse { ticket, why: Refused::Busy }]);
-    wants.hears(2_000, Event::Came { request: first });
-    assert_eq!(refusal(&mut wants, 2_000), [Action::Refuse { ticket, why: Refused::NotHere }]);
+    assert_eq!(refusal(&mut wants, 0), [Action::Refuse { ticket, reason: RefusalReason::Busy }]);
+    wants.hears(2_000, Event::ResponseReceived { request: first });
+    assert_eq!(refusal(&mut wants, 2_000), [Action::Refuse { ticket, reason: RefusalReason::NotHere }]);
 }
 
 /// A node that asks one source, and what it has asked for and not got, oldest first.
 struct Asks {
     exchange: Exchange,
-    open: VecDeque<(Request, BlobId, u32)>,
+    open: VecDeque<(FetchRequestId, BlobId, u32)>,
 }
 
 impl Asks {
@@ -118,8 +118,8 @@ impl Asks {
         let local = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
         let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
-        let wanted = Wanted { blob, bytes, holders, local, deadline, repair: false, trails: false };
-        self.hear(Event::Want { want: Want(want), wanted });
+        let wanted = WantSpec { blob, bytes, holders, local, deadline, repair: false, is_pipelined: false };
+        self.hear(Event::Want { want: WantId(want), wanted });
     }
 
     /// The oldest chunk comes.
@@ -133,7 +133,7 @@ impl Asks {
         self.exchange.handle(Instant(0), event, &mut out);
         self.exchange.check().unwrap();
         self.open.extend(out.into_iter().filter_map(|action| match action {
-            Action::Ask { request, blob, chunk, .. } => Some((request, blob, chunk)),
+            Action::RequestChunk { request, blob, chunk, .. } => Some((request, blob, chunk)),
             _ => None,
         }));
     }
@@ -179,7 +179,7 @@ fn second_fetch_of_a_blob_requests_only_chunks_that_the_store_has_lost() {
     node.want(1, BLOB, 4, 4);
     node.come();
     let present = [ChunkRange::new(listed, listed + 1)].into_iter().collect();
-    node.hear(Event::Reserved { want: Want(1), present });
+    node.hear(Event::Reserved { want: WantId(1), present });
     assert_eq!(node.open.iter().map(|(_, _, chunk)| *chunk).collect::<Vec<_>>(), [last, lost]);
 }
 
@@ -190,41 +190,41 @@ fn manifest_requests_count_toward_the_request_limit() {
     for n in 0..100u8 {
         let (blob, holders) = (BlobId([n; 32]), vec![(Peer(n.into()), true)]);
         let deadline = Instant(u64::MAX);
-        let wanted = Wanted {
+        let wanted = WantSpec {
             blob,
             bytes: None,
             holders,
             local: None,
             deadline,
             repair: false,
-            trails: false,
+            is_pipelined: false,
         };
-        asked.extend(wants.hears(0, Event::Want { want: Want(n.into()), wanted }));
+        asked.extend(wants.hears(0, Event::Want { want: WantId(n.into()), wanted }));
     }
     assert_eq!(asked.len(), Config::default().total_chunks_max as usize);
 }
 
 #[test]
 fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_only() {
-    let exchange = Exchange::new(Config { place: 7, ..Config::default() });
+    let exchange = Exchange::new(Config { seed: 7, ..Config::default() });
     let mut asks = Asks { exchange, open: VecDeque::new() };
     let local = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
     let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
     let wanted =
-        Wanted { blob: BLOB, bytes: None, holders, local, deadline, repair: false, trails: true };
-    asks.hear(Event::Want { want: Want(0), wanted });
+        WantSpec { blob: BLOB, bytes: None, holders, local, deadline, repair: false, is_pipelined: true };
+    asks.hear(Event::Want { want: WantId(0), wanted });
     let all = || vec![ChunkRange::new(0, 100)];
-    asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), others: vec![FELLOW] });
-    asks.hear(Event::Have { peer: FELLOW, blob: BLOB, chunks: all(), others: Vec::new() });
+    asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), others: vec![SECONDARY] });
+    asks.hear(Event::Have { peer: SECONDARY, blob: BLOB, chunks: all(), others: Vec::new() });
     assert_eq!(asks.open.len(), 8, "a second holder would get requests of its own");
 
     let (request, ..) = asks.open.pop_back().unwrap();
     let mut out = Vec::new();
-    asks.exchange.handle(Instant(0), Event::Redirected { request, to: FELLOW }, &mut out);
-    let [Action::Ask { peer: SOURCE, request, chunk, failed, .. }] = &out[..] else {
+    asks.exchange.handle(Instant(0), Event::Redirected { request, to: SECONDARY }, &mut out);
+    let [Action::RequestChunk { peer: SOURCE, request, chunk, failed, .. }] = &out[..] else {
         panic!("{out:?}")
     };
-    assert_eq!(failed, &[FELLOW]);
+    assert_eq!(failed, &[SECONDARY]);
     asks.open.push_back((*request, BLOB, *chunk));
     for chunk in 0..100 {
         assert_eq!(asks.open[0].2, chunk);
@@ -234,19 +234,19 @@ fn node_in_a_chain_of_downloaders_fetches_chunks_in_order_from_its_predecessor_o
 
 #[test]
 fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
-    for (chunks, trails) in [(1, false), (64, false), (65, false), (65, true), (10_000, false)] {
+    for (chunks, is_pipelined) in [(1, false), (64, false), (65, false), (65, true), (10_000, false)] {
         let mut exchange = Exchange::new(Config::default());
         let local = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(0) + Duration::from_secs(20));
         let wanted =
-            Wanted { blob: BLOB, bytes: None, holders, local, deadline, repair: false, trails };
+            WantSpec { blob: BLOB, bytes: None, holders, local, deadline, repair: false, is_pipelined };
         let (mut now, mut out) = (Instant(0), Vec::new());
-        exchange.handle(now, Event::Want { want: Want(0), wanted }, &mut out);
+        exchange.handle(now, Event::Want { want: WantId(0), wanted }, &mut out);
         let result = loop {
             let event = match out.pop() {
                 Some(Action::Finish { result, .. }) => break result,
-                Some(Action::Ask { request, .. }) => {
-                    Event::Refused { request, why: Refused::NotHere }
+                Some(Action::RequestChunk { request, .. }) => {
+                    Event::Refused { request, reason: RefusalReason::NotHere }
                 }
                 Some(_) => continue,
                 None => {
@@ -256,6 +256,6 @@ fn blob_of_any_length_is_lost_soon_if_its_only_source_lacks_it() {
             };
             exchange.handle(now, event, &mut out);
         };
-        assert_eq!(result, Err(Unfetched::Lost { holders: vec![SOURCE] }), "{chunks} chunks");
+        assert_eq!(result, Err(WantFailure::Lost { holders: vec![SOURCE] }), "{chunks} chunks");
     }
 }

@@ -4,16 +4,16 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkSet;
 
-use super::super::{Action, Config, Peer, Request, Want};
-use super::blob::{Blob, Waiter, one};
-use super::{BlobPiece, Fetcher, Unfetched, Wanted};
+use super::super::{Action, Config, Peer, FetchRequestId, WantId};
+use super::blob::{BlobFetch, Waiter, single_chunk};
+use super::{BlobPiece, Fetcher, WantFailure, WantSpec};
 
 impl Fetcher {
-    pub(in super::super) fn want(
+    pub(in super::super) fn add_want(
         &mut self,
         config: &Config,
-        want: Want,
-        wanted: Wanted,
+        want: WantId,
+        wanted: WantSpec,
         out: &mut Vec<Action>,
     ) {
         let id = wanted.blob;
@@ -21,16 +21,16 @@ impl Fetcher {
             let turn = self.next;
             self.next += 1;
             self.order.insert(turn, id);
-            Blob { trails: wanted.trails, ..Blob::new(id, turn) }
+            BlobFetch { is_pipelined: wanted.is_pipelined, ..BlobFetch::new(id, turn) }
         });
         let (chunks, arrived) = Default::default();
-        let Wanted { bytes, deadline, repair, .. } = wanted;
+        let WantSpec { bytes, deadline, repair, .. } = wanted;
         // A listing may be older than the last chunks that were stored. Then the store is asked again.
         let local = wanted.local.filter(|local| !blob.contradicts(bytes.clone(), &local.present));
         let reserved = local.is_some();
-        let waiter = Waiter { bytes, deadline, reserved, arrived, chunks, left: 0, repair };
+        let waiter = Waiter { bytes, deadline, reserved, arrived, chunks, missing_count: 0, repair };
         blob.waiters.insert(want, waiter);
-        blob.starved = None;
+        blob.unavailable_since = None;
         for (peer, whole) in wanted.holders {
             blob.add_holder(config, peer, whole);
         }
@@ -38,9 +38,9 @@ impl Fetcher {
         match local {
             Some(local) => {
                 if length.is_none() {
-                    self.learn(config, id, local.bytes, out);
+                    self.set_length(config, id, local.bytes, out);
                 }
-                self.reserved(want, &local.present, out);
+                self.on_reserved(want, &local.present, out);
             }
             None if length.is_some() => out.push(Action::Reserve { want }),
             None => {}
@@ -48,30 +48,30 @@ impl Fetcher {
     }
 
     /// Records that room is reserved for `want`, and that the store has `present`.
-    pub(in super::super) fn reserved(
+    pub(in super::super) fn on_reserved(
         &mut self,
-        want: Want,
+        want: WantId,
         present: &ChunkSet,
         out: &mut Vec<Action>,
     ) {
-        let holds = |blob: &&mut Blob| blob.waiters.contains_key(&want);
+        let holds = |blob: &&mut BlobFetch| blob.waiters.contains_key(&want);
         let Some(blob) = self.blobs.values_mut().find(holds) else { return };
         let id = blob.id;
-        blob.reserved(want, present);
-        self.update_open(id);
-        self.cancel_needless(id, out);
-        self.finish_met(id, out);
+        blob.on_reserved(want, present);
+        self.update_unrequested(id);
+        self.cancel_unneeded(id, out);
+        self.finish_satisfied_wants(id, out);
     }
 
-    pub(in super::super) fn unwant(&mut self, want: Want, out: &mut Vec<Action>) {
-        let holds = |blob: &Blob| blob.waiters.contains_key(&want);
+    pub(in super::super) fn cancel_want(&mut self, want: WantId, out: &mut Vec<Action>) {
+        let holds = |blob: &BlobFetch| blob.waiters.contains_key(&want);
         let Some(id) = self.blobs.values().find(|blob| holds(blob)).map(|blob| blob.id) else {
             return;
         };
-        self.forget(id, &[want], out);
+        self.remove_wants(id, &[want], out);
     }
 
-    pub(in super::super) fn holders(
+    pub(in super::super) fn add_holders(
         &mut self,
         config: &Config,
         id: BlobId,
@@ -82,38 +82,38 @@ impl Fetcher {
     }
 
     pub(in super::super) fn store_failed(&mut self, id: BlobId, out: &mut Vec<Action>) {
-        self.fail_all(id, &Unfetched::Store, out);
+        self.fail_all(id, &WantFailure::Store, out);
     }
 
     /// Fails all wants for the blob.
-    pub(super) fn fail_all(&mut self, id: BlobId, why: &Unfetched, out: &mut Vec<Action>) {
+    pub(super) fn fail_all(&mut self, id: BlobId, why: &WantFailure, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get(&id) else { return };
-        let wants: Vec<Want> = blob.waiters.keys().copied().collect();
+        let wants: Vec<WantId> = blob.waiters.keys().copied().collect();
         out.extend(
             wants.iter().map(|want| Action::Finish { want: *want, result: Err(why.clone()) }),
         );
-        self.forget(id, &wants, out);
+        self.remove_wants(id, &wants, out);
     }
 
     /// Records the blob's length, and requests room for its wants.
-    pub(super) fn learn(&mut self, config: &Config, id: BlobId, bytes: u64, out: &mut Vec<Action>) {
-        let asked: Vec<Request> = self.manifest_requests(id);
+    pub(super) fn set_length(&mut self, config: &Config, id: BlobId, bytes: u64, out: &mut Vec<Action>) {
+        let asked: Vec<FetchRequestId> = self.manifest_requests(id);
         for request in asked {
-            if let Some(taken) = self.take(request) {
+            if let Some(taken) = self.remove_request(request) {
                 out.push(Action::Cancel { peer: taken.peer, request });
             }
         }
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         blob.bytes = Some(bytes);
         let chunks = u32::try_from(bytes.div_ceil(allhands_common::blob::CHUNK_BYTES.into()));
-        if !blob.trails {
-            blob.cursor = start_of(config.place, id, chunks.unwrap_or(u32::MAX));
+        if !blob.is_pipelined {
+            blob.cursor = start_chunk(config.seed, id, chunks.unwrap_or(u32::MAX));
         }
         let waiting = blob.waiters.iter().filter(|(_, waiter)| !waiter.reserved);
         out.extend(waiting.map(|(want, _)| Action::Reserve { want: *want }));
     }
 
-    fn manifest_requests(&self, id: BlobId) -> Vec<Request> {
+    fn manifest_requests(&self, id: BlobId) -> Vec<FetchRequestId> {
         let of = self.requests.iter().filter(|(_, request)| {
             request.blob == id && matches!(request.piece, BlobPiece::Manifest)
         });
@@ -121,22 +121,22 @@ impl Fetcher {
     }
 
     /// Finishes the wants that have all their chunks.
-    pub(super) fn finish_met(&mut self, id: BlobId, out: &mut Vec<Action>) {
+    pub(super) fn finish_satisfied_wants(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        let met: Vec<Want> = blob
+        let met: Vec<WantId> = blob
             .waiters
             .iter()
-            .filter(|(_, waiter)| waiter.reserved && waiter.left == 0)
+            .filter(|(_, waiter)| waiter.reserved && waiter.missing_count == 0)
             .map(|(want, _)| *want)
             .collect();
         out.extend(met.iter().map(|want| Action::Finish { want: *want, result: Ok(()) }));
         if !met.is_empty() {
-            self.forget(id, &met, out);
+            self.remove_wants(id, &met, out);
         }
     }
 
     /// Removes wants, and with the last one the blob.
-    pub(super) fn forget(&mut self, id: BlobId, wants: &[Want], out: &mut Vec<Action>) {
+    pub(super) fn remove_wants(&mut self, id: BlobId, wants: &[WantId], out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         for want in wants {
             blob.waiters.remove(want);
@@ -146,71 +146,71 @@ impl Fetcher {
             let followed = blob.holders.iter().filter(|(_, holder)| holder.followed);
             out.extend(followed.map(|(peer, _)| Action::Unfollow { peer: *peer, blob: id }));
         }
-        self.update_open(id);
-        self.cancel_needless(id, out);
+        self.update_unrequested(id);
+        self.cancel_unneeded(id, out);
         if last && let Some(blob) = self.blobs.remove(&id) {
-            self.order.remove(&blob.turn);
+            self.order.remove(&blob.order_key);
         }
     }
 
     /// Cancels requests for chunks that are here or no longer wanted.
-    fn cancel_needless(&mut self, id: BlobId, out: &mut Vec<Action>) {
+    fn cancel_unneeded(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let last = self.blobs.get(&id).is_none_or(|blob| blob.waiters.is_empty());
-        let needless: Vec<Request> = self
+        let needless: Vec<FetchRequestId> = self
             .requests
             .iter()
             .filter(|(_, request)| {
                 request.blob == id
                     && (last
-                        || matches!(request.piece, BlobPiece::Chunk(chunk) if !self.is_coming(id, chunk)))
+                        || matches!(request.piece, BlobPiece::Chunk(chunk) if !self.is_fetching(id, chunk)))
             })
             .map(|(number, _)| *number)
             .collect();
         for request in needless {
-            if let Some(taken) = self.take(request) {
+            if let Some(taken) = self.remove_request(request) {
                 out.push(Action::Cancel { peer: taken.peer, request });
             }
         }
     }
 
-    pub(super) fn update_open(&mut self, id: BlobId) {
+    pub(super) fn update_unrequested(&mut self, id: BlobId) {
         let asked: ChunkSet = self
             .requests
             .values()
             .filter_map(|request| match request.piece {
-                BlobPiece::Chunk(chunk) if request.blob == id => Some(one(chunk)),
+                BlobPiece::Chunk(chunk) if request.blob == id => Some(single_chunk(chunk)),
                 BlobPiece::Chunk(_) | BlobPiece::Manifest => None,
             })
             .collect();
         if let Some(blob) = self.blobs.get_mut(&id) {
-            blob.update_open(&asked);
+            blob.update_unrequested(&asked);
         }
     }
 
     /// Fails the wants whose deadline has passed.
-    pub(super) fn too_late(&mut self, now: Instant, out: &mut Vec<Action>) {
-        let late: Vec<(BlobId, Want, Option<u32>)> = self
+    pub(super) fn fail_expired_wants(&mut self, now: Instant, out: &mut Vec<Action>) {
+        let late: Vec<(BlobId, WantId, Option<u32>)> = self
             .blobs
             .values()
             .flat_map(|blob| blob.waiters.iter().map(move |(want, waiter)| (blob, want, waiter)))
             .filter(|(_, _, waiter)| waiter.deadline <= now)
-            .map(|(blob, want, waiter)| (blob.id, *want, blob.bytes.map(|_| waiter.left)))
+            .map(|(blob, want, waiter)| (blob.id, *want, blob.bytes.map(|_| waiter.missing_count)))
             .collect();
         for (id, want, missing) in late {
-            out.push(Action::Finish { want, result: Err(Unfetched::Late { missing }) });
-            self.forget(id, &[want], out);
+            out.push(Action::Finish { want, result: Err(WantFailure::TimedOut { missing }) });
+            self.remove_wants(id, &[want], out);
         }
     }
 }
 
 /// The chunk at which a node starts: evenly spread, and different for each node and blob.
-fn start_of(place: u64, id: BlobId, chunks: u32) -> u32 {
+fn start_chunk(seed: u64, id: BlobId, chunks: u32) -> u32 {
     let salt = id.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-    scatter(place ^ salt, chunks)
+    random_below(seed ^ salt, chunks)
 }
 
 /// A pseudo-random number less than `below`, or 0 if `below` is 0. Uses splitmix64.
-pub(super) fn scatter(seed: u64, below: u32) -> u32 {
+pub(super) fn random_below(seed: u64, below: u32) -> u32 {
     let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

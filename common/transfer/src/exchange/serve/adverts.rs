@@ -30,7 +30,7 @@ impl Adverts {
     }
 
     /// Adds a follower. Returns `false` if it is one already, or follows too many blobs.
-    pub(super) fn followed(
+    pub(super) fn add_follower(
         &mut self,
         config: &Config,
         now: Instant,
@@ -60,11 +60,11 @@ impl Adverts {
             }
         }
         followers.insert(peer, new);
-        self.tell_at(now + config.tell);
+        self.schedule(now + config.advert_delay);
         true
     }
 
-    pub(super) fn unfollowed(&mut self, peer: Peer, blob: BlobId) {
+    pub(super) fn remove_follower(&mut self, peer: Peer, blob: BlobId) {
         if let Some(followers) = self.blobs.get_mut(&blob) {
             followers.remove(&peer);
             followers.values_mut().for_each(|other| other.others.retain(|other| *other != peer));
@@ -74,31 +74,31 @@ impl Adverts {
         }
     }
 
-    pub(super) fn gone(&mut self, peer: Peer) {
+    pub(super) fn remove_peer(&mut self, peer: Peer) {
         let blobs: Vec<BlobId> = self.blobs.keys().copied().collect();
-        blobs.into_iter().for_each(|blob| self.unfollowed(peer, blob));
+        blobs.into_iter().for_each(|blob| self.remove_follower(peer, blob));
     }
 
-    pub(super) fn present(&mut self, at: Instant, peer: Peer, blob: BlobId, chunks: &ChunkSet) {
+    pub(super) fn advertise_present(&mut self, at: Instant, peer: Peer, blob: BlobId, chunks: &ChunkSet) {
         if let Some(follower) = self.blobs.get_mut(&blob).and_then(|all| all.get_mut(&peer)) {
             chunks.iter().for_each(|run| follower.chunks.insert(run));
-            self.tell_at(at);
+            self.schedule(at);
         }
     }
 
-    pub(super) fn arrived(&mut self, at: Instant, blob: BlobId, chunk: u32) {
+    pub(super) fn on_chunk_stored(&mut self, at: Instant, blob: BlobId, chunk: u32) {
         if let Some(followers) = self.blobs.get_mut(&blob) {
             let run = ChunkRange::new(chunk, chunk + 1);
             followers.values_mut().for_each(|follower| follower.chunks.insert(run));
-            self.tell_at(at);
+            self.schedule(at);
         }
     }
 
-    fn tell_at(&mut self, at: Instant) {
+    fn schedule(&mut self, at: Instant) {
         self.due = Some(self.due.map_or(at, |due| due.min(at)));
     }
 
-    pub(super) fn tell(&mut self, now: Instant, out: &mut Vec<Action>) {
+    pub(super) fn send_due(&mut self, now: Instant, out: &mut Vec<Action>) {
         if self.due.is_none_or(|due| due > now) {
             return;
         }
@@ -113,7 +113,7 @@ impl Adverts {
                 chunks.iter().for_each(|run| follower.chunks.remove(*run));
                 more |= !follower.chunks.is_empty();
                 let others = core::mem::take(&mut follower.others);
-                out.push(Action::Tell { peer: *peer, blob: *blob, chunks, others });
+                out.push(Action::Advertise { peer: *peer, blob: *blob, chunks, others });
             }
         }
         if more {

@@ -16,21 +16,21 @@ const CHUNKS_MAX: usize = 1 << 14;
 const REQUESTERS_MAX: usize = 1 << 10;
 
 #[derive(Debug, Default)]
-struct Line {
+struct RedirectTree {
     requesters: Vec<Peer>,
     /// Requesters with an accepted request that is not yet served. The tree does not expire while there are any.
     pending: Vec<Peer>,
-    until: Instant,
+    expires_at: Instant,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Recent {
-    lines: BTreeMap<ChunkKey, Line>,
+pub(super) struct RecentSends {
+    trees: BTreeMap<ChunkKey, RedirectTree>,
     /// When each line may expire, oldest first.
-    over: VecDeque<(Instant, ChunkKey)>,
+    expiries: VecDeque<(Instant, ChunkKey)>,
 }
 
-impl Recent {
+impl RecentSends {
     /// Returns the peer to which `peer` is redirected, or `None` if it is served here.
     pub(super) fn redirect_target(
         &mut self,
@@ -39,64 +39,64 @@ impl Recent {
         peer: Peer,
         usable: &dyn Fn(Peer) -> bool,
     ) -> Option<Peer> {
-        let line = self.lines.get_mut(&key)?;
-        if line.pending.is_empty() && line.until <= now {
+        let tree = self.trees.get_mut(&key)?;
+        if tree.pending.is_empty() && tree.expires_at <= now {
             return None;
         }
-        if let Some(at) = line.requesters.iter().position(|requester| *requester == peer) {
-            return line.requesters[..at].iter().rev().copied().find(|requester| usable(*requester));
+        if let Some(at) = tree.requesters.iter().position(|requester| *requester == peer) {
+            return tree.requesters[..at].iter().rev().copied().find(|requester| usable(*requester));
         }
-        let parents = (0..line.requesters.len()).filter(|at| usable(line.requesters[*at]));
-        let wish = line.requesters.len().saturating_sub(1) / 2;
-        let to = parents.min_by_key(|at| at.abs_diff(wish)).map(|at| line.requesters[at])?;
-        if line.requesters.len() < REQUESTERS_MAX {
-            line.requesters.push(peer);
+        let parents = (0..tree.requesters.len()).filter(|at| usable(tree.requesters[*at]));
+        let parent_index = tree.requesters.len().saturating_sub(1) / 2;
+        let to = parents.min_by_key(|at| at.abs_diff(parent_index)).map(|at| tree.requesters[at])?;
+        if tree.requesters.len() < REQUESTERS_MAX {
+            tree.requesters.push(peer);
         }
         Some(to)
     }
 
     /// Records that `peer` will be served here.
     pub(super) fn accept(&mut self, key: ChunkKey, peer: Peer) {
-        if self.lines.len() >= CHUNKS_MAX && !self.lines.contains_key(&key) {
+        if self.trees.len() >= CHUNKS_MAX && !self.trees.contains_key(&key) {
             return;
         }
-        let line = self.lines.entry(key).or_default();
-        if line.pending.is_empty() && !line.requesters.contains(&peer) {
-            line.requesters.insert(0, peer);
-        } else if !line.requesters.contains(&peer) && line.requesters.len() < REQUESTERS_MAX {
-            line.requesters.push(peer);
+        let tree = self.trees.entry(key).or_default();
+        if tree.pending.is_empty() && !tree.requesters.contains(&peer) {
+            tree.requesters.insert(0, peer);
+        } else if !tree.requesters.contains(&peer) && tree.requesters.len() < REQUESTERS_MAX {
+            tree.requesters.push(peer);
         }
-        line.pending.push(peer);
+        tree.pending.push(peer);
     }
 
     /// `peer` was served.
     pub(super) fn served(&mut self, key: ChunkKey, peer: Peer, until: Instant) {
-        if let Some(line) = self.lines.get_mut(&key) {
-            remove_one(&mut line.pending, peer);
-            line.until = until;
-            self.over.push_back((until, key));
+        if let Some(tree) = self.trees.get_mut(&key) {
+            remove_one(&mut tree.pending, peer);
+            tree.expires_at = until;
+            self.expiries.push_back((until, key));
         }
     }
 
     /// `peer` will not be served after all.
     pub(super) fn withdraw(&mut self, key: ChunkKey, peer: Peer) {
-        let Some(line) = self.lines.get_mut(&key) else { return };
-        remove_one(&mut line.pending, peer);
-        line.requesters.retain(|requester| *requester != peer);
-        if line.pending.is_empty() && line.requesters.is_empty() {
-            self.lines.remove(&key);
-        } else if line.pending.is_empty() {
-            self.over.push_back((line.until, key));
+        let Some(tree) = self.trees.get_mut(&key) else { return };
+        remove_one(&mut tree.pending, peer);
+        tree.requesters.retain(|requester| *requester != peer);
+        if tree.pending.is_empty() && tree.requesters.is_empty() {
+            self.trees.remove(&key);
+        } else if tree.pending.is_empty() {
+            self.expiries.push_back((tree.expires_at, key));
         }
     }
 
     /// Removes expired lines.
-    pub(super) fn forget(&mut self, now: Instant) {
-        while self.over.front().is_some_and(|(until, _)| *until <= now) {
-            let Some((_, key)) = self.over.pop_front() else { return };
-            if self.lines.get(&key).is_some_and(|line| line.pending.is_empty() && line.until <= now)
+    pub(super) fn remove_expired(&mut self, now: Instant) {
+        while self.expiries.front().is_some_and(|(until, _)| *until <= now) {
+            let Some((_, key)) = self.expiries.pop_front() else { return };
+            if self.trees.get(&key).is_some_and(|tree| tree.pending.is_empty() && tree.expires_at <= now)
             {
-                self.lines.remove(&key);
+                self.trees.remove(&key);
             }
         }
     }
@@ -116,8 +116,8 @@ mod tests {
 
     const KEY: ChunkKey = (BlobId([1; 32]), 7);
 
-    fn line_of(requesters: u32) -> Recent {
-        let mut recent = Recent::default();
+    fn line_of(requesters: u32) -> RecentSends {
+        let mut recent = RecentSends::default();
         recent.accept(KEY, Peer(0));
         for requester in 1..requesters {
             recent.redirect_target(Instant(0), KEY, Peer(requester), &|_| true);
@@ -147,11 +147,11 @@ mod tests {
     fn chunk_requests_are_redirected_only_to_peers_that_got_the_chunk_recently() {
         let mut recent = line_of(1);
         recent.served(KEY, Peer(0), Instant(10));
-        recent.forget(Instant(9));
+        recent.remove_expired(Instant(9));
         assert_eq!(recent.redirect_target(Instant(9), KEY, Peer(1), &|_| true), Some(Peer(0)));
-        recent.forget(Instant(10));
+        recent.remove_expired(Instant(10));
         assert_eq!(recent.redirect_target(Instant(10), KEY, Peer(2), &|_| true), None);
-        assert!(recent.lines.is_empty() && recent.over.is_empty());
+        assert!(recent.trees.is_empty() && recent.expiries.is_empty());
     }
 
     #[test]
@@ -159,6 +159,6 @@ mod tests {
         let mut recent = line_of(1);
         recent.withdraw(KEY, Peer(0));
         assert_eq!(recent.redirect_target(Instant(0), KEY, Peer(1), &|_| true), None);
-        assert!(recent.lines.is_empty());
+        assert!(recent.trees.is_empty());
     }
 }

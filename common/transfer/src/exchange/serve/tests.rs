@@ -3,7 +3,7 @@
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 
-use crate::exchange::{Action, Config, Event, Exchange, Peer, Request, Ticket, Want, Wanted};
+use crate::exchange::{Action, Config, Event, Exchange, Peer, FetchRequestId, Ticket, WantId, WantSpec};
 
 const BLOB: BlobId = BlobId([1; 32]);
 const CHUNK: u32 = 7;
@@ -34,23 +34,23 @@ impl Asked {
     }
 
     fn is_asked(&mut self, now: u64, ticket: Ticket) -> Vec<Action> {
-        self.hears(now, Event::Asked { ticket, blob: BLOB, chunk: CHUNK, failed: Vec::new() })
+        self.hears(now, Event::ChunkRequested { ticket, blob: BLOB, chunk: CHUNK, failed: Vec::new() })
     }
 
     /// It wants the blob itself.
     fn wants(&mut self) {
         let deadline = Instant(u64::MAX);
         let (blob, holders) = (BLOB, vec![(Peer(9), true)]);
-        let wanted = Wanted {
+        let wanted = WantSpec {
             blob,
             bytes: None,
             holders,
             local: None,
             deadline,
             repair: false,
-            trails: false,
+            is_pipelined: false,
         };
-        self.hears(0, Event::Want { want: Want(0), wanted });
+        self.hears(0, Event::Want { want: WantId(0), wanted });
     }
 }
 
@@ -95,7 +95,7 @@ fn no_request_is_redirected_to_a_peer_that_disconnected_while_waiting() {
 fn node_retries_a_failed_chunk_lookup_if_the_chunk_was_stored_during_the_lookup() {
     let mut asked = Asked::new();
     asked.is_asked(0, ticket(0, 1));
-    asked.hears(1, Event::Stored { request: Request(5), blob: BLOB, chunk: CHUNK });
+    asked.hears(1, Event::Stored { request: FetchRequestId(5), blob: BLOB, chunk: CHUNK });
     let again = asked.hears(2, Event::Served { ticket: ticket(0, 1), found: false });
     assert!(is_served(&again, ticket(0, 1)), "{again:?}");
     let refused = asked.hears(3, Event::Served { ticket: ticket(0, 1), found: false });

@@ -6,68 +6,68 @@ use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{DataResponse, DataRequest, FAILED_HOLDERS_MAX};
 use tokio::sync::mpsc;
 
-use super::super::holder_link::{self, ASKS_MAX, Route};
+use super::super::holder_link::{self, QUEUED_REQUESTS_MAX, Route};
 use super::super::error::FetchError;
 use super::super::store_io;
-use super::super::pending::{Expecting, Pages, Pending};
-use super::super::serving::Outgoing;
-use super::{Asking, Fetched, Input, ReplyLink, Report, Shell};
-use crate::exchange::{Action, Event, Peer, Refused, Unfetched, Want};
+use super::super::pending::{ExpectedPart, PartialManifest, PendingRequest};
+use super::super::serving::OutgoingResponse;
+use super::{HolderLink, CompletedFetch, Input, ReplyLink, Report, Shell};
+use crate::exchange::{Action, Event, Peer, RefusalReason, WantFailure, WantId};
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_transfer::node::shell::act";
 
 impl Shell {
     /// Carries out one action. Failures are added to `failed`.
-    pub(super) fn act(&mut self, action: Action, failed: &mut Vec<Event>) {
+    pub(super) fn perform(&mut self, action: Action, failed: &mut Vec<Event>) {
         match action {
-            Action::AskManifest { peer, request, blob } => {
-                let part = Expecting::Manifest(Pages::default());
-                self.requests.insert(request, Pending { peer, blob, part });
-                self.ask_or_fail(
+            Action::RequestManifest { peer, request, blob } => {
+                let part = ExpectedPart::Manifest(PartialManifest::default());
+                self.requests.insert(request, PendingRequest { peer, blob, part });
+                self.send_request_or_fail(
                     peer,
                     DataRequest::Manifest { request: request.0, blob, first: 0 },
                     failed,
                 );
             }
             Action::Reserve { want } => self.reserve(want),
-            Action::Ask { peer, request, blob, chunk, failed: tried } => {
+            Action::RequestChunk { peer, request, blob, chunk, failed: tried } => {
                 let fetched = self.blobs.get(&blob).and_then(|blob| blob.fetched.as_ref());
                 let manifest = fetched.map(|fetched| &fetched.manifest);
                 let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
                     // The blob's last waiter left in this very step.
-                    failed.push(Event::Refused { request, why: Refused::NotHere });
+                    failed.push(Event::Refused { request, reason: RefusalReason::NotHere });
                     return;
                 };
-                let part = Expecting::Chunk { chunk, id: *id };
-                self.requests.insert(request, Pending { peer, blob, part });
+                let part = ExpectedPart::Chunk { chunk, id: *id };
+                self.requests.insert(request, PendingRequest { peer, blob, part });
                 let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
                 let others = tried.take(FAILED_HOLDERS_MAX).cloned().collect();
-                let ask = DataRequest::Chunk { request: request.0, blob, chunk, failed: others };
-                self.ask_or_fail(peer, ask, failed);
+                let message = DataRequest::Chunk { request: request.0, blob, chunk, failed: others };
+                self.send_request_or_fail(peer, message, failed);
             }
             Action::Cancel { peer, request } => {
                 self.requests.cancel(request);
-                if self.asking.contains_key(&peer) {
-                    self.ask(peer, DataRequest::Cancel { request: request.0 });
+                if self.holder_links.contains_key(&peer) {
+                    self.send_request(peer, DataRequest::Cancel { request: request.0 });
                 }
             }
-            Action::Follow { peer, blob } => _ = self.ask(peer, DataRequest::Follow { blob }),
+            Action::Follow { peer, blob } => _ = self.send_request(peer, DataRequest::Follow { blob }),
             Action::Unfollow { peer, blob } => {
-                if self.asking.contains_key(&peer) {
-                    self.ask(peer, DataRequest::Unfollow { blob });
+                if self.holder_links.contains_key(&peer) {
+                    self.send_request(peer, DataRequest::Unfollow { blob });
                 }
             }
-            Action::GiveUp { peer } => {
-                if let Some(asking) = self.asking.remove(&peer) {
-                    asking.task.abort();
+            Action::Disconnect { peer } => {
+                if let Some(holder_link) = self.holder_links.remove(&peer) {
+                    holder_link.task.abort();
                 }
-                self.requests.gone(peer);
+                self.requests.remove_peer(peer);
             }
-            Action::Report { peer, blob } => {
+            Action::ReportCorruption { peer, blob } => {
                 if let Some(node) = self.peers.node(peer).cloned() {
                     tracing::warn!(target: LOG_TARGET, %node, %blob, "a peer sent corrupt data; no longer fetching this blob from it");
-                    self.report(Report::Wrong { node, blob });
+                    self.report(Report::CorruptData { node, blob });
                 }
             }
             Action::Finish { want, result } => self.finish(want, result),
@@ -85,19 +85,19 @@ impl Shell {
             }
             Action::Redirect { ticket, to } => {
                 let request = ticket.request;
-                let response = match self.peers.holder(to) {
+                let response = match self.peers.dialable_holder(to) {
                     Some(holder) => DataResponse::Redirect { request, holder },
                     None => DataResponse::Busy { request },
                 };
-                self.respond(ticket.peer, Outgoing { response, settles: None });
+                self.respond(ticket.peer, OutgoingResponse { response, completes: None });
             }
-            Action::Refuse { ticket, why } => {
+            Action::Refuse { ticket, reason } => {
                 let request = ticket.request;
-                let response = match why {
-                    Refused::NotHere => DataResponse::NotHere { request },
-                    Refused::Busy => DataResponse::Busy { request },
+                let response = match reason {
+                    RefusalReason::NotHere => DataResponse::NotHere { request },
+                    RefusalReason::Busy => DataResponse::Busy { request },
                 };
-                self.respond(ticket.peer, Outgoing { response, settles: None });
+                self.respond(ticket.peer, OutgoingResponse { response, completes: None });
             }
             Action::LookUp { blob, peer } => {
                 // A peer that follows blobs faster than the store can look them up is told only of newly arriving chunks.
@@ -110,21 +110,21 @@ impl Shell {
                 }
                 let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 self.tasks.spawn(async move {
-                    let chunks = store_io::present(store, blob).await;
+                    let chunks = store_io::present_chunks(store, blob).await;
                     // Fails only if the loop has ended.
                     let _ = inputs.send(Input::LookedUp { blob, peer, chunks }).await;
                 });
             }
-            Action::Tell { peer, blob, chunks, others } => {
-                let others = others.into_iter().filter_map(|other| self.peers.holder(other));
+            Action::Advertise { peer, blob, chunks, others } => {
+                let others = others.into_iter().filter_map(|other| self.peers.dialable_holder(other));
                 let response = DataResponse::Have { blob, chunks, others: others.collect() };
-                self.respond(peer, Outgoing { response, settles: None });
+                self.respond(peer, OutgoingResponse { response, completes: None });
             }
         }
     }
 
     /// Has the store make room for a want.
-    fn reserve(&mut self, want: Want) {
+    fn reserve(&mut self, want: WantId) {
         let found = self.blobs.iter().find_map(|(blob, awaited)| {
             let waiter = awaited.waiters.get(&want)?;
             Some((*blob, Arc::clone(&awaited.fetched.as_ref()?.manifest), waiter.bytes.clone()))
@@ -144,38 +144,38 @@ impl Shell {
         let _ = self.reports.try_send(report);
     }
 
-    /// Like [`Self::ask`], but adds an event to `failed` if `peer` is unreachable.
-    fn ask_or_fail(&mut self, peer: Peer, ask: DataRequest, failed: &mut Vec<Event>) {
-        if !self.ask(peer, ask) {
-            self.requests.gone(peer);
+    /// Like [`Self::send_request`], but adds an event to `failed` if `peer` is unreachable.
+    fn send_request_or_fail(&mut self, peer: Peer, message: DataRequest, failed: &mut Vec<Event>) {
+        if !self.send_request(peer, message) {
+            self.requests.remove_peer(peer);
             failed.push(Event::HolderGone { peer });
         }
     }
 
     /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if `peer` is a client that is gone.
-    pub(super) fn ask(&mut self, peer: Peer, ask: DataRequest) -> bool {
-        if !self.asking.contains_key(&peer) {
+    pub(super) fn send_request(&mut self, peer: Peer, message: DataRequest) -> bool {
+        if !self.holder_links.contains_key(&peer) {
             let Some((node, addresses, connection)) = self.peers.route_to(peer) else {
                 return false;
             };
-            let (asks, queue) = mpsc::channel(ASKS_MAX);
-            self.links += 1;
-            let link = self.links;
+            let (requests, queue) = mpsc::channel(QUEUED_REQUESTS_MAX);
+            self.last_link_id += 1;
+            let link = self.last_link_id;
             let (endpoint, counter) = (self.endpoint.clone(), self.counter.clone());
             let route = Route { endpoint, node, addresses, connection, counter };
             let (here, inputs) = (self.options.addresses.clone(), self.inputs.clone());
             let task = self.tasks.spawn(holder_link::run(peer, link, route, here, queue, inputs));
-            self.asking.insert(peer, Asking { link, asks, task });
+            self.holder_links.insert(peer, HolderLink { link, requests, task });
         }
-        let Some(asking) = self.asking.get(&peer) else { return false };
-        if let Err(mpsc::error::TrySendError::Full(_)) = asking.asks.try_send(ask) {
+        let Some(holder_link) = self.holder_links.get(&peer) else { return false };
+        if let Err(mpsc::error::TrySendError::Full(_)) = holder_link.requests.try_send(message) {
             // The queue is full: end the link, and report that like any other lost link.
-            let (link, inputs) = (asking.link, self.inputs.clone());
-            asking.task.abort();
+            let (link, inputs) = (holder_link.link, self.inputs.clone());
+            holder_link.task.abort();
             self.tasks.spawn(async move {
                 let why = holder_link::HolderLinkError::Ended;
                 // Fails only if the loop has ended.
-                let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
+                let _ = inputs.send(Input::HolderLinkEnded { peer, link, why }).await;
             });
         }
         // A closed queue means that the link has ended. Its task reports that.
@@ -183,13 +183,13 @@ impl Shell {
     }
 
     /// Whether `link` is still the current link of `peer`.
-    pub(super) fn is_asked_on(&self, peer: Peer, link: &ReplyLink) -> bool {
+    pub(super) fn is_current_link(&self, peer: Peer, link: &ReplyLink) -> bool {
         let requester = self.requesters.get(&peer).zip(link.upgrade());
         requester.is_some_and(|(held, link)| held.same_channel(&link))
     }
 
     /// Puts a response on the link of a requester, if there still is one.
-    pub(super) fn respond(&mut self, peer: Peer, outgoing: Outgoing) {
+    pub(super) fn respond(&mut self, peer: Peer, outgoing: OutgoingResponse) {
         let Some(responses) = self.requesters.get(&peer) else { return };
         if responses.try_send(outgoing).is_err() {
             // The requester does not read. Dropping its queue ends the link, and the exchange forgets it.
@@ -197,12 +197,12 @@ impl Shell {
             let (inputs, event) = (self.inputs.clone(), Event::RequesterGone { peer });
             self.tasks.spawn(async move {
                 // Fails only if the loop has ended.
-                let _ = inputs.send(Input::Happened(event)).await;
+                let _ = inputs.send(Input::ExchangeEvent(event)).await;
             });
         }
     }
 
-    fn finish(&mut self, want: Want, result: Result<(), Unfetched>) {
+    fn finish(&mut self, want: WantId, result: Result<(), WantFailure>) {
         let holds = |blob: &super::BlobWaiters| blob.waiters.contains_key(&want);
         let found = self.blobs.iter_mut().find(|(_, awaited)| holds(awaited));
         let Some((blob, awaited)) = found else { return };
@@ -210,41 +210,41 @@ impl Shell {
         let Some(waiter) = awaited.waiters.remove(&want) else { return };
         let (fetched, failure) = (awaited.fetched.clone(), awaited.failure.clone());
         let expected = core::mem::take(&mut awaited.expected);
-        let other_length = awaited.lengths.first_key_value().map(|(peer, bytes)| (*peer, *bytes));
+        let other_length = awaited.mismatched_lengths.first_key_value().map(|(peer, bytes)| (*peer, *bytes));
         if awaited.waiters.is_empty() {
             self.blobs.remove(&blob);
         }
-        let unreached = self.unreached(&expected);
-        let undialled = |peer: &Peer| self.undialled.contains(peer);
+        let unreached = self.unconnected_clients(&expected);
+        let undialled = |peer: &Peer| self.failed_dials.contains(peer);
         if let Some(awaited) = self.blobs.get_mut(&blob) {
             awaited.expected = expected;
         }
         let outcome = match result {
             Ok(()) => match (fetched, waiter.hold) {
-                (Some(Fetched { manifest, .. }), Some(hold)) => Ok(Fetched { manifest, hold }),
+                (Some(CompletedFetch { manifest, .. }), Some(hold)) => Ok(CompletedFetch { manifest, hold }),
                 _ => Err(FetchError::Stopped { blob }),
             },
-            Err(Unfetched::Lost { holders }) => {
+            Err(WantFailure::Lost { holders }) => {
                 if fetched.is_none()
                     && let Some((peer, bytes)) = other_length
                     && let Some(node) = self.peers.node(peer).cloned()
                 {
                     let expected = waiter.length;
-                    let error = FetchError::OtherLength { node, blob, expected, bytes };
+                    let error = FetchError::HolderLengthMismatch { node, blob, expected, bytes };
                     // The caller may have gone.
                     let _ = waiter.done.send(Err(error));
                     return;
                 }
                 let is_cut_off = !unreached.is_empty() || holders.iter().any(undialled);
                 let closed = holders.iter().filter(|peer| undialled(peer));
-                let closed = closed.filter_map(|peer| self.peers.holder(*peer));
+                let closed = closed.filter_map(|peer| self.peers.dialable_holder(*peer));
                 let closed = closed.flat_map(|holder| holder.addresses).collect();
                 let nodes = holders.into_iter().filter_map(|peer| self.peers.node(peer));
                 let holders = nodes.cloned().collect();
                 Err(FetchError::BlobLost { blob, holders, unreached, closed, is_cut_off })
             }
-            Err(Unfetched::Late { missing }) => Err(FetchError::Late { blob, missing }),
-            Err(Unfetched::Store) => Err(failure
+            Err(WantFailure::TimedOut { missing }) => Err(FetchError::TimedOut { blob, missing }),
+            Err(WantFailure::Store) => Err(failure
                 .map_or(FetchError::Stopped { blob }, |source| FetchError::Store { blob, source })),
         };
         // The caller may have gone.

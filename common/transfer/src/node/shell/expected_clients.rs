@@ -28,7 +28,7 @@ impl ExpectedClients {
     }
 
     /// Adds those of another list.
-    pub(super) fn join(&mut self, other: Self) {
+    pub(super) fn merge(&mut self, other: Self) {
         other.0.iter().for_each(|(name, whole)| self.expect(name, *whole));
     }
 
@@ -55,14 +55,14 @@ impl Shell {
             .filter_map(|(blob, awaited)| Some((*blob, expect(&awaited.expected)?)))
             .collect();
         for (blob, whole) in awaiting {
-            self.tell(Event::Holders { blob, holders: vec![(peer, whole)] });
+            self.handle_event(Event::Holders { blob, holders: vec![(peer, whole)] });
         }
     }
 
     /// The expected clients that are not connected.
-    pub(super) fn unreached(&self, expected: &ExpectedClients) -> Vec<Node> {
+    pub(super) fn unconnected_clients(&self, expected: &ExpectedClients) -> Vec<Node> {
         let holders =
             expected.0.iter().map(|(name, _)| Node { role: Role::Client, name: name.clone() });
-        holders.filter(|node| !self.peers.is_there(node)).collect()
+        holders.filter(|node| !self.peers.is_client_connected(node)).collect()
     }
 }

@@ -18,17 +18,17 @@ use crate::exchange::Peer;
 const SWEEP_EVERY: Duration = Duration::from_millis(1500);
 
 /// Sweeps that spare a new connection. The first request of an overloaded dialler may be late.
-const FIRST_SWEEPS: u32 = 20;
+const GRACE_SWEEPS: u32 = 20;
 
 /// A worker's connections with other workers.
 #[derive(Debug, Default)]
 pub(super) struct Sweeper {
-    peers: BTreeMap<Peer, Connected>,
+    peers: BTreeMap<Peer, PeerConnections>,
     pub(super) due: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-struct Connected {
+struct PeerConnections {
     /// Two, if both sides have dialled at once.
     connections: Vec<Connection>,
     /// How many more sweeps spare them.
@@ -42,7 +42,7 @@ impl Sweeper {
         if own == Role::Worker && connection.peer().role == Role::Worker {
             let connected = self.peers.entry(peer).or_default();
             connected.connections.push(connection.clone());
-            connected.sweeps_left = FIRST_SWEEPS;
+            connected.sweeps_left = GRACE_SWEEPS;
             self.due.get_or_insert_with(|| Instant::now() + SWEEP_EVERY);
         }
     }
@@ -58,15 +58,15 @@ impl Shell {
     /// Ends this node's unused links. The side that ends its link last closes the connection.
     pub(super) fn close_idle_connections(&mut self) {
         let mut peers = std::mem::take(&mut self.sweeper.peers);
-        peers.retain(|peer, Connected { connections, sweeps_left, frames }| {
+        peers.retain(|peer, PeerConnections { connections, sweeps_left, frames }| {
             let received = connections.iter().map(Connection::frames_received).sum();
             let is_quiet = std::mem::replace(frames, received) == received;
             if *sweeps_left > 0 {
                 *sweeps_left -= 1;
             } else if !self.exchange.fetches_from(*peer) {
-                if let Some(asking) = self.asking.get(peer) {
+                if let Some(asking) = self.holder_links.get(peer) {
                     asking.task.abort();
-                    self.asking_ended(*peer, asking.link, &HolderLinkError::Idle);
+                    self.on_holder_link_ended(*peer, asking.link, &HolderLinkError::Idle);
                 }
                 if is_quiet && !self.requesters.contains_key(peer) {
                     connections.iter().for_each(|one| one.close(CloseCode::Done, "idle"));

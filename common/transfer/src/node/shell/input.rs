@@ -11,41 +11,41 @@ use tokio::sync::mpsc;
 
 use super::super::holder_link::HolderResponse;
 use super::super::error::FetchError;
-use super::super::store_io::{self, Opened, WriteResult};
-use super::super::pending::{Expecting, Paged, Pending};
+use super::super::store_io::{self, OpenedBlob, WriteResult};
+use super::super::pending::{ExpectedPart, ManifestProgress, PendingRequest};
 use super::super::repair;
-use super::super::serving::{self, Outgoing};
-use super::super::{Fetched, Report};
+use super::super::serving::{self, OutgoingResponse};
+use super::super::{CompletedFetch, Report};
 use super::expected_clients::ExpectedClients;
 use super::{Input, NewWant, Shell, Waiter};
-use crate::exchange::{Event, LocalChunks, Peer, Refused, Request, Ticket, Want, Wanted};
-use crate::store::{Found, StoreError};
+use crate::exchange::{Event, LocalChunks, Peer, RefusalReason, FetchRequestId, Ticket, WantId, WantSpec};
+use crate::store::{ChunkLookup, StoreError};
 
 /// The most manifest pages being read for requesters at a time. Each has 1 MiB.
 const MANIFESTS_READ_MAX: usize = 16;
 
 impl Shell {
-    pub(super) fn take(&mut self, input: Input) {
+    pub(super) fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Want(new) => self.want(*new),
+            Input::Want(new) => self.add_want(*new),
             Input::Unwant(want) => {
                 self.blobs.values_mut().for_each(|blob| drop(blob.waiters.remove(&want)));
                 self.blobs.retain(|_, blob| !blob.waiters.is_empty());
-                self.tell(Event::Unwant { want });
+                self.handle_event(Event::Unwant { want });
             }
             Input::Holders { blob, holders } => {
                 if let Some(awaited) = self.blobs.get_mut(&blob) {
                     awaited.expected.add(&holders);
                 }
                 let holders = self.peers_of(holders);
-                self.tell(Event::Holders { blob, holders });
+                self.handle_event(Event::Holders { blob, holders });
             }
             Input::Connected(connection) => {
-                let peer = self.peers.of_connection(&connection);
+                let peer = self.peers.register_connection(&connection);
                 self.sweeper.add(self.endpoint.identity().own().role, peer, &connection);
                 let (counter, inputs) = (self.counter.clone(), self.inputs.clone());
-                self.tasks.spawn(serving::connection(peer, connection, counter, inputs));
-                self.undialled.remove(&peer);
+                self.tasks.spawn(serving::serve_connection(peer, connection, counter, inputs));
+                self.failed_dials.remove(&peer);
                 self.add_expected_holder(peer);
             }
             Input::Connection { node, response } => {
@@ -63,66 +63,66 @@ impl Shell {
                 // The link's task was aborted before it could report its end.
                 if self.requesters.get(&peer).is_some_and(mpsc::Sender::is_closed) {
                     self.requesters.remove(&peer);
-                    self.tell(Event::RequesterGone { peer });
+                    self.handle_event(Event::RequesterGone { peer });
                 }
             }
             Input::ResponseReceived { peer, link, response } => {
-                if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
+                if self.holder_links.get(&peer).is_some_and(|asking| asking.link == link) {
                     self.sweeper.record_response(peer);
                     match response {
                         HolderResponse::Chunk { request, pieces } => {
-                            self.chunk_came(peer, request, pieces)
+                            self.on_chunk(peer, request, pieces)
                         }
                         HolderResponse::Other(response) => self.on_response(peer, response),
                     }
                 }
             }
-            Input::AskingEnded { peer, link, why } => self.asking_ended(peer, link, &why),
-            Input::ChunkKept { request, blob, chunk, kept } => match kept {
-                WriteResult::Written(()) => self.tell(Event::Stored { request, blob, chunk }),
-                WriteResult::Wrong => self.tell(Event::Wrong { request }),
+            Input::HolderLinkEnded { peer, link, why } => self.on_holder_link_ended(peer, link, &why),
+            Input::ChunkStored { request, blob, chunk, result } => match result {
+                WriteResult::Written(()) => self.handle_event(Event::Stored { request, blob, chunk }),
+                WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
                 // A late response: no room is reserved for a chunk that nobody waits for.
                 WriteResult::Failed(_)
                     if self.blobs.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
                 {
-                    self.tell(Event::Refused { request, why: Refused::NotHere });
+                    self.handle_event(Event::Refused { request, reason: RefusalReason::NotHere });
                 }
                 WriteResult::Failed(error) => self.store_failed(blob, error),
             },
-            Input::ManifestKept { request, blob, kept } => match kept {
+            Input::ManifestStored { request, blob, result } => match result {
                 WriteResult::Written(fetched) => {
                     let bytes = fetched.manifest.bytes();
                     if let Some(awaited) = self.blobs.get_mut(&blob) {
                         awaited.fetched.get_or_insert(fetched);
                     }
-                    self.fail_other_lengths(blob, bytes);
-                    self.tell(Event::ManifestCame { request, blob, bytes });
+                    self.fail_length_mismatches(blob, bytes);
+                    self.handle_event(Event::ManifestStored { request, blob, bytes });
                 }
-                WriteResult::Wrong => self.tell(Event::Wrong { request }),
+                WriteResult::Corrupt => self.handle_event(Event::VerificationFailed { request }),
                 WriteResult::Failed(error) => self.store_failed(blob, error),
             },
-            Input::Reserved { want, blob, reserved } => self.reserved(want, blob, reserved),
-            Input::Asked { peer, ask, responses } => self.asked(peer, ask, &responses),
+            Input::Reserved { want, blob, reserved } => self.on_reserved(want, blob, reserved),
+            Input::RequestReceived { peer, message, responses } => self.on_request(peer, message, &responses),
             Input::RequesterLinkEnded { peer, responses } => {
                 if self.requesters.get(&peer).is_some_and(|held| held.same_channel(&responses)) {
                     self.requesters.remove(&peer);
-                    self.tell(Event::RequesterGone { peer });
+                    self.handle_event(Event::RequesterGone { peer });
                 }
             }
             Input::ChunkRead { ticket, link, blob, chunk, found } => {
-                let is_asked = self.is_asked_on(ticket.peer, &link);
+                let is_asked = self.is_current_link(ticket.peer, &link);
                 match found {
-                    Found::Whole(bytes) if is_asked => {
+                    ChunkLookup::Intact(bytes) if is_asked => {
                         let response = DataResponse::Chunk { request: ticket.request, bytes: bytes.into() };
-                        self.respond(ticket.peer, Outgoing { response, settles: Some(ticket) });
+                        self.respond(ticket.peer, OutgoingResponse { response, completes: Some(ticket) });
                     }
-                    Found::Absent if is_asked => self.tell(Event::Served { ticket, found: false }),
-                    Found::Whole(_) | Found::Absent => {}
-                    Found::Damaged => {
+                    ChunkLookup::Absent if is_asked => self.handle_event(Event::Served { ticket, found: false }),
+                    ChunkLookup::Intact(_) | ChunkLookup::Absent => {}
+                    ChunkLookup::Damaged => {
                         // Report the damage first: if the chunk is refetched anyway, the requester is parked for it.
-                        self.tell(Event::Damaged { blob, chunk });
+                        self.handle_event(Event::Damaged { blob, chunk });
                         if is_asked {
-                            self.tell(Event::Served { ticket, found: false });
+                            self.handle_event(Event::Served { ticket, found: false });
                         }
                         self.report(Report::Damaged { blob, chunk });
                         self.repair(blob, chunk, ticket.peer);
@@ -130,8 +130,8 @@ impl Shell {
                 }
             }
             Input::ManifestRead { ticket, link, first, page } => {
-                self.manifests_read -= 1;
-                if !self.is_asked_on(ticket.peer, &link) {
+                self.manifest_reads -= 1;
+                if !self.is_current_link(ticket.peer, &link) {
                     return;
                 }
                 let request = ticket.request;
@@ -141,19 +141,19 @@ impl Shell {
                     }
                     None => DataResponse::NotHere { request },
                 };
-                self.respond(ticket.peer, Outgoing { response, settles: None });
+                self.respond(ticket.peer, OutgoingResponse { response, completes: None });
             }
             Input::Repaired { blob, chunk } => self.repairs.end(blob, chunk),
             Input::LookedUp { blob, peer, chunks } => {
                 self.look_ups.remove(&(peer, blob));
-                self.tell(Event::Present { peer, blob, chunks });
+                self.handle_event(Event::Present { peer, blob, chunks });
             }
-            Input::Happened(event) => self.tell(event),
+            Input::ExchangeEvent(event) => self.handle_event(event),
         }
     }
 
-    fn want(&mut self, new: NewWant) {
-        let NewWant { want, fetch, local, repair, trails, done } = new;
+    fn add_want(&mut self, new: NewWant) {
+        let NewWant { want, fetch, local, repair, is_pipelined, done } = new;
         let blob = fetch.blob;
         let mut expected = ExpectedClients::default();
         expected.add(&fetch.holders);
@@ -162,7 +162,7 @@ impl Shell {
         let known_bytes = awaited.map(|fetched| fetched.manifest.bytes());
         let bytes = local.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.length) {
-            let error = FetchError::Length { blob, expected: fetch.length, bytes };
+            let error = FetchError::HandleLengthMismatch { blob, expected: fetch.length, bytes };
             // The caller may have gone.
             let _ = done.send(Err(error));
             return;
@@ -171,25 +171,25 @@ impl Shell {
         let hold = local.as_ref().map(|opened| opened.hold.clone());
         let waiter = Waiter { length: fetch.length, bytes: fetch.bytes.clone(), hold, done };
         awaited.waiters.insert(want, waiter);
-        awaited.expected.join(expected);
-        let local = local.map(|Opened { manifest, present, hold }| {
+        awaited.expected.merge(expected);
+        let local = local.map(|OpenedBlob { manifest, present, hold }| {
             let bytes = manifest.bytes();
-            awaited.fetched.get_or_insert(Fetched { manifest, hold });
+            awaited.fetched.get_or_insert(CompletedFetch { manifest, hold });
             LocalChunks { bytes, present }
         });
-        let deadline = self.now() + fetch.within;
-        let wanted = Wanted { blob, bytes: fetch.bytes, holders, local, deadline, repair, trails };
-        self.tell(Event::Want { want, wanted });
+        let deadline = self.now() + fetch.timeout;
+        let wanted = WantSpec { blob, bytes: fetch.bytes, holders, local, deadline, repair, is_pipelined };
+        self.handle_event(Event::Want { want, wanted });
     }
 
     /// Handles the store's response to a reservation.
-    fn reserved(&mut self, want: Want, blob: BlobId, reserved: Result<Opened, StoreError>) {
+    fn on_reserved(&mut self, want: WantId, blob: BlobId, reserved: Result<OpenedBlob, StoreError>) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         match reserved {
-            Ok(Opened { present, hold, .. }) => {
+            Ok(OpenedBlob { present, hold, .. }) => {
                 let Some(waiter) = awaited.waiters.get_mut(&want) else { return };
                 waiter.hold = Some(hold);
-                self.tell(Event::Reserved { want, present });
+                self.handle_event(Event::Reserved { want, present });
             }
             Err(error) => {
                 let Some(waiter) = awaited.waiters.remove(&want) else { return };
@@ -198,20 +198,20 @@ impl Shell {
                 }
                 // The caller may have gone.
                 let _ = waiter.done.send(Err(FetchError::Store { blob, source: Arc::new(error) }));
-                self.tell(Event::Unwant { want });
+                self.handle_event(Event::Unwant { want });
             }
         }
     }
 
     /// Fails the waiters that expect another length than the verified manifest has.
-    fn fail_other_lengths(&mut self, blob: BlobId, bytes: u64) {
+    fn fail_length_mismatches(&mut self, blob: BlobId, bytes: u64) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         let others = awaited.waiters.extract_if(.., |_, waiter| waiter.length != bytes);
-        let others: Vec<(Want, Waiter)> = others.collect();
+        let others: Vec<(WantId, Waiter)> = others.collect();
         for (want, Waiter { length, done, .. }) in others {
             // The caller may have gone.
-            let _ = done.send(Err(FetchError::Length { blob, expected: length, bytes }));
-            self.tell(Event::Unwant { want });
+            let _ = done.send(Err(FetchError::HandleLengthMismatch { blob, expected: length, bytes }));
+            self.handle_event(Event::Unwant { want });
         }
         if self.blobs.get(&blob).is_some_and(|awaited| awaited.waiters.is_empty()) {
             self.blobs.remove(&blob);
@@ -220,7 +220,7 @@ impl Shell {
 
     /// Fetches a chunk again that was damaged when `requester` wanted it.
     fn repair(&mut self, blob: BlobId, chunk: u32, requester: Peer) {
-        let Some(holder) = self.peers.named(requester) else { return };
+        let Some(holder) = self.peers.as_holder(requester) else { return };
         if self.repairs.begin(blob, chunk) {
             let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
             let want_ids = self.want_ids.clone();
@@ -229,23 +229,23 @@ impl Shell {
     }
 
     fn peers_of(&mut self, holders: Vec<(Holder, bool)>) -> Vec<(Peer, bool)> {
-        let others = holders.into_iter().filter(|(holder, _)| !self.is_us(holder));
+        let others = holders.into_iter().filter(|(holder, _)| !self.is_this_node(holder));
         let others: Vec<_> = others.collect();
         let mut peers = Vec::new();
         for (holder, whole) in others {
-            peers.extend(self.peers.of_holder(holder).into_iter().map(|peer| (peer, whole)));
+            peers.extend(self.peers.resolve_holder(holder).into_iter().map(|peer| (peer, whole)));
         }
         peers
     }
 
     /// The peers for holders that a peer has named, without this node.
-    fn introduced(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
-        let others = holders.into_iter().filter(|holder| !self.is_us(holder));
+    fn introduced_peers(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
+        let others = holders.into_iter().filter(|holder| !self.is_this_node(holder));
         let others: Vec<_> = others.collect();
-        others.into_iter().flat_map(|holder| self.peers.introduced(holder)).collect()
+        others.into_iter().flat_map(|holder| self.peers.resolve_introduced(holder)).collect()
     }
 
-    fn is_us(&self, holder: &Holder) -> bool {
+    fn is_this_node(&self, holder: &Holder) -> bool {
         let own = self.endpoint.identity().own();
         holder.node.role == own.role && holder.node.name == own.name
     }
@@ -255,61 +255,61 @@ impl Shell {
         if let Some(awaited) = self.blobs.get_mut(&blob) {
             awaited.failure = Some(Arc::new(error));
         }
-        self.tell(Event::StoreFailed { blob });
+        self.handle_event(Event::StoreFailed { blob });
     }
 
-    fn chunk_came(&mut self, peer: Peer, request: u64, pieces: Vec<Bytes>) {
-        let Some(Pending { blob, part, .. }) = self.requests.take(peer, request) else { return };
-        let request = Request(request);
-        let Expecting::Chunk { chunk, id } = part else {
-            return self.tell(Event::Wrong { request });
+    fn on_chunk(&mut self, peer: Peer, request: u64, pieces: Vec<Bytes>) {
+        let Some(PendingRequest { blob, part, .. }) = self.requests.take(peer, request) else { return };
+        let request = FetchRequestId(request);
+        let ExpectedPart::Chunk { chunk, id } = part else {
+            return self.handle_event(Event::VerificationFailed { request });
         };
-        self.tell(Event::Came { request });
+        self.handle_event(Event::ResponseReceived { request });
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
-            let kept = store_io::keep_chunk(store, blob, chunk, id, pieces).await;
+            let result = store_io::store_chunk(store, blob, chunk, id, pieces).await;
             // Fails only if the loop has ended.
-            let _ = inputs.send(Input::ChunkKept { request, blob, chunk, kept }).await;
+            let _ = inputs.send(Input::ChunkStored { request, blob, chunk, result }).await;
         });
     }
 
     fn on_response(&mut self, peer: Peer, response: DataResponse) {
         match response {
             // The link's reader turns these into `HolderResponse::Chunk`.
-            DataResponse::Chunk { request, bytes } => self.chunk_came(peer, request, vec![bytes.bytes]),
+            DataResponse::Chunk { request, bytes } => self.on_chunk(peer, request, vec![bytes.bytes]),
             DataResponse::Manifest { request, bytes, first, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
-                let Expecting::Manifest(pages) = &mut pending.part else {
-                    return self.tell(Event::Wrong { request: Request(request) });
+                let ExpectedPart::Manifest(pages) = &mut pending.part else {
+                    return self.handle_event(Event::VerificationFailed { request: FetchRequestId(request) });
                 };
                 let blob = pending.blob;
                 let Some(awaited) = self.blobs.get_mut(&blob) else { return };
                 if awaited.waiters.values().all(|waiter| waiter.length != bytes) {
                     // Either length may be wrong, so the peer stays a holder: a later waiter may agree with it.
-                    if awaited.lengths.insert(peer, bytes).is_none()
+                    if awaited.mismatched_lengths.insert(peer, bytes).is_none()
                         && let Some(node) = self.peers.node(peer).cloned()
                     {
                         tracing::warn!(%node, %blob, bytes, "a peer reports a different length for a blob");
-                        self.report(Report::OtherLength { node, blob, bytes });
+                        self.report(Report::LengthMismatch { node, blob, bytes });
                     }
-                    let (request, why) = (Request(request), Refused::NotHere);
-                    return self.tell(Event::Refused { request, why });
+                    let (request, reason) = (FetchRequestId(request), RefusalReason::NotHere);
+                    return self.handle_event(Event::Refused { request, reason });
                 }
                 match pages.add(bytes, first, &ids.bytes) {
-                    Paged::Wrong => self.tell(Event::Wrong { request: Request(request) }),
-                    Paged::More(first) => {
-                        self.requests.insert(Request(request), pending);
-                        self.ask(peer, DataRequest::Manifest { request, blob, first });
-                        self.tell(Event::Coming { peer });
+                    ManifestProgress::Invalid => self.handle_event(Event::VerificationFailed { request: FetchRequestId(request) }),
+                    ManifestProgress::More(first) => {
+                        self.requests.insert(FetchRequestId(request), pending);
+                        self.send_request(peer, DataRequest::Manifest { request, blob, first });
+                        self.handle_event(Event::PartialResponse { peer });
                     }
-                    Paged::Whole(bytes, ids) => {
-                        self.tell(Event::Came { request: Request(request) });
+                    ManifestProgress::Complete(bytes, ids) => {
+                        self.handle_event(Event::ResponseReceived { request: FetchRequestId(request) });
                         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
                         self.tasks.spawn(async move {
-                            let kept = store_io::keep_manifest(store, blob, bytes, ids).await;
-                            let request = Request(request);
+                            let result = store_io::store_manifest(store, blob, bytes, ids).await;
+                            let request = FetchRequestId(request);
                             // Fails only if the loop has ended.
-                            let _ = inputs.send(Input::ManifestKept { request, blob, kept }).await;
+                            let _ = inputs.send(Input::ManifestStored { request, blob, result }).await;
                         });
                     }
                 }
@@ -318,54 +318,54 @@ impl Shell {
                 if self.requests.take(peer, request).is_none() {
                     return;
                 }
-                let request = Request(request);
+                let request = FetchRequestId(request);
                 match self.peers_of(vec![(holder, false)]).first() {
-                    Some((to, _)) => self.tell(Event::Redirected { request, to: *to }),
+                    Some((to, _)) => self.handle_event(Event::Redirected { request, to: *to }),
                     // The target is this node, or a client that is not connected.
-                    None => self.tell(Event::Refused { request, why: Refused::NotHere }),
+                    None => self.handle_event(Event::Refused { request, reason: RefusalReason::NotHere }),
                 }
             }
-            DataResponse::NotHere { request } => self.refused(peer, request, Refused::NotHere),
-            DataResponse::Busy { request } => self.refused(peer, request, Refused::Busy),
+            DataResponse::NotHere { request } => self.on_refused(peer, request, RefusalReason::NotHere),
+            DataResponse::Busy { request } => self.on_refused(peer, request, RefusalReason::Busy),
             DataResponse::Have { blob, chunks, mut others } => {
                 let Some(awaited) = self.blobs.get(&blob) else {
-                    return self.tell(Event::Coming { peer });
+                    return self.handle_event(Event::PartialResponse { peer });
                 };
                 let all = awaited.all_chunks();
                 let chunks = chunks.into_iter().map(|run| run.intersection(all));
                 let chunks = chunks.filter(|run| !run.is_empty()).collect();
                 others.truncate(HAVE_OTHERS_MAX);
-                let others = self.introduced(others);
-                self.tell(Event::Have { peer, blob, chunks, others });
+                let others = self.introduced_peers(others);
+                self.handle_event(Event::Have { peer, blob, chunks, others });
             }
         }
     }
 
-    fn refused(&mut self, peer: Peer, request: u64, why: Refused) {
+    fn on_refused(&mut self, peer: Peer, request: u64, reason: RefusalReason) {
         if self.requests.take(peer, request).is_some() {
-            self.tell(Event::Refused { request: Request(request), why });
+            self.handle_event(Event::Refused { request: FetchRequestId(request), reason });
         }
     }
 
-    fn asked(&mut self, peer: Peer, ask: DataRequest, responses: &mpsc::Sender<Outgoing>) {
-        if let DataRequest::Hello { addresses } = ask {
+    fn on_request(&mut self, peer: Peer, message: DataRequest, responses: &mpsc::Sender<OutgoingResponse>) {
+        if let DataRequest::Hello { addresses } = message {
             let reachable = !addresses.is_empty();
-            self.peers.may_be_dialled(peer, &addresses);
+            self.peers.set_addresses(peer, &addresses);
             self.requesters.insert(peer, responses.clone());
-            return self.tell(Event::RequesterConnected { peer, reachable });
+            return self.handle_event(Event::RequesterConnected { peer, reachable });
         }
         // Ignore a link that was replaced, or that did not start with `Here`.
         if self.requesters.get(&peer).is_none_or(|held| !held.same_channel(responses)) {
             return;
         }
-        match ask {
+        match message {
             DataRequest::Hello { .. } => {}
             DataRequest::Manifest { request, blob, first } => {
-                if self.manifests_read >= MANIFESTS_READ_MAX {
+                if self.manifest_reads >= MANIFESTS_READ_MAX {
                     let response = DataResponse::Busy { request };
-                    return self.respond(peer, Outgoing { response, settles: None });
+                    return self.respond(peer, OutgoingResponse { response, completes: None });
                 }
-                self.manifests_read += 1;
+                self.manifest_reads += 1;
                 let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 let (ticket, link) = (Ticket { peer, request }, responses.downgrade());
                 self.tasks.spawn(async move {
@@ -376,15 +376,15 @@ impl Shell {
             }
             DataRequest::Chunk { request, blob, chunk, failed } => {
                 let failed = failed.into_iter().take(FAILED_HOLDERS_MAX);
-                let failed = failed.filter_map(|node| self.peers.numbered(&node)).collect();
+                let failed = failed.filter_map(|node| self.peers.peer_of(&node)).collect();
                 let ticket = Ticket { peer, request };
-                self.tell(Event::Asked { ticket, blob, chunk, failed });
+                self.handle_event(Event::ChunkRequested { ticket, blob, chunk, failed });
             }
             DataRequest::Cancel { request } => {
-                self.tell(Event::Withdrawn { ticket: Ticket { peer, request } });
+                self.handle_event(Event::Withdrawn { ticket: Ticket { peer, request } });
             }
-            DataRequest::Follow { blob } => self.tell(Event::Followed { peer, blob }),
-            DataRequest::Unfollow { blob } => self.tell(Event::Unfollowed { peer, blob }),
+            DataRequest::Follow { blob } => self.handle_event(Event::Followed { peer, blob }),
+            DataRequest::Unfollow { blob } => self.handle_event(Event::Unfollowed { peer, blob }),
         }
     }
 }

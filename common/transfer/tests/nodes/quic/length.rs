@@ -31,14 +31,14 @@ async fn manifest_with_the_wrong_blob_length_is_refused_at_its_first_page() {
     let put = honest.put(&content);
 
     let error = to.fetch(put, &[&bad]).await.unwrap_err();
-    let FetchError::OtherLength { node, expected, bytes, .. } = &error else { panic!("{error}") };
+    let FetchError::HolderLengthMismatch { node, expected, bytes, .. } = &error else { panic!("{error}") };
     assert_eq!((node, *expected, *bytes), (&bad.holder.node, put.length, 64 << 30));
     assert!(!error.retry_can_help());
     let (page, asked) = (32 << 15, 1 + u64::from(Config::default().rounds_max));
     let received = to.transfer.traffic().received_bytes;
     assert!(received <= asked * page, "{received} bytes: only first pages, once a round");
     let (node, blob) = (bad.holder.node.clone(), put.blob);
-    let report = Report::OtherLength { node, blob, bytes: 64 << 30 };
+    let report = Report::LengthMismatch { node, blob, bytes: 64 << 30 };
     assert_eq!(to.report().await, report);
 
     to.fetch(put, &[&bad, &good]).await.unwrap();
@@ -54,7 +54,7 @@ async fn fetch_of_a_blob_with_the_wrong_expected_length_fails() {
     to.fetch(put, &[&from]).await.unwrap();
     let wrong = Put { length: put.length - 1, ..put };
     let error = to.fetch(wrong, &[&from]).await.unwrap_err();
-    let FetchError::Length { expected, bytes, .. } = error else { panic!("{error}") };
+    let FetchError::HandleLengthMismatch { expected, bytes, .. } = error else { panic!("{error}") };
     assert_eq!((expected, bytes), (put.length - 1, put.length));
 }
 
@@ -69,7 +69,7 @@ async fn fetch_succeeds_while_another_fetch_expects_the_wrong_length_of_the_same
     let wrong = Put { length: put.length + 1, ..put };
     let holders = [&from];
     let (one, two) = tokio::join!(to.fetch(wrong, &holders), to.fetch(put, &holders));
-    assert!(matches!(one, Err(FetchError::Length { .. })), "{one:?}");
+    assert!(matches!(one, Err(FetchError::HandleLengthMismatch { .. })), "{one:?}");
     assert_eq!(two.unwrap().manifest.bytes(), put.length);
     assert!(*sink.bytes(put.blob) == *content);
 }

@@ -43,7 +43,7 @@ async fn chunk_corrupted_on_disk_is_never_served_and_is_repaired_from_a_peer() {
     assert_eq!(report, Report::Damaged { blob: put.blob, chunk: 5 });
     assert!(!damaged.chunks(put.blob).contains(&5), "it counts as absent");
     for node in &nodes {
-        node.transfer.holders(put.blob, vec![(good.holder.clone(), true)]).await;
+        node.transfer.add_holders(put.blob, vec![(good.holder.clone(), true)]).await;
     }
     for fetch in fetches {
         fetch.await.unwrap().unwrap();
@@ -177,7 +177,7 @@ fn helper_process_for_the_killed_receiver_test() {
         let node = Node { role: Role::Worker, name: "source".to_owned() };
         let holders = vec![(Holder { node, addresses: vec![address] }, true)];
         let (blob, length) = (blob.parse().unwrap(), length.parse().unwrap());
-        let fetch = Fetch { blob, length, bytes: None, holders, within: DEADLINE };
+        let fetch = Fetch { blob, length, bytes: None, holders, timeout: DEADLINE };
         transfer.fetch(fetch).await.unwrap();
         say("done");
     });

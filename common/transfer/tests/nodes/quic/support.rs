@@ -24,8 +24,8 @@ use allhands_common::wire::data::{DataResponse, DataRequest, ChunkSet, Holder, N
 use allhands_store::blobs::Store;
 use allhands_store::map::Map;
 use allhands_transfer::exchange::Config;
-use allhands_transfer::node::{Fetch, FetchError, Fetched, Options, Report, Transfer};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
+use allhands_transfer::node::{Fetch, FetchError, CompletedFetch, Options, Report, Transfer};
+use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -42,7 +42,7 @@ pub(crate) const AMPLE: u64 = 1 << 30;
 
 /// For a node that gives nobody up because this machine stalls.
 pub(crate) fn patient() -> Config {
-    Config { silence: DEADLINE, grace: DEADLINE, redials_max: 1_000, ..Config::default() }
+    Config { silence_timeout: DEADLINE, grace: DEADLINE, redials_max: 1_000, ..Config::default() }
 }
 
 /// How a store misbehaves.
@@ -135,7 +135,7 @@ impl ChunkStore for TestStore {
         }
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         self.disk.open(manifest)
     }
 
@@ -143,7 +143,7 @@ impl ChunkStore for TestStore {
         &self,
         manifest: &Manifest,
         bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError> {
+    ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         ChunkStore::gather(&self.disk, manifest, bytes)
     }
 
@@ -151,9 +151,9 @@ impl ChunkStore for TestStore {
         self.disk.present(blob)
     }
 
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
         let found = match self.disk.read(blob, chunk)? {
-            Found::Whole(found) => found,
+            ChunkLookup::Intact(found) => found,
             other => return Ok(other),
         };
         let reads = self.reads.fetch_add(1, Ordering::SeqCst);
@@ -164,7 +164,7 @@ impl ChunkStore for TestStore {
             drop(waited.unwrap());
         }
         let lie = self.fault.lies.then(|| vec![0xee; found.len()].into());
-        Ok(Found::Whole(lie.unwrap_or(found)))
+        Ok(ChunkLookup::Intact(lie.unwrap_or(found)))
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
@@ -184,7 +184,7 @@ impl Put {
     pub(crate) fn fetch(self, holders: &[&TestNode]) -> Fetch {
         let holders = holders.iter().map(|node| (node.holder.clone(), true)).collect();
         let Self { blob, length } = self;
-        Fetch { blob, length, bytes: None, holders, within: DEADLINE }
+        Fetch { blob, length, bytes: None, holders, timeout: DEADLINE }
     }
 }
 
@@ -250,9 +250,9 @@ impl TestNode {
         let own = endpoint.identity().own();
         let node = Node { role: own.role, name: own.name.clone() };
         let addresses = vec![endpoint.local_address().unwrap()];
-        let place = node.name.bytes().map(u64::from).sum();
+        let seed = node.name.bytes().map(u64::from).sum();
         let dialled = if node.role == Role::Client { Vec::new() } else { addresses.clone() };
-        let options = Options { addresses: dialled, config: Config { place, ..config } };
+        let options = Options { addresses: dialled, config: Config { seed, ..config } };
         let (transfer, reports) = Transfer::start(endpoint.clone(), store.clone(), options);
         Self { transfer, endpoint, reports, holder: Holder { node, addresses } }
     }
@@ -263,7 +263,7 @@ impl TestNode {
         report.await.expect("it reports nothing").unwrap()
     }
 
-    pub(crate) async fn fetch(&self, put: Put, holders: &[&Self]) -> Result<Fetched, FetchError> {
+    pub(crate) async fn fetch(&self, put: Put, holders: &[&Self]) -> Result<CompletedFetch, FetchError> {
         self.transfer.fetch(put.fetch(holders)).await
     }
 
@@ -272,7 +272,7 @@ impl TestNode {
         &self,
         put: Put,
         holders: &[&Self],
-    ) -> tokio::task::JoinHandle<Result<Fetched, FetchError>> {
+    ) -> tokio::task::JoinHandle<Result<CompletedFetch, FetchError>> {
         let (transfer, fetch) = (self.transfer.clone(), put.fetch(holders));
         tokio::spawn(async move { transfer.fetch(fetch).await })
     }

@@ -12,7 +12,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_transfer::exchange::{
-    Action, Config, Event, Exchange, Peer, Refused, Request, Ticket, Unfetched, Want, Wanted,
+    Action, Config, Event, Exchange, Peer, RefusalReason, FetchRequestId, Ticket, WantFailure, WantId, WantSpec,
 };
 
 pub(crate) const CHUNK: u64 = 1 << 20;
@@ -50,15 +50,15 @@ pub(crate) struct Setup {
 
 #[derive(Debug, Clone)]
 enum Message {
-    Manifest(Request),
-    Ask(Request, u32, Vec<Peer>),
-    Cancel(Request),
+    Manifest(FetchRequestId),
+    Ask(FetchRequestId, u32, Vec<Peer>),
+    Cancel(FetchRequestId),
     Follow,
     Unfollow,
-    ManifestIs(Request),
-    Chunk(Request, u32, bool),
-    Redirect(Request, Peer),
-    Refused(Request, Refused),
+    ManifestIs(FetchRequestId),
+    Chunk(FetchRequestId, u32, bool),
+    Redirect(FetchRequestId, Peer),
+    Refused(FetchRequestId, RefusalReason),
     Have(Vec<ChunkRange>, Vec<Peer>),
 }
 
@@ -66,8 +66,8 @@ enum Message {
 enum Happening {
     Arrives { from: usize, to: usize, message: Message },
     Occurs { at: usize, event: Event },
-    Reserves { at: usize, want: Want },
-    Stores { at: usize, request: Request, chunk: u32 },
+    Reserves { at: usize, want: WantId },
+    Stores { at: usize, request: FetchRequestId, chunk: u32 },
     Dies(usize),
 }
 
@@ -83,7 +83,7 @@ struct Node {
     down_bytes_per_s: u64,
     sent: u64,
     received: u64,
-    results: Vec<Result<(), Unfetched>>,
+    results: Vec<Result<(), WantFailure>>,
     reports: Vec<usize>,
 }
 
@@ -125,7 +125,7 @@ impl World {
             false => 30_000_000 + world.random(970_000_000),
         };
         for _ in 0..world.setup.nodes {
-            let config = Config { place: world.random(u64::MAX), ..world.setup.config.clone() };
+            let config = Config { seed: world.random(u64::MAX), ..world.setup.config.clone() };
             let up_bytes_per_s = base - world.random(base / 3);
             let down_bytes_per_s = base - world.random(base / 3);
             world.nodes.push(Node {
@@ -169,18 +169,18 @@ impl World {
         holders: &[u32],
         within: Duration,
     ) {
-        let want = Want(self.wants);
+        let want = WantId(self.wants);
         self.wants += 1;
         let holders = holders.iter().map(|holder| (Peer(*holder), true)).collect();
         let deadline = Instant(0) + within;
-        let wanted = Wanted {
+        let wanted = WantSpec {
             blob: ID,
             bytes,
             holders,
             local: None,
             deadline,
             repair: false,
-            trails: false,
+            is_pipelined: false,
         };
         let at = self.random(2_000);
         self.later(at, Happening::Occurs { at: node, event: Event::Want { want, wanted } });
@@ -258,33 +258,33 @@ impl World {
                 self.say(to, from, Message::ManifestIs(request));
                 return;
             }
-            Message::Ask(Request(request), chunk, failed) => {
+            Message::Ask(FetchRequestId(request), chunk, failed) => {
                 let ticket = Ticket { peer, request };
-                Event::Asked { ticket, blob, chunk, failed }
+                Event::ChunkRequested { ticket, blob, chunk, failed }
             }
-            Message::Cancel(Request(request)) => {
+            Message::Cancel(FetchRequestId(request)) => {
                 Event::Withdrawn { ticket: Ticket { peer, request } }
             }
             Message::Follow => Event::Followed { peer, blob },
             Message::Unfollow => Event::Unfollowed { peer, blob },
             Message::ManifestIs(request) => {
                 let bytes = u64::from(self.setup.chunks) * CHUNK;
-                Event::ManifestCame { request, blob, bytes }
+                Event::ManifestStored { request, blob, bytes }
             }
             Message::Chunk(request, chunk, right) => {
                 self.nodes[to].received += CHUNK;
-                self.step(to, Event::Came { request });
+                self.step(to, Event::ResponseReceived { request });
                 match right {
                     true if self.setup.faults.slow_disks => {
                         let stores = Happening::Stores { at: to, request, chunk };
                         return self.later(self.now + DISK.as_micros() as u64, stores);
                     }
                     true => return self.happen(Happening::Stores { at: to, request, chunk }),
-                    false => Event::Wrong { request },
+                    false => Event::VerificationFailed { request },
                 }
             }
             Message::Redirect(request, holder) => Event::Redirected { request, to: holder },
-            Message::Refused(request, why) => Event::Refused { request, why },
+            Message::Refused(request, reason) => Event::Refused { request, reason },
             Message::Have(chunks, others) => Event::Have { peer, blob, chunks, others },
         };
         self.step(to, event);
@@ -315,21 +315,21 @@ impl World {
     fn act(&mut self, at: usize, action: Action) {
         let index = |peer: Peer| peer.0 as usize;
         match action {
-            Action::AskManifest { peer, request, .. } => {
+            Action::RequestManifest { peer, request, .. } => {
                 self.say(at, index(peer), Message::Manifest(request));
             }
             Action::Reserve { want } => {
                 self.later(self.now + 20, Happening::Reserves { at, want });
             }
-            Action::Ask { peer, request, chunk, failed, .. } => {
+            Action::RequestChunk { peer, request, chunk, failed, .. } => {
                 assert!(!self.nodes[at].has.contains(&chunk), "asked for what is here");
                 self.say(at, index(peer), Message::Ask(request, chunk, failed));
             }
             Action::Cancel { peer, request } => self.say(at, index(peer), Message::Cancel(request)),
             Action::Follow { peer, .. } => self.say(at, index(peer), Message::Follow),
             Action::Unfollow { peer, .. } => self.say(at, index(peer), Message::Unfollow),
-            Action::GiveUp { .. } => {}
-            Action::Report { peer, .. } => self.nodes[at].reports.push(index(peer)),
+            Action::Disconnect { .. } => {}
+            Action::ReportCorruption { peer, .. } => self.nodes[at].reports.push(index(peer)),
             Action::Finish { result, .. } => {
                 self.nodes[at].results.push(result);
                 self.over = self.now;
@@ -337,18 +337,18 @@ impl World {
             Action::Serve { ticket, chunk, .. } => self.serve(at, ticket, chunk),
             Action::Redirect { ticket, to } => {
                 assert_ne!(ticket.peer, to, "sent to itself");
-                let message = Message::Redirect(Request(ticket.request), to);
+                let message = Message::Redirect(FetchRequestId(ticket.request), to);
                 self.say(at, index(ticket.peer), message);
             }
-            Action::Refuse { ticket, why } => {
-                let message = Message::Refused(Request(ticket.request), why);
+            Action::Refuse { ticket, reason } => {
+                let message = Message::Refused(FetchRequestId(ticket.request), reason);
                 self.say(at, index(ticket.peer), message);
             }
             Action::LookUp { blob, peer } => {
                 let event = Event::Present { peer, blob, chunks: self.present(at) };
                 self.later(self.now + 20, Happening::Occurs { at, event });
             }
-            Action::Tell { peer, chunks, others, .. } => {
+            Action::Advertise { peer, chunks, others, .. } => {
                 self.say(at, index(peer), Message::Have(chunks, others));
             }
         }
@@ -375,11 +375,11 @@ impl World {
         let arrives = down.down_free;
         self.later(sent, Happening::Occurs { at, event: Event::Served { ticket, found } });
         let right = !self.setup.faults.liars.contains(&at);
-        let message = Message::Chunk(Request(ticket.request), chunk, right);
+        let message = Message::Chunk(FetchRequestId(ticket.request), chunk, right);
         // Report a partly received response, as the shell does.
         let second = Duration::from_secs(1).as_micros() as u64;
         for now in (start + latency + second..arrives).step_by(second as usize) {
-            let event = Event::Coming { peer: Peer(at as u32) };
+            let event = Event::PartialResponse { peer: Peer(at as u32) };
             self.later(now, Happening::Occurs { at: to, event });
         }
         self.later(arrives, Happening::Arrives { from: at, to, message });
@@ -429,7 +429,7 @@ impl World {
         self.setup.seed
     }
 
-    pub(crate) fn results(&self, node: usize) -> &[Result<(), Unfetched>] {
+    pub(crate) fn results(&self, node: usize) -> &[Result<(), WantFailure>] {
         &self.nodes[node].results
     }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
+use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 use bytes::Bytes;
 
 /// Limit on cached chunks: 128 MiB, twice what may be in flight.
@@ -41,20 +41,20 @@ impl ChunkStore for Cache {
         Ok(self.kept().manifests.get(&blob).cloned())
     }
 
-    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+    fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         let mut kept = self.kept();
         if kept.manifests.len() >= MANIFESTS_MAX {
             kept.manifests.pop_first();
         }
         kept.manifests.insert(manifest.id(), Arc::new(manifest.clone()));
-        Ok(Hold::new(()))
+        Ok(BlobGuard::new(()))
     }
 
     fn gather(
         &self,
         manifest: &Manifest,
         _bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError> {
+    ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         let hold = self.open(manifest)?;
         Ok((self.present(manifest.id())?, hold))
     }
@@ -65,8 +65,8 @@ impl ChunkStore for Cache {
         Ok(here.map(|((_, chunk), _)| ChunkRange::new(*chunk, chunk + 1)).collect())
     }
 
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
-        Ok(self.chunk(blob, chunk).map_or(Found::Absent, Found::Whole))
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
+        Ok(self.chunk(blob, chunk).map_or(ChunkLookup::Absent, ChunkLookup::Intact))
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::wire::data::{ChunkRange, ChunkSet, Holder};
 use allhands_transfer::node::{Fetch, Transfer};
-use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, VerifiedChunk};
+use allhands_transfer::store::{ChunkStore, ChunkLookup, BlobGuard, StoreError, VerifiedChunk};
 use tokio::runtime::Handle;
 
 use super::cache::Cache;
@@ -62,7 +62,7 @@ impl PassThrough {
     /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
     fn take(&self, blob: BlobId, bytes: Range<u64>) -> Option<Arc<Manifest>> {
         let (length, holders) = self.sources.of(blob)?;
-        let fetch = Fetch { blob, length, bytes: Some(bytes), holders, within: WITHIN };
+        let fetch = Fetch { blob, length, bytes: Some(bytes), holders, timeout: WITHIN };
         match self.runtime.block_on(self.node.get()?.fetch(fetch)) {
             Ok(fetched) => Some(fetched.manifest),
             Err(error) => {
@@ -86,25 +86,25 @@ impl ChunkStore for PassThrough {
         Ok(Some(all).filter(|all| !all.is_empty()).into_iter().collect())
     }
 
-    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<ChunkLookup, StoreError> {
         if let Some(bytes) = self.cache.chunk(blob, chunk) {
-            return Ok(Found::Whole(bytes));
+            return Ok(ChunkLookup::Intact(bytes));
         }
         let range = self.manifest(blob)?.and_then(|manifest| manifest.range_of(chunk));
         let came = range.and_then(|range| self.take(blob, range));
         let bytes = came.and_then(|_| self.cache.chunk(blob, chunk));
-        Ok(bytes.map_or(Found::Absent, Found::Whole))
+        Ok(bytes.map_or(ChunkLookup::Absent, ChunkLookup::Intact))
     }
 
     fn gather(
         &self,
         _manifest: &Manifest,
         _bytes: Range<u64>,
-    ) -> Result<(ChunkSet, Hold), StoreError> {
+    ) -> Result<(ChunkSet, BlobGuard), StoreError> {
         Err(keeps_nothing())
     }
 
-    fn open(&self, _manifest: &Manifest) -> Result<Hold, StoreError> {
+    fn open(&self, _manifest: &Manifest) -> Result<BlobGuard, StoreError> {
         Err(keeps_nothing())
     }
 
