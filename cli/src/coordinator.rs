@@ -165,11 +165,11 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
             continue;
         }
         match now {
-            Admission::Waits { answering, of } if answering < of => output::line(format_args!(
+            Admission::Waiting { responding, required } if responding < required => output::line(format_args!(
                 "coordinator {own} has an empty data directory and is waiting for all \
-                 coordinators to be reachable: {answering} of {of} answer so far"
+                 coordinators to be reachable: {responding} of {required} answer so far"
             ))?,
-            Admission::Waits { .. } => output::line(format_args!(
+            Admission::Waiting { .. } => output::line(format_args!(
                 "coordinator {own} has an empty data directory and is waiting for the other \
                  coordinators to elect a leader"
             ))?,
@@ -177,14 +177,14 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
                 "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
                 own_address(config)
             ))?,
-            Admission::Lost => output::line(format_args!(
+            Admission::LogLost => output::line(format_args!(
                 "coordinator {own} has lost its data, and no other coordinator has a copy, so it founds no second cluster: \
                  restore the data, or make a new cluster with new identities"
             ))?,
-            Admission::Copies => output::line(format_args!(
+            Admission::Copying => output::line(format_args!(
                 "coordinator {own} is catching up with the others, and does not vote yet"
             ))?,
-            Admission::Whole => {}
+            Admission::Admitted => {}
         }
         if admission.changed().await.is_err() {
             return Ok(());

@@ -78,9 +78,9 @@ struct Metrics(Registry);
 impl Metrics {
     async fn collect(observer: &Observer) -> Self {
         let mut metrics = Self(Registry::with_prefix("allhands"));
-        let part = observer.part();
+        let part = observer.raft_status();
         metrics.unlabelled_gauge("raft_term", "Raft term of the last known leader", part.term);
-        let leads = u64::from(part.leads);
+        let leads = u64::from(part.is_leader);
         metrics.unlabelled_gauge("raft_is_leader", "Whether this coordinator is the leader", leads);
         let help = "Index of the last log entry applied on this coordinator";
         metrics.unlabelled_gauge("raft_last_applied_index", help, part.applied);

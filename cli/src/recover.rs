@@ -63,7 +63,7 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
              with `--without {}` to remove those coordinators and rebuild the cluster from this data",
             join_ids(&all, ",")
         );
-        survivor.found_again().await?;
+        survivor.force_new_cluster().await?;
         output::line(format_args!(
             "coordinator {own} is now the only coordinator. {missing}. Start the coordinator \
              normally, then add others with new numbers using `allhands member add`"

@@ -37,37 +37,37 @@ use crate::raft::types::{Member, NodeId};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pause between two rounds while waiting for an operator. Longer, because each round makes the leader ask a majority.
-const UNADDED_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const NOT_ADDED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How far this coordinator is admitted to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     /// Not admitted: its log is empty, and it has not heard from all coordinators.
-    Waits {
+    Waiting {
         /// Number of coordinators that answer, itself included.
-        answering: usize,
+        responding: usize,
         /// Number of coordinators that must answer.
-        of: usize,
+        required: usize,
     },
     /// Not admitted: it is new, and no operator has added it to the cluster yet.
     NotAdded,
     /// Not admitted: there was a cluster, and no coordinator has its log.
-    Lost,
+    LogLost,
     /// It copies the log, and does not vote.
-    Copies,
+    Copying,
     /// It takes part fully.
-    Whole,
+    Admitted,
 }
 
 impl Admission {
     pub(crate) const fn allows(self, call: &PeerCall) -> bool {
         match (self, call) {
-            (Self::Waits { .. } | Self::NotAdded | Self::Lost, _)
+            (Self::Waiting { .. } | Self::NotAdded | Self::LogLost, _)
             | (
-                Self::Copies,
+                Self::Copying,
                 PeerCall::Vote(_) | PeerCall::PreVote(_) | PeerCall::TransferLeader(_),
             ) => false,
-            (Self::Copies | Self::Whole, _) => true,
+            (Self::Copying | Self::Admitted, _) => true,
         }
     }
 }
@@ -76,16 +76,16 @@ impl Admission {
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Wait {
-        answering: usize,
-        of: usize,
+        responding: usize,
+        required: usize,
     },
-    Found,
+    FoundCluster,
     /// A cluster exists, and this coordinator is not a member yet.
     AwaitOperator,
     /// Copy the log of the leader of `term`, at least up to index `to`.
     Copy {
         term: u64,
-        to: u64,
+        last_index: u64,
     },
 }
 
@@ -93,28 +93,28 @@ enum Step {
 type PeerStatuses = BTreeMap<NodeId, Option<PeerLogStatus>>;
 
 /// Decides the next step. `members` comes from the best-informed coordinator, and is `None` if none has reported any.
-fn step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> Step {
+fn next_step(own: NodeId, statuses: &PeerStatuses, members: Option<&Members>) -> Step {
     let heard = |id: &NodeId| statuses.get(id).copied().flatten();
     let Some(members) = members else {
         let responses: Vec<PeerLogStatus> = statuses.keys().filter_map(heard).collect();
         let is_all = responses.len() == statuses.len();
         return match is_all && responses.iter().all(|status| status.is_new) {
-            true => Step::Found,
-            false => Step::Wait { answering: 1 + responses.len(), of: 1 + statuses.len() },
+            true => Step::FoundCluster,
+            false => Step::Wait { responding: 1 + responses.len(), required: 1 + statuses.len() },
         };
     };
     let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
     let others = members.all.iter().filter(|one| one.is_voter && one.coordinator != here.coordinator);
     let others: Vec<Option<PeerLogStatus>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<PeerLogStatus> = others.iter().copied().flatten().collect();
-    let wait = Step::Wait { answering: 1 + heard.len(), of: 1 + others.len() };
+    let wait = Step::Wait { responding: 1 + heard.len(), required: 1 + others.len() };
     // A silent coordinator may have received a vote that this one has forgotten. A learner has never voted.
     if here.is_voter && heard.len() < others.len() {
         return wait;
     }
     let Some(term) = heard.iter().map(|status| status.term).max() else { return wait };
     let leads = heard.iter().filter(|status| status.term == term);
-    leads.filter_map(|leader| leader.leads_to).next().map_or(wait, |to| Step::Copy { term, to })
+    leads.filter_map(|leader| leader.leader_last_index).next().map_or(wait, |last_index| Step::Copy { term, last_index })
 }
 
 /// Why a coordinator cannot be admitted.
@@ -143,86 +143,86 @@ pub(crate) struct AdmissionTask {
 
 impl AdmissionTask {
     /// Runs until this coordinator is fully admitted, and reports progress to `told`.
-    pub(crate) async fn enter(
+    pub(crate) async fn run(
         mut self,
-        told: &watch::Sender<Admission>,
+        progress: &watch::Sender<Admission>,
     ) -> Result<(), AdmissionError> {
         let own = self.node.id();
         let mut others: BTreeSet<NodeId> = self.places.keys().copied().collect();
         others.remove(&own);
         // Once copying has begun, keep that status while there is no leader.
         let wait = |now: Admission| {
-            told.send_if_modified(|current| {
-                let waits = *current != Admission::Copies && *current != now;
+            progress.send_if_modified(|current| {
+                let waits = *current != Admission::Copying && *current != now;
                 waits.then(|| *current = now).is_some()
             })
         };
-        while self.directory.log() != LogStatus::Whole || self.node.is_new().await? {
-            let statuses = self.ask(&others).await;
-            let members = self.members_by(&statuses).await;
+        while self.directory.log_status() != LogStatus::Complete || self.node.is_new().await? {
+            let statuses = self.request_statuses(&others).await;
+            let members = self.request_members(&statuses).await;
             for one in members.iter().flat_map(|members| &members.all) {
                 if one.coordinator.0 != own && others.insert(one.coordinator.0) {
-                    self.peers.learn_place(one.coordinator.0, &one.address);
+                    self.peers.learn_address(one.coordinator.0, &one.address);
                 }
             }
-            match step(own, &statuses, members.as_ref()) {
-                Step::Wait { answering, of } => {
-                    wait(Admission::Waits { answering, of });
+            match next_step(own, &statuses, members.as_ref()) {
+                Step::Wait { responding, required } => {
+                    wait(Admission::Waiting { responding, required });
                     sleep(POLL_INTERVAL).await;
                 }
                 Step::AwaitOperator => {
                     wait(Admission::NotAdded);
-                    sleep(UNADDED_POLL_INTERVAL).await;
+                    sleep(NOT_ADDED_POLL_INTERVAL).await;
                 }
-                Step::Found if self.directory.log() == LogStatus::Copying => {
-                    wait(Admission::Lost);
-                    sleep(UNADDED_POLL_INTERVAL).await;
+                Step::FoundCluster if self.directory.log_status() == LogStatus::Copying => {
+                    wait(Admission::LogLost);
+                    sleep(NOT_ADDED_POLL_INTERVAL).await;
                 }
-                Step::Found => {
-                    self.directory.advance(LogStatus::Whole)?;
+                Step::FoundCluster => {
+                    self.directory.set_log_status(LogStatus::Complete)?;
                     self.node.initialize(self.founders().await).await?;
                 }
-                Step::Copy { term, to } => {
-                    self.directory.advance(LogStatus::Copying)?;
-                    self.node.may_stand(false);
-                    told.send_replace(Admission::Copies);
-                    if self.copied(term, to).await? {
-                        self.directory.advance(LogStatus::Whole)?;
-                        self.node.may_stand(true);
+                Step::Copy { term, last_index } => {
+                    self.directory.set_log_status(LogStatus::Copying)?;
+                    self.node.set_may_campaign(false);
+                    progress.send_replace(Admission::Copying);
+                    if self.wait_until_copied(term, last_index).await? {
+                        self.directory.set_log_status(LogStatus::Complete)?;
+                        self.node.set_may_campaign(true);
                     }
                 }
             }
         }
         // Also if the log was complete before: the first release wrote no mark.
-        self.directory.advance(LogStatus::Whole)?;
-        told.send_replace(Admission::Whole);
+        self.directory.set_log_status(LogStatus::Complete)?;
+        progress.send_replace(Admission::Admitted);
         Ok(())
     }
 
     /// The initial membership.
     async fn founders(&self) -> BTreeMap<NodeId, Member> {
         let members =
-            self.places.iter().map(async |(node, place)| (*node, Member::at(place).await));
+            self.places.iter().map(async |(node, place)| (*node, Member::resolve(place).await));
         join_all(members).await.into_iter().collect()
     }
 
-    async fn ask(&self, others: &BTreeSet<NodeId>) -> PeerStatuses {
+    async fn request_statuses(&self, others: &BTreeSet<NodeId>) -> PeerStatuses {
         let asked = others.iter().map(async |node| (*node, self.peers.log_status(*node).await));
         join_all(asked).await.into_iter().collect()
     }
 
     /// The members according to the leader, or else to another coordinator that has a log.
-    async fn members_by(&self, statuses: &PeerStatuses) -> Option<Members> {
+    async fn request_members(&self, statuses: &PeerStatuses) -> Option<Members> {
         let heard = statuses.iter().filter_map(|(node, status)| Some((*node, (*status)?)));
         let old = heard.filter(|(_, status)| !status.is_new);
-        let (knows_most, _) = old.max_by_key(|(_, one)| (one.leads_to.is_some(), one.term))?;
+        let (knows_most, _) = old.max_by_key(|(_, one)| (one.leader_last_index.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
         // That coordinator may not know yet what is committed.
         members.filter(|members| !members.all.is_empty())
     }
 
     /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first, whose log may lack some.
-    async fn copied(&self, term: u64, to: u64) -> Result<bool, StoppedError> {
+    async fn wait_until_copied(&self, term: u64, to: u64) -> Result<bool, StoppedError> {
         loop {
             let leader = *self.node.leader().borrow();
             if self.node.progress().applied.is_some_and(|applied| applied.index >= to) {
@@ -243,10 +243,10 @@ mod tests {
 
     use super::*;
 
-    const NEW: Option<PeerLogStatus> = Some(PeerLogStatus { is_new: true, term: 0, leads_to: None });
+    const NEW: Option<PeerLogStatus> = Some(PeerLogStatus { is_new: true, term: 0, leader_last_index: None });
 
-    const fn old(term: u64, leads_to: Option<u64>) -> Option<PeerLogStatus> {
-        Some(PeerLogStatus { is_new: false, term, leads_to })
+    const fn old(term: u64, leader_last_index: Option<u64>) -> Option<PeerLogStatus> {
+        Some(PeerLogStatus { is_new: false, term, leader_last_index })
     }
 
     /// The step of coordinator 3, given the statuses of the others from id 1 on. An asterisk in `members` marks a voter.
@@ -260,24 +260,24 @@ mod tests {
         };
         let all: Vec<Member> = members.split_whitespace().map(member).collect();
         let members = Members { since: <_>::default(), all };
-        step(3, &statuses, Some(&members).filter(|members| !members.all.is_empty()))
+        next_step(3, &statuses, Some(&members).filter(|members| !members.all.is_empty()))
     }
 
     #[test]
     fn bootstrap_requires_all_coordinators() {
-        assert_eq!(step_of_3(&[], ""), Step::Found);
-        assert_eq!(step_of_3(&[NEW, NEW], ""), Step::Found);
-        assert_eq!(step_of_3(&[NEW, None], ""), Step::Wait { answering: 2, of: 3 });
-        assert_eq!(step_of_3(&[NEW, old(3, None)], ""), Step::Wait { answering: 3, of: 3 });
+        assert_eq!(step_of_3(&[], ""), Step::FoundCluster);
+        assert_eq!(step_of_3(&[NEW, NEW], ""), Step::FoundCluster);
+        assert_eq!(step_of_3(&[NEW, None], ""), Step::Wait { responding: 2, required: 3 });
+        assert_eq!(step_of_3(&[NEW, old(3, None)], ""), Step::Wait { responding: 3, required: 3 });
     }
 
     #[test]
     fn coordinator_that_lost_its_data_copies_the_log_from_the_newest_leader() {
         let founders = "1* 2* 3*";
-        let copy = Step::Copy { term: 7, to: 90 };
+        let copy = Step::Copy { term: 7, last_index: 90 };
         assert_eq!(step_of_3(&[old(7, Some(90)), old(7, None)], founders), copy);
         assert_eq!(step_of_3(&[old(7, Some(90)), NEW], founders), copy);
-        let waits = |answering| Step::Wait { answering, of: 3 };
+        let waits = |responding| Step::Wait { responding, required: 3 };
         assert_eq!(step_of_3(&[old(7, Some(90)), old(8, None)], founders), waits(3));
         assert_eq!(step_of_3(&[old(7, Some(90)), None], founders), waits(2));
     }
@@ -285,10 +285,10 @@ mod tests {
     #[test]
     fn rejoining_coordinator_does_not_wait_for_removed_members() {
         let two_was_removed = [old(7, Some(90)), None, old(7, None)];
-        assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), Step::Copy { term: 7, to: 90 });
+        assert_eq!(step_of_3(&two_was_removed, "1* 3* 4*"), Step::Copy { term: 7, last_index: 90 });
         assert_eq!(
             step_of_3(&two_was_removed[..2], "1* 3* 4*"),
-            Step::Wait { answering: 2, of: 3 }
+            Step::Wait { responding: 2, required: 3 }
         );
     }
 
@@ -296,6 +296,6 @@ mod tests {
     fn new_coordinator_waits_to_be_added_and_then_copies_the_log_from_the_leader() {
         let one_is_lost = [old(7, Some(90)), None];
         assert_eq!(step_of_3(&one_is_lost, "1* 2*"), Step::AwaitOperator);
-        assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), Step::Copy { term: 7, to: 90 });
+        assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), Step::Copy { term: 7, last_index: 90 });
     }
 }

@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::random;
 use allhands_os::disk::{Disk as _, RealDisk};
 
-const INCARNATION: &str = "incarnation";
+const INCARNATION_FILE: &str = "incarnation";
 /// The file in the identity's directory that names the last directory.
-const MARK: &str = "data";
+const MARKER_FILE: &str = "data";
 
 /// How far the log in a directory may be relied on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,17 +25,17 @@ pub(crate) enum LogStatus {
     /// It must be copied from the other coordinators, and founds no cluster.
     Copying,
     /// It has everything that the coordinator has acknowledged.
-    Whole,
+    Complete,
 }
 
 impl LogStatus {
-    const ALL: [Self; 3] = [Self::New, Self::Copying, Self::Whole];
+    const ALL: [Self; 3] = [Self::New, Self::Copying, Self::Complete];
 
-    const fn word(self) -> &'static str {
+    const fn as_str(self) -> &'static str {
         match self {
             Self::New => "new",
             Self::Copying => "copying",
-            Self::Whole => "whole",
+            Self::Complete => "whole",
         }
     }
 }
@@ -75,62 +75,62 @@ pub enum DirectoryError {
 #[derive(Debug)]
 pub(crate) struct Directory {
     dir: PathBuf,
-    mark: PathBuf,
+    marker_path: PathBuf,
     incarnation: String,
-    log: LogStatus,
+    log_status: LogStatus,
 }
 
 impl Directory {
     /// Opens `dir` if the marker file in the directory `identity` names it, or if there is no marker file. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
-        let (path, mark) = (dir.join(INCARNATION), identity.join(MARK));
+        let (path, marker_path) = (dir.join(INCARNATION_FILE), identity.join(MARKER_FILE));
         let recorded = read(&path)?.and_then(|text| parse(&text));
-        let (incarnation, log) = match recorded {
+        let (incarnation, log_status) = match recorded {
             Some(recorded) => recorded,
             None => {
-                let random = random::bytes().map_err(failed(&path))?;
+                let random = random::bytes().map_err(io_error(&path))?;
                 // The first release wrote no such file.
                 let log =
-                    if dir.join("raft/log").exists() { LogStatus::Whole } else { LogStatus::New };
+                    if dir.join("raft/log").exists() { LogStatus::Complete } else { LogStatus::New };
                 (format!("{:016x}", u64::from_le_bytes(random)), log)
             }
         };
-        if let Some(marked) = read(&mark)? {
+        if let Some(marked) = read(&marker_path)? {
             let (latest, last) = marked.split_once('\n').unwrap_or((&marked, "another directory"));
             if latest != incarnation {
                 let (dir, last) = (dir.to_owned(), last.to_owned());
-                match log {
+                match log_status {
                     LogStatus::New if is_lost => {
                         tracing::warn!(%last, "abandoning the previous data directory (--data-lost)")
                     }
                     LogStatus::New => return Err(DirectoryError::Empty { dir, last }),
-                    LogStatus::Copying | LogStatus::Whole => {
+                    LogStatus::Copying | LogStatus::Complete => {
                         return Err(DirectoryError::Outdated { dir, last });
                     }
                 }
             }
         }
-        let directory = Self { dir: dir.to_owned(), mark, incarnation, log };
-        directory.save().map_err(failed(&path))?;
+        let directory = Self { dir: dir.to_owned(), marker_path, incarnation, log_status };
+        directory.save().map_err(io_error(&path))?;
         Ok(directory)
     }
 
-    pub(crate) const fn log(&self) -> LogStatus {
-        self.log
+    pub(crate) const fn log_status(&self) -> LogStatus {
+        self.log_status
     }
 
     /// Records the log's new status, and marks this directory as the last one. Call it before acknowledging anything.
-    pub(crate) fn advance(&mut self, log: LogStatus) -> io::Result<()> {
-        self.log = log;
+    pub(crate) fn set_log_status(&mut self, log: LogStatus) -> io::Result<()> {
+        self.log_status = log;
         self.save()?;
         let marked = format!("{}\n{}\n", self.incarnation, self.dir.display());
-        if fs::read_to_string(&self.mark).is_ok_and(|text| text == marked) {
+        if fs::read_to_string(&self.marker_path).is_ok_and(|text| text == marked) {
             return Ok(());
         }
         // The mark is not essential: admission also asks the other coordinators.
-        if let Err(error) = RealDisk.replace(&self.mark, marked.as_bytes()) {
+        if let Err(error) = RealDisk.replace(&self.marker_path, marked.as_bytes()) {
             tracing::warn!(
-                path = %self.mark.display(), %error,
+                path = %self.marker_path.display(), %error,
                 "cannot write the marker file that records which data directory this coordinator uses"
             );
         }
@@ -138,8 +138,8 @@ impl Directory {
     }
 
     fn save(&self) -> io::Result<()> {
-        let text = format!("{} {}\n", self.incarnation, self.log.word());
-        RealDisk.replace(&self.dir.join(INCARNATION), text.as_bytes())
+        let text = format!("{} {}\n", self.incarnation, self.log_status.as_str());
+        RealDisk.replace(&self.dir.join(INCARNATION_FILE), text.as_bytes())
     }
 }
 
@@ -156,22 +156,22 @@ pub fn guard_founding<E: From<DirectoryError>>(
     let mut directory = Directory::open(dir, identity, true)?;
     // A used directory is reported too, in case the record was lost.
     let first = first(&directory.incarnation);
-    if directory.log == LogStatus::New {
+    if directory.log_status == LogStatus::New {
         let is_first = first? == directory.incarnation;
         directory
-            .advance(if is_first { LogStatus::New } else { LogStatus::Copying })
-            .map_err(failed(dir))?;
+            .set_log_status(if is_first { LogStatus::New } else { LogStatus::Copying })
+            .map_err(io_error(dir))?;
     }
     Ok(())
 }
 
 fn parse(text: &str) -> Option<(String, LogStatus)> {
     let (incarnation, word) = text.split_once(' ')?;
-    let log = LogStatus::ALL.into_iter().find(|log| log.word() == word)?;
+    let log = LogStatus::ALL.into_iter().find(|log| log.as_str() == word)?;
     Some((incarnation.to_owned(), log))
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> DirectoryError {
+fn io_error(path: &Path) -> impl Fn(io::Error) -> DirectoryError {
     move |source| DirectoryError::Io { path: path.to_owned(), source }
 }
 
@@ -180,7 +180,7 @@ fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim_end().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(path)(error)),
+        Err(error) => Err(io_error(path)(error)),
     }
 }
 
@@ -197,7 +197,7 @@ mod tests {
     }
 
     fn used(dir: &Path, identity: &Path, is_lost: bool) -> Result<(), DirectoryError> {
-        Directory::open(dir, identity, is_lost)?.advance(LogStatus::Whole).unwrap();
+        Directory::open(dir, identity, is_lost)?.set_log_status(LogStatus::Complete).unwrap();
         Ok(())
     }
 

@@ -18,39 +18,39 @@ const WAIT_MAX: Duration = Duration::from_millis(750);
 
 /// Newcomers that wait or shake hands. Further ones are refused and dial again. The rest of the endpoint's limit is left to other
 /// coordinators, which have three connections each.
-const NEWCOMERS_MAX: usize = HANDSHAKES_MAX - 32;
+const PENDING_CONNECTIONS_MAX: usize = HANDSHAKES_MAX - 32;
 
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct HandshakePacer {
     /// When the next handshake may start. The lock is fair, so it is the queue.
-    next: Arc<Mutex<Instant>>,
-    room: Arc<Semaphore>,
+    next_start: Arc<Mutex<Instant>>,
+    permits: Arc<Semaphore>,
 }
 
 /// A newcomer's place in the queue. Drop it once the handshake is over.
 #[derive(Debug)]
 pub(crate) struct Turn {
-    next: Arc<Mutex<Instant>>,
+    next_start: Arc<Mutex<Instant>>,
     deadline: Instant,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Pace {
+impl HandshakePacer {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { next: Arc::new(Mutex::new(now)), room: Arc::new(Semaphore::new(NEWCOMERS_MAX)) }
+        Self { next_start: Arc::new(Mutex::new(now)), permits: Arc::new(Semaphore::new(PENDING_CONNECTIONS_MAX)) }
     }
 
     /// A place for a newcomer; `None` if too many wait.
-    pub(crate) fn turn(&self, arrived: Instant) -> Option<Turn> {
-        let _room = Arc::clone(&self.room).try_acquire_owned().ok()?;
-        Some(Turn { next: Arc::clone(&self.next), deadline: arrived + WAIT_MAX, _room })
+    pub(crate) fn try_enqueue(&self, arrived: Instant) -> Option<Turn> {
+        let _permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        Some(Turn { next_start: Arc::clone(&self.next_start), deadline: arrived + WAIT_MAX, _permit })
     }
 }
 
 impl Turn {
     /// Waits until the handshake may start. Returns `false` if it is too late for that.
     pub(crate) async fn wait(&self) -> bool {
-        let mut next = self.next.lock().await;
+        let mut next = self.next_start.lock().await;
         // Even a timer that is due takes up to a millisecond.
         if *next > Instant::now() {
             sleep_until(*next).await;
@@ -70,22 +70,22 @@ mod tests {
 
     #[test]
     fn number_of_connections_waiting_for_a_handshake_is_limited() {
-        let pace = Pace::new(Instant::now());
-        let mut turns: Vec<Turn> = (0..1000).filter_map(|_| pace.turn(Instant::now())).collect();
-        assert_eq!(turns.len(), NEWCOMERS_MAX);
+        let pace = HandshakePacer::new(Instant::now());
+        let mut turns: Vec<Turn> = (0..1000).filter_map(|_| pace.try_enqueue(Instant::now())).collect();
+        assert_eq!(turns.len(), PENDING_CONNECTIONS_MAX);
         turns.pop();
-        assert!(pace.turn(Instant::now()).is_some());
+        assert!(pace.try_enqueue(Instant::now()).is_some());
     }
 
     #[tokio::test]
     async fn coordinator_refuses_handshakes_that_waited_too_long_and_rate_limits_new_ones() {
         let now = Instant::now();
-        let pace = Pace::new(now - WAIT_MAX);
-        assert!(!pace.turn(now - WAIT_MAX).unwrap().wait().await);
-        assert_eq!(*pace.next.lock().await, now - WAIT_MAX, "a refusal delays nobody");
+        let pace = HandshakePacer::new(now - WAIT_MAX);
+        assert!(!pace.try_enqueue(now - WAIT_MAX).unwrap().wait().await);
+        assert_eq!(*pace.next_start.lock().await, now - WAIT_MAX, "a refusal delays nobody");
         for started in 1..=3 {
-            assert!(pace.turn(now + Duration::from_hours(1)).unwrap().wait().await);
-            assert!(*pace.next.lock().await >= now + INTERVAL * started);
+            assert!(pace.try_enqueue(now + Duration::from_hours(1)).unwrap().wait().await);
+            assert!(*pace.next_start.lock().await >= now + INTERVAL * started);
         }
     }
 }

@@ -11,7 +11,7 @@ use allhands_history::History;
 use allhands_server::Recorder;
 use tokio::time::sleep;
 
-use crate::peers::{PeerFrame, PeerFrameBack, QuicPeers};
+use crate::peers::{PeerFrame, PeerResponseFrame, QuicPeers};
 use crate::raft::node::Node;
 use crate::raft::types::NodeId;
 
@@ -37,7 +37,7 @@ impl Recorder for Writer {
 }
 
 /// Copies for as long as the coordinator runs.
-pub(crate) async fn follow(history: History, node: Node, peers: Arc<QuicPeers>) {
+pub(crate) async fn replicate(history: History, node: Node, peers: Arc<QuicPeers>) {
     loop {
         sleep(POLL_INTERVAL).await;
         let members = node.members().borrow().clone();
@@ -52,8 +52,8 @@ pub(crate) async fn follow(history: History, node: Node, peers: Arc<QuicPeers>) 
 
 /// Copies the frames that `other` has and this coordinator lacks. Stops if `other` does not answer.
 pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
-    let Some(PeerFrameBack::HistoryFiles(mut files)) =
-        peers.ask_quietly(other, PeerFrame::HistoryFiles).await
+    let Some(PeerResponseFrame::HistoryFiles(mut files)) =
+        peers.request_quietly(other, PeerFrame::HistoryFiles).await
     else {
         return;
     };
@@ -64,8 +64,8 @@ pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
             files.retain(|one| *one != theirs);
             continue;
         }
-        let asked = peers.ask_quietly(other, PeerFrame::HistoryTail { file: theirs.file, offset });
-        let Some(PeerFrameBack::HistoryTail(tail)) = asked.await else { return };
+        let asked = peers.request_quietly(other, PeerFrame::HistoryTail { file: theirs.file, offset });
+        let Some(PeerResponseFrame::HistoryTail(tail)) = asked.await else { return };
         history.extend(theirs, offset, tail.bytes).await;
     }
 }

@@ -30,7 +30,7 @@ pub use allhands_server::Requester;
 pub use config::Config;
 pub use directory::{DirectoryError, guard_founding};
 pub use observer::{Observer, RaftStatus};
-pub use peers::{PeerFrame, PeerFrameBack};
+pub use peers::{PeerFrame, PeerResponseFrame};
 pub use recovery::{RecoveryError, Survivor};
 pub use secrets::Secrets;
 pub use start::{Coordinator, RunError, run};

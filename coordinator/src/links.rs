@@ -19,20 +19,20 @@ use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
 use crate::members::MembershipChanger;
-use crate::handshake_pacer::{Pace, Turn};
+use crate::handshake_pacer::{HandshakePacer, Turn};
 use crate::peer_service::PeerService;
-use crate::peers::{PeerFrame, PeerFrameBack};
+use crate::peers::{PeerFrame, PeerResponseFrame};
 use crate::threads::Threads;
 
 /// Accepts connections and serves their links.
 #[derive(Debug, Clone)]
 pub(crate) struct Acceptor {
-    entrance: ServerHandle,
+    server: ServerHandle,
     peer_service: PeerService,
     changer: MembershipChanger,
     /// Renews the certificates of workers, if this coordinator can.
     issuing: Option<Arc<IntermediateAuthority>>,
-    refusals: Arc<Mutex<Refusals>>,
+    refusals: Arc<Mutex<RefusalLogLimiter>>,
     /// A permit for each program that may be connected.
     programs: Arc<Semaphore>,
     programs_max: u32,
@@ -40,15 +40,15 @@ pub(crate) struct Acceptor {
 
 /// Rate limit for logging refusals: a refused peer retries many times a second.
 #[derive(Debug, Default)]
-struct Refusals {
-    complaint: LogThrottle,
+struct RefusalLogLimiter {
+    throttle: LogThrottle,
     /// Refusals since the last log line.
     unlogged: u64,
 }
 
 impl Acceptor {
     pub(crate) fn new(
-        entrance: ServerHandle,
+        server: ServerHandle,
         peer_service: PeerService,
         changer: MembershipChanger,
         issuing: Option<Arc<IntermediateAuthority>>,
@@ -56,7 +56,7 @@ impl Acceptor {
     ) -> Self {
         let (refusals, programs) =
             (Arc::default(), Arc::new(Semaphore::new(programs_max as usize)));
-        Self { entrance, peer_service, changer, issuing, refusals, programs, programs_max }
+        Self { server, peer_service, changer, issuing, refusals, programs, programs_max }
     }
 
     /// Logs why a peer was refused. The same cause is logged only once in a while.
@@ -64,7 +64,7 @@ impl Acceptor {
         // Compare the source: the error itself names a port, which differs each time.
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        if refusals.complaint.should_log(&cause, Instant::now()) {
+        if refusals.throttle.should_log(&cause, Instant::now()) {
             let suppressed_warnings = std::mem::take(&mut refusals.unlogged);
             tracing::warn!(
                 error = chain(error),
@@ -77,7 +77,7 @@ impl Acceptor {
     }
 
     /// Serves the administrative requests of a link until it ends.
-    async fn admin(self, requester: Requester, link: Link<AdminResponse, AdminRequest>) {
+    async fn serve_admin(self, requester: Requester, link: Link<AdminResponse, AdminRequest>) {
         let observer = &self.peer_service.observer;
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(request)) = receiver.recv_message().await {
@@ -99,19 +99,19 @@ impl Acceptor {
 
     /// Accepts connections and their links until the endpoint is closed.
     pub(crate) async fn serve(self, endpoint: Endpoint, threads: Threads) {
-        let pace = Pace::new(Instant::now().into());
+        let pacer = HandshakePacer::new(Instant::now().into());
         while let Some(arriving) = endpoint.accept().await {
-            if self.changer.peers.may_dial_from(arriving.remote_address().port()) {
-                tokio::spawn(self.clone().greet(arriving, None));
-            } else if let Some(turn) = pace.turn(Instant::now().into()) {
-                threads.serve(self.clone().greet(arriving, Some(turn)));
+            if self.changer.peers.is_coordinator_port(arriving.remote_address().port()) {
+                tokio::spawn(self.clone().handshake_and_serve(arriving, None));
+            } else if let Some(turn) = pacer.try_enqueue(Instant::now().into()) {
+                threads.serve(self.clone().handshake_and_serve(arriving, Some(turn)));
             }
             // Dropping a newcomer refuses it.
         }
     }
 
     /// Shakes hands when it is the newcomer's turn, and serves its connection until that ends.
-    async fn greet(self, arriving: PendingConnection, turn: Option<Turn>) {
+    async fn handshake_and_serve(self, arriving: PendingConnection, turn: Option<Turn>) {
         if let Some(turn) = &turn
             && !turn.wait().await
         {
@@ -121,7 +121,7 @@ impl Acceptor {
         drop(turn);
         match arrived {
             Ok(AcceptedConnection::Peer(connection)) => self.serve_connection(connection).await,
-            Ok(AcceptedConnection::Joiner(joiner)) => self.let_join(joiner).await,
+            Ok(AcceptedConnection::Joiner(joiner)) => self.serve_joiner(joiner).await,
             // The peer dials all coordinators, and another one was faster.
             Err(AcceptError::Failed { source, .. }) if source.is_graceful() => {}
             Err(error) => self.log_refusal(&error),
@@ -129,10 +129,10 @@ impl Acceptor {
     }
 
     /// Answers a request to trade a token for a certificate.
-    async fn let_join(self, joiner: Joiner) {
+    async fn serve_joiner(self, joiner: Joiner) {
         let respond = async |request: JoinRequest| {
             let leads_no_more = JoinReply::Refused(JoinRefusal::NotLeader { leader: None });
-            let reply = self.entrance.join(request).await.unwrap_or(leads_no_more);
+            let reply = self.server.join(request).await.unwrap_or(leads_no_more);
             if let JoinReply::Refused(refusal) = &reply {
                 self.log_refusal(refusal);
             }
@@ -164,7 +164,7 @@ impl Acceptor {
             self.log_refusal(&applicant.refuse(refusal).await);
             return Ok(());
         };
-        self.entrance.clone().client(owner, applicant.welcome(BUILD).await?.into()).await;
+        self.server.clone().client(owner, applicant.welcome(BUILD).await?.into()).await;
         Ok(())
     }
 
@@ -174,7 +174,7 @@ impl Acceptor {
             Purpose::Client => self.serve_program(applicant, peer.name).await,
             Purpose::Worker => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    self.entrance.worker(&peer.name, link.into()).await;
+                    self.server.worker(&peer.name, link.into()).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
@@ -183,12 +183,12 @@ impl Acceptor {
                 Ok(link) => {
                     let requester =
                         if peer.role == Role::Admin { Requester::Operator } else { Requester::Owner };
-                    self.admin(requester(peer.name), link).await;
+                    self.serve_admin(requester(peer.name), link).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Peer => match applicant.welcome::<PeerFrameBack, PeerFrame>(BUILD).await {
+            Purpose::Peer => match applicant.welcome::<PeerResponseFrame, PeerFrame>(BUILD).await {
                 Ok(link) => {
                     self.peer_service.serve(link, &peer.name).await;
                     Ok(())

@@ -19,21 +19,21 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::peers::QuicPeers;
 use crate::raft::error::MembershipError;
-use crate::raft::node::{Node, SILENT};
+use crate::raft::node::{Node, FOLLOWER_TIMEOUT};
 use crate::raft::transport::PeerError;
 use crate::raft::types::{Member, Membership, NodeId};
 
 /// Timeout of a step: shorter than the operator's wait for a response.
-const STEP_MAX: Duration = Duration::from_secs(4);
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long to wait for followers to be heard. A new leader has heard none yet, and a busy one hears them late.
-const HEARING: Duration = Duration::from_secs(2);
+const FOLLOWER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Pause between two checks of which followers are heard.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last ones.
-const LACKS_MAX: u64 = 1000;
+const LAG_ENTRIES_MAX: u64 = 1000;
 
 /// The next step of a change.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,11 +41,11 @@ enum Step {
     /// Start sending the log to the newcomer, without a vote.
     AddLearner,
     /// Wait until the newcomer has the log.
-    Await,
+    AwaitCatchUp,
     /// Let another coordinator lead.
     HandOver,
     /// Make exactly these coordinators the voters.
-    Vote(BTreeSet<NodeId>),
+    SetVoters(BTreeSet<NodeId>),
     /// Stop sending the log to a coordinator that never had a vote.
     RemoveLearner(NodeId),
     /// The membership is as ordered.
@@ -59,36 +59,36 @@ enum Refusal {
         "coordinator {0} is still being added: first finish adding it by repeating its `allhands \
          member` command, or run `allhands member remove {0}`"
     )]
-    OneAtATime(NodeId),
+    ChangeInProgress(NodeId),
     #[error(
         "cannot remove coordinator {0}, the cluster's only one: replace it, or add another one first"
     )]
-    Last(NodeId),
-    #[error("there is no coordinator {missing}: the coordinators are {}", list(.all))]
-    Nobody { missing: NodeId, all: BTreeSet<NodeId> },
+    LastCoordinator(NodeId),
+    #[error("there is no coordinator {missing}: the coordinators are {}", format_ids(.all))]
+    UnknownCoordinator { missing: NodeId, all: BTreeSet<NodeId> },
     #[error(
         "coordinator {id} is already a member, at {at}; if it has moved, put its new address in \
          the other coordinators' --members"
     )]
-    Elsewhere { id: NodeId, at: String },
+    DifferentAddress { id: NodeId, at: String },
     #[error(
         "the cluster would stop after this change: it would need {} of its coordinators (ids {}) \
-         running, but cannot reach coordinator(s) {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, list(.all), list(.silent)
+         running, but cannot reach coordinator(s) {}. Start the unreachable ones, or remove them first", .all.len() / 2 + 1, format_ids(.all), format_ids(.silent)
     )]
-    Majority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
+    NoMajority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
 
 /// Formats ids for a message.
-fn list(ids: &BTreeSet<NodeId>) -> String {
+fn format_ids(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The next step of `change` for the leader `own`, which hears the coordinators in `heard`.
-fn next(
+fn next_step(
     own: NodeId,
     change: &MemberChange,
     membership: &Membership,
-    heard: &BTreeSet<NodeId>,
+    reachable: &BTreeSet<NodeId>,
 ) -> Result<Step, Refusal> {
     let (add, remove) = (change.add.as_ref(), change.remove.map(|id| id.0));
     let newcomer = add.map(|(id, _)| id.0);
@@ -96,22 +96,22 @@ fn next(
     let voters = configs.next_back().cloned().unwrap_or_default();
     let is_concerned = |id: &NodeId| [newcomer, remove].contains(&Some(*id));
     if let Some(other) = membership.non_write_voter_ids().find(|id| !is_concerned(id)) {
-        return Err(Refusal::OneAtATime(other));
+        return Err(Refusal::ChangeInProgress(other));
     }
     // A joint configuration: a leader was lost between the two halves of a change.
     if configs.next().is_some() {
-        return Ok(Step::Vote(voters));
+        return Ok(Step::SetVoters(voters));
     }
     let existing = newcomer.and_then(|id| membership.get_node(&id));
     if let (Some((id, at)), Some(existing)) = (add, existing)
-        && existing.place() != *at
+        && existing.address() != *at
     {
-        return Err(Refusal::Elsewhere { id: id.0, at: existing.place() });
+        return Err(Refusal::DifferentAddress { id: id.0, at: existing.address() });
     }
     if let (Some(id), true, None) = (remove, newcomer.is_some(), existing)
         && membership.get_node(&id).is_none()
     {
-        return Err(Refusal::Nobody { missing: id, all: voters });
+        return Err(Refusal::UnknownCoordinator { missing: id, all: voters });
     }
     let mut target = voters.clone();
     target.extend(newcomer);
@@ -121,24 +121,24 @@ fn next(
         return Ok(learns.map_or(Step::Done, Step::RemoveLearner));
     }
     if target.is_empty() {
-        return Err(Refusal::Last(own));
+        return Err(Refusal::LastCoordinator(own));
     }
-    let is_silent = |id: &&NodeId| !heard.contains(id) && Some(**id) != newcomer;
+    let is_silent = |id: &&NodeId| !reachable.contains(id) && Some(**id) != newcomer;
     let silent: BTreeSet<NodeId> = target.iter().filter(is_silent).copied().collect();
     if 2 * silent.len() >= target.len() {
-        return Err(Refusal::Majority { all: target, silent });
+        return Err(Refusal::NoMajority { all: target, silent });
     }
     match newcomer.filter(|id| !voters.contains(id)) {
         Some(_) if existing.is_none() => return Ok(Step::AddLearner),
-        Some(id) if !heard.contains(&id) => return Ok(Step::Await),
+        Some(id) if !reachable.contains(&id) => return Ok(Step::AwaitCatchUp),
         _ => {}
     }
     if remove != Some(own) {
-        return Ok(Step::Vote(target));
+        return Ok(Step::SetVoters(target));
     }
     // A sole voter has nobody to hand over to yet.
     target.insert(own);
-    Ok(if voters.len() == 1 { Step::Vote(target) } else { Step::HandOver })
+    Ok(if voters.len() == 1 { Step::SetVoters(target) } else { Step::HandOver })
 }
 
 /// Carries out membership changes.
@@ -146,7 +146,7 @@ fn next(
 pub(crate) struct MembershipChanger {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
-    pub(crate) entrance: ServerHandle,
+    pub(crate) server: ServerHandle,
     pub(crate) identity: Identity,
     /// Held during a step.
     pub(crate) step_lock: Arc<Mutex<()>>,
@@ -155,7 +155,7 @@ pub(crate) struct MembershipChanger {
 impl MembershipChanger {
     /// Takes the next step of a change that `operator` wants.
     pub(crate) async fn change(&self, operator: &str, change: &MemberChange) -> AdminResponse {
-        let deadline = Instant::now() + STEP_MAX;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         let step = async {
             let _guard = self.step_lock.lock().await;
             self.step(operator, change).await
@@ -179,7 +179,7 @@ impl MembershipChanger {
     }
 
     async fn step(&self, operator: &str, change: &MemberChange) -> Result<AdminResponse, MembershipError> {
-        let hearing = Instant::now() + HEARING;
+        let deadline = Instant::now() + FOLLOWER_RESPONSE_TIMEOUT;
         let (membership, step) = loop {
             let leadership = *self.node.leader().borrow();
             if !leadership.am_leader {
@@ -190,8 +190,8 @@ impl MembershipChanger {
             }
             let membership = self.node.membership().await;
             let membership = membership.map_err(|_| MembershipError::Unknown)?;
-            match next(self.node.id(), change, &membership, &self.heard(change).await) {
-                Err(Refusal::Majority { .. }) if Instant::now() < hearing => {
+            match next_step(self.node.id(), change, &membership, &self.reachable(change).await) {
+                Err(Refusal::NoMajority { .. }) if Instant::now() < deadline => {
                     sleep(POLL_INTERVAL).await
                 }
                 Err(refusal) => return Ok(AdminResponse::Refused(refusal.to_string())),
@@ -202,14 +202,14 @@ impl MembershipChanger {
         let underway = |what: String| Ok(AdminResponse::InProgress(what));
         match (step, &change.add) {
             (Step::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
-            (Step::Await, Some((id, at))) => Ok(self.copies(*id, at).await),
-            (Step::AddLearner | Step::Await, None) => Err(MembershipError::Unknown),
+            (Step::AwaitCatchUp, Some((id, at))) => Ok(self.catch_up_progress(*id, at).await),
+            (Step::AddLearner | Step::AwaitCatchUp, None) => Err(MembershipError::Unknown),
             (Step::HandOver, _) => {
                 self.node.hand_over().await;
                 Err(MembershipError::NotLeader { leader: None })
             }
-            (Step::Vote(voters), _) => {
-                let text = format!("the coordinators that vote are {}", list(&voters));
+            (Step::SetVoters(voters), _) => {
+                let text = format!("the coordinators that vote are {}", format_ids(&voters));
                 self.node.change_membership(voters, false).await?;
                 tracing::info!("{text}");
                 underway(text)
@@ -225,16 +225,16 @@ impl MembershipChanger {
     }
 
     /// The coordinators heard recently, this one included. A newcomer counts only if it has the log.
-    async fn heard(&self, change: &MemberChange) -> BTreeSet<NodeId> {
+    async fn reachable(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
-        let is_heard = |heard: Option<Duration>| heard.is_some_and(|heard| heard < SILENT);
-        let heard = followers.iter().filter(|(_, one)| is_heard(one.heard)).map(|(id, _)| *id);
+        let is_heard = |heard: Option<Duration>| heard.is_some_and(|heard| heard < FOLLOWER_TIMEOUT);
+        let heard = followers.iter().filter(|(_, one)| is_heard(one.since_response)).map(|(id, _)| *id);
         let mut heard: BTreeSet<NodeId> = heard.chain([self.node.id()]).collect();
         if let Some((CoordinatorId(id), _)) = change.add {
             let last = self.node.progress().last_index.unwrap_or(0);
             let has = followers.get(&id).and_then(|one| one.last_index);
-            let is_near = has.is_some_and(|has| last.saturating_sub(has) <= LACKS_MAX);
-            if !is_near || !self.peers.own(id).await.is_ok_and(|own| own.is_log_complete) {
+            let is_near = has.is_some_and(|has| last.saturating_sub(has) <= LAG_ENTRIES_MAX);
+            if !is_near || !self.peers.own_view(id).await.is_ok_and(|own| own.is_log_complete) {
                 heard.remove(&id);
             }
         }
@@ -252,23 +252,23 @@ impl MembershipChanger {
                 "coordinator {id} was removed, and numbers are never reused: give the new coordinator another number"
             ));
         }
-        self.peers.learn_place(id.0, at);
-        match self.peers.own(id.0).await {
+        self.peers.learn_address(id.0, at);
+        match self.peers.own_view(id.0).await {
             Err(error) => Ok(unreachable_response(id, at, &error)),
             Ok(own) if own.is_log_complete => refused(format!(
                 "coordinator {id} already has data, probably of another cluster: empty its directory, \
                  and start it with --members that name coordinators of this cluster"
             )),
             Ok(_) => {
-                self.node.add_learner(id.0, Member::at(&place).await).await?;
+                self.node.add_learner(id.0, Member::resolve(&place).await).await?;
                 Ok(AdminResponse::InProgress(format!("coordinator {id} is receiving the Raft log")))
             }
         }
     }
 
     /// Reports a newcomer's progress.
-    async fn copies(&self, id: CoordinatorId, at: &str) -> AdminResponse {
-        if let Err(error) = self.peers.own(id.0).await {
+    async fn catch_up_progress(&self, id: CoordinatorId, at: &str) -> AdminResponse {
+        if let Err(error) = self.peers.own_view(id.0).await {
             return unreachable_response(id, at, &error);
         }
         let last = self.node.progress().last_index.unwrap_or(0);
@@ -285,20 +285,20 @@ impl MembershipChanger {
         membership: &Membership,
     ) -> Result<AdminResponse, MembershipError> {
         // The membership is from the end of the log. Until it is committed, another leader may truncate it.
-        let at_end = self.node.members_at_end().await.map_err(|_| MembershipError::Unknown)?;
+        let at_end = self.node.effective_members().await.map_err(|_| MembershipError::Unknown)?;
         if *self.node.members().borrow() != at_end {
             return Err(MembershipError::Busy);
         }
         if let Some(gone) = change.remove {
             let revoke = AdminRequest::Trust(trust::TrustChange::Revoke { name: name_of(gone) });
-            match self.entrance.ask(Requester::Operator(operator.to_owned()), revoke).await {
+            match self.server.ask(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(AdminResponse::Done(_)) => {}
                 Some(response @ AdminResponse::Refused(_)) => return Ok(response),
                 _ => return Err(MembershipError::NotLeader { leader: None }),
             }
         }
         let all: BTreeMap<NodeId, String> =
-            membership.nodes().map(|(id, member)| (*id, member.place())).collect();
+            membership.nodes().map(|(id, member)| (*id, member.address())).collect();
         Ok(AdminResponse::Done(summary(&all)))
     }
 }
@@ -345,17 +345,17 @@ mod tests {
         let some = |id: u64| (id > 0).then_some(CoordinatorId(id));
         let add = some(add).map(|id| (id, format!("c{id}:1")));
         let change = MemberChange { add, remove: some(remove) };
-        next(1, &change, &membership(members), &heard.iter().copied().collect())
+        next_step(1, &change, &membership(members), &heard.iter().copied().collect())
     }
 
     fn vote(ids: &[u64]) -> Result<Step, Refusal> {
-        Ok(Step::Vote(ids.iter().copied().collect()))
+        Ok(Step::SetVoters(ids.iter().copied().collect()))
     }
 
     #[test]
     fn new_coordinator_votes_once_it_has_caught_up() {
         assert_eq!(step(4, 0, "1 2 3", &[1, 2, 3]), Ok(Step::AddLearner));
-        assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3]), Ok(Step::Await));
+        assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3]), Ok(Step::AwaitCatchUp));
         assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3, 4]), vote(&[1, 2, 3, 4]));
         assert_eq!(step(4, 0, "1 2 3 4", &[1, 2, 3, 4]), Ok(Step::Done));
     }
@@ -365,7 +365,7 @@ mod tests {
         assert_eq!(step(4, 2, "1 2 3", &[1, 3]), Ok(Step::AddLearner));
         assert_eq!(step(4, 2, "1 2 3, 4", &[1, 3, 4]), vote(&[1, 3, 4]));
         assert_eq!(step(4, 2, "1 3 4", &[1, 3, 4]), Ok(Step::Done));
-        assert!(matches!(step(4, 7, "1 2 3", &[1, 2, 3]), Err(Refusal::Nobody { .. })));
+        assert!(matches!(step(4, 7, "1 2 3", &[1, 2, 3]), Err(Refusal::UnknownCoordinator { .. })));
     }
 
     #[test]
@@ -373,14 +373,14 @@ mod tests {
         assert_eq!(step(0, 1, "1 2 3", &[1, 2, 3]), Ok(Step::HandOver));
         assert_eq!(step(2, 1, "1, 2", &[1, 2]), vote(&[1, 2]), "there is nobody yet");
         assert_eq!(step(2, 1, "1 2", &[1, 2]), Ok(Step::HandOver));
-        assert_eq!(step(0, 1, "1", &[1]), Err(Refusal::Last(1)));
+        assert_eq!(step(0, 1, "1", &[1]), Err(Refusal::LastCoordinator(1)));
     }
 
     #[test]
     fn membership_change_is_refused_if_it_would_leave_no_reachable_majority() {
         let silent = |all: &[u64], silent: &[u64]| {
             let set = |ids: &[u64]| ids.iter().copied().collect();
-            Err(Refusal::Majority { all: set(all), silent: set(silent) })
+            Err(Refusal::NoMajority { all: set(all), silent: set(silent) })
         };
         assert_eq!(step(0, 2, "1 2 3", &[1, 2]), silent(&[1, 3], &[3]));
         assert_eq!(step(0, 3, "1 2 3", &[1, 2]), vote(&[1, 2]), "it is the one that is gone");
@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn interrupted_membership_change_is_finished_before_the_next() {
         assert_eq!(step(5, 0, "1 2 3 | 1 3 4", &[1, 3, 4]), vote(&[1, 3, 4]));
-        assert_eq!(step(5, 0, "1 2 3, 4", &[1, 2, 3]), Err(Refusal::OneAtATime(4)));
+        assert_eq!(step(5, 0, "1 2 3, 4", &[1, 2, 3]), Err(Refusal::ChangeInProgress(4)));
         assert_eq!(step(0, 4, "1 2 3, 4", &[1, 2, 3]), Ok(Step::RemoveLearner(4)));
         assert_eq!(step(0, 4, "1 2 3", &[1, 2, 3]), Ok(Step::Done));
     }

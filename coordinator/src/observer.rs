@@ -14,19 +14,19 @@ use tokio::task::spawn_blocking;
 
 use crate::admission::Admission;
 use crate::history;
-use crate::peers::{PeerFrame, PeerFrameBack, QuicPeers};
+use crate::peers::{PeerFrame, PeerResponseFrame, QuicPeers};
 use crate::raft::node::Node;
 use crate::raft::types::leader_of;
 use crate::secrets::Secrets;
 
 /// How long a login link is valid.
-const TICKET_LIFE: Duration = Duration::from_mins(5);
+const TICKET_LIFETIME: Duration = Duration::from_mins(5);
 
 /// A handle for inspecting a running coordinator.
 #[derive(Debug, Clone)]
 pub struct Observer {
     pub(crate) node: Node,
-    pub(crate) entrance: ServerHandle,
+    pub(crate) server: ServerHandle,
     pub(crate) admission: watch::Receiver<Admission>,
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) history: History,
@@ -43,7 +43,7 @@ pub struct RaftStatus {
     /// The leader, as far as it knows.
     pub leader: Option<CoordinatorId>,
     /// Whether it leads.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The last entry that it has applied.
     pub applied: u64,
     /// The last entry purged from its log. A follower that lacks it needs a snapshot.
@@ -52,12 +52,12 @@ pub struct RaftStatus {
 
 impl Observer {
     /// This coordinator's raft status.
-    pub fn part(&self) -> RaftStatus {
+    pub fn raft_status(&self) -> RaftStatus {
         let (leadership, progress) = (*self.node.leader().borrow(), self.node.progress());
         RaftStatus {
             term: leadership.leader.map_or(0, |leader| leader.term),
             leader: leadership.leader.map(|leader| leader.id),
-            leads: leadership.am_leader,
+            is_leader: leadership.am_leader,
             applied: progress.applied.map_or(0, |entry| entry.index),
             purged: progress.purged.map_or(0, |entry| entry.index),
         }
@@ -70,7 +70,7 @@ impl Observer {
     pub async fn health(&self) -> Result<(), &'static str> {
         const NO_LEADER: &str = "this coordinator cannot reach a leader: is a majority of the coordinators running, with \
          their data, and can they be reached?";
-        let is_heard = self.node.heard_leader().await.is_some();
+        let is_heard = self.node.live_leader().await.is_some();
         let leadership = *self.node.leader().borrow();
         // A leader's first entry follows everything that was committed before it.
         let applied = self.node.progress().applied.map(|entry| leader_of(entry.leader_id));
@@ -95,7 +95,7 @@ impl Observer {
     }
 
     /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
-    pub async fn ask_at(
+    pub async fn ask_coordinator(
         &self,
         at: CoordinatorId,
         name: &str,
@@ -105,8 +105,8 @@ impl Observer {
         if at == self.id() {
             return self.respond(Requester::Operator(name), request).await;
         }
-        match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, request }).await? {
-            PeerFrameBack::Admin(response) => Some(response.merge_reports()),
+        match self.peers.request_quietly(at.0, PeerFrame::Admin { name, request }).await? {
+            PeerResponseFrame::Admin(response) => Some(response.merge_reports()),
             _ => None,
         }
     }
@@ -114,7 +114,7 @@ impl Observer {
     /// Asks the leader on behalf of `name`; `None` if no leader answers.
     pub async fn ask_leader(&self, name: &str, request: AdminRequest) -> Option<AdminResponse> {
         let response =
-            self.ask_at(CoordinatorId(self.node.heard_leader().await?), name, request).await;
+            self.ask_coordinator(CoordinatorId(self.node.live_leader().await?), name, request).await;
         response.filter(|response| !matches!(response, AdminResponse::NotLeader { .. }))
     }
 
@@ -133,13 +133,13 @@ impl Observer {
 
     /// Copies the history that the leader has and this coordinator lacks.
     pub async fn catch_up(&self) {
-        if let Some(leader) = self.node.heard_leader().await.filter(|id| *id != self.node.id()) {
+        if let Some(leader) = self.node.live_leader().await.filter(|id| *id != self.node.id()) {
             history::copy(&self.history, &self.peers, leader).await;
         }
     }
 
     /// From now on operators are told that pages are served at `url`.
-    pub fn announce_pages(&self, url: String) {
+    pub fn set_dashboard_url(&self, url: String) {
         _ = self.url.set(url);
     }
 
@@ -150,38 +150,38 @@ impl Observer {
 
     pub(crate) async fn respond(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
         Some(match request {
-            AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.own().await),
+            AdminRequest::NodeStatus => AdminResponse::NodeStatus(self.own_view().await),
             AdminRequest::Dashboard { login } => {
                 let link = self.url.get().and_then(|url| match login {
                     true => {
-                        Some(format!("{url}/login/{}", self.tickets.issue(requester, TICKET_LIFE)?))
+                        Some(format!("{url}/login/{}", self.tickets.issue(requester, TICKET_LIFETIME)?))
                     }
                     false => Some(url.clone()),
                 });
                 AdminResponse::Dashboard { coordinator: self.id(), link }
             }
             // The leader's history is the newest.
-            AdminRequest::FinishedJobs if self.part().leads => {
+            AdminRequest::FinishedJobs if self.raft_status().is_leader => {
                 let is_seen = move |job: &Summary| requester.sees(&job.owner);
                 AdminResponse::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
             }
-            AdminRequest::History { job, from } if self.part().leads => {
+            AdminRequest::History { job, from } if self.raft_status().is_leader => {
                 AdminResponse::History(Box::new(self.excerpt(requester, job, from).await?))
             }
             AdminRequest::Batches(prefix) => self.batches(requester, prefix).await?,
-            request => self.entrance.ask(requester, request).await?,
+            request => self.server.ask(requester, request).await?,
         })
     }
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
     async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
-        let response = self.entrance.ask(requester.clone(), AdminRequest::Batches(prefix)).await?;
+        let response = self.server.ask(requester.clone(), AdminRequest::Batches(prefix)).await?;
         if response != AdminResponse::Batches(Vec::new()) {
             return Some(response);
         }
         let Some((job, batch)) = self.history.find(prefix).await else { return Some(response) };
         let is_seen =
-            matches!(self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?, AdminResponse::Job(_))
+            matches!(self.server.ask(requester.clone(), AdminRequest::Job(job)).await?, AdminResponse::Job(_))
                 || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
         Some(if is_seen { AdminResponse::Batches(vec![batch]) } else { response })
     }
@@ -193,7 +193,7 @@ impl Observer {
             Requester::Operator(_) => true,
             Requester::Owner(_) => {
                 matches!(
-                    self.entrance.ask(requester.clone(), AdminRequest::Job(job)).await?,
+                    self.server.ask(requester.clone(), AdminRequest::Job(job)).await?,
                     AdminResponse::Job(_)
                 )
             }
@@ -221,11 +221,11 @@ impl Observer {
     }
 
     /// This coordinator's view of its own status.
-    pub(crate) async fn own(&self) -> NodeStatusView {
+    pub(crate) async fn own_view(&self) -> NodeStatusView {
         NodeStatusView {
             coordinator: self.id(),
-            leader: self.node.heard_leader().await.map(CoordinatorId),
-            is_log_complete: *self.admission.borrow() == Admission::Whole,
+            leader: self.node.live_leader().await.map(CoordinatorId),
+            is_log_complete: *self.admission.borrow() == Admission::Admitted,
         }
     }
 }

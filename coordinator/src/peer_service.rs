@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::admission::Admission;
 use crate::observer::Observer;
-use crate::peers::{PeerFrame, PeerFrameBack};
+use crate::peers::{PeerFrame, PeerResponseFrame};
 use crate::raft::message::{PeerReply, Refusal};
 use crate::raft::node::Node;
 
@@ -26,7 +26,7 @@ pub(crate) struct PeerService {
     /// The directory of its programs.
     pub(crate) programs: Arc<Path>,
     /// The core loop, which has the cached results.
-    pub(crate) entrance: ServerHandle,
+    pub(crate) server: ServerHandle,
     pub(crate) observer: Observer,
     /// Whether it takes part in the log.
     pub(crate) admission: watch::Receiver<Admission>,
@@ -34,7 +34,7 @@ pub(crate) struct PeerService {
 
 impl PeerService {
     /// Answers the calls of coordinator `peer` until its link ends.
-    pub(crate) async fn serve(&self, link: Link<PeerFrameBack, PeerFrame>, peer: &str) {
+    pub(crate) async fn serve(&self, link: Link<PeerResponseFrame, PeerFrame>, peer: &str) {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(frame)) = receiver.recv_message().await {
             let reply = match frame {
@@ -48,7 +48,7 @@ impl PeerService {
                 }
                 PeerFrame::Log { request, bulk } => {
                     let admission = *self.admission.borrow();
-                    PeerFrameBack::Log(if admission.allows(&request.call) {
+                    PeerResponseFrame::Log(if admission.allows(&request.call) {
                         self.node.serve(request, bulk.bytes).await
                     } else {
                         PeerReply::Refused(Refusal::NotAdmitted)
@@ -58,34 +58,34 @@ impl PeerService {
                     let dir = Arc::clone(&self.programs);
                     let read = spawn_blocking(move || piece_of_program(&dir, program, piece));
                     // If this fails, the caller asks another coordinator.
-                    PeerFrameBack::Program(read.await.ok().flatten().map(Bulk::from))
+                    PeerResponseFrame::Program(read.await.ok().flatten().map(Bulk::from))
                 }
                 PeerFrame::Results { from } => {
-                    let results = self.entrance.results(from).await;
-                    PeerFrameBack::Results(results.map(|(applied, page)| (applied, page.into())))
+                    let results = self.server.results(from).await;
+                    PeerResponseFrame::Results(results.map(|(applied, page)| (applied, page.into())))
                 }
                 PeerFrame::LogStatus => {
-                    let Some(CoordinatorId(asks)) = named(peer) else { return };
-                    match self.node.log_status_for(asks).await {
-                        Ok(status) => PeerFrameBack::LogStatus(status),
+                    let Some(CoordinatorId(caller)) = named(peer) else { return };
+                    match self.node.log_status_for(caller).await {
+                        Ok(status) => PeerResponseFrame::LogStatus(status),
                         // This coordinator has stopped.
                         Err(_) => return,
                     }
                 }
-                PeerFrame::Members => PeerFrameBack::Members(self.observer.members()),
-                PeerFrame::Own => PeerFrameBack::Own(self.observer.own().await),
+                PeerFrame::Members => PeerResponseFrame::Members(self.observer.members()),
+                PeerFrame::OwnView => PeerResponseFrame::OwnView(self.observer.own_view().await),
                 PeerFrame::HistoryFiles => {
-                    PeerFrameBack::HistoryFiles(self.observer.history.list().await)
+                    PeerResponseFrame::HistoryFiles(self.observer.history.list().await)
                 }
                 PeerFrame::HistoryTail { file, offset } => {
                     let tail = self.observer.history.tail(file, offset).await;
-                    PeerFrameBack::HistoryTail(Bytes::from(tail).into())
+                    PeerResponseFrame::HistoryTail(Bytes::from(tail).into())
                 }
                 // Logins are only for those who have shown their certificate to this coordinator.
-                PeerFrame::Ask { request: AdminRequest::Dashboard { login: true }, .. } => return,
-                PeerFrame::Ask { name, request } => {
+                PeerFrame::Admin { request: AdminRequest::Dashboard { login: true }, .. } => return,
+                PeerFrame::Admin { name, request } => {
                     match self.observer.respond(Requester::Operator(name), request).await {
-                        Some(response) => PeerFrameBack::Admin(response.attach_reports()),
+                        Some(response) => PeerResponseFrame::Admin(response.attach_reports()),
                         None => return,
                     }
                 }

@@ -36,28 +36,28 @@ use crate::raft::message::{PeerReply, PeerRequest};
 use crate::raft::log_status::PeerLogStatus;
 use crate::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use crate::raft::types::{Member, NodeId};
-use crate::silence::Silence;
+use crate::silence::SilenceTracker;
 
 #[cfg(test)]
 mod tests;
 
 /// Longest wait for a connection to another coordinator.
-const CONNECT_DEADLINE: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to keep reading the response of a timed-out call, so that its link can be reused.
-const LATE_MAX: Duration = Duration::from_secs(1);
+const LATE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a piece of a program. For the first piece, the peer hashes the whole program.
-const PROGRAM_DEADLINE: Duration = Duration::from_secs(5);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a page of cached results. The peer may have much to write first.
-const RESULTS_DEADLINE: Duration = Duration::from_secs(5);
+const RESULTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a peer's log status. A leader asks a majority first.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for requests of the history and the dashboard.
-const QUIET_DEADLINE: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request from one coordinator to another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,18 +73,18 @@ pub enum PeerFrame {
     /// The members, as far as the receiver knows.
     Members,
     /// The receiver's view of its own status.
-    Own,
+    OwnView,
     /// The list of the receiver's history files.
     HistoryFiles,
     /// The bytes of a history file from `offset` on.
     HistoryTail { file: FileId, offset: u64 },
     /// A request of the user `name` on the sender's dashboard.
-    Ask { name: String, request: AdminRequest },
+    Admin { name: String, request: AdminRequest },
 }
 
 /// The reply.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum PeerFrameBack {
+pub enum PeerResponseFrame {
     Log(PeerReply),
     /// The piece; `None` if it is not here.
     Program(Option<Bulk>),
@@ -92,7 +92,7 @@ pub enum PeerFrameBack {
     Results(Option<(LogIndex, Bulk)>),
     LogStatus(PeerLogStatus),
     Members(Members),
-    Own(NodeStatusView),
+    OwnView(NodeStatusView),
     HistoryFiles(Vec<Listed>),
     HistoryTail(Bulk),
     Admin(AdminResponse),
@@ -102,7 +102,7 @@ impl Message for PeerFrame {
     const KIND: Kind = Kind::PeerRequest;
 }
 
-impl Message for PeerFrameBack {
+impl Message for PeerResponseFrame {
     const KIND: Kind = Kind::PeerReply;
 }
 
@@ -114,15 +114,15 @@ impl HasBulk for PeerFrame {
             | Self::Results { .. }
             | Self::LogStatus
             | Self::Members
-            | Self::Own
+            | Self::OwnView
             | Self::HistoryFiles
             | Self::HistoryTail { .. }
-            | Self::Ask { .. } => {}
+            | Self::Admin { .. } => {}
         }
     }
 }
 
-impl HasBulk for PeerFrameBack {
+impl HasBulk for PeerResponseFrame {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Program(Some(bulk))
@@ -133,14 +133,14 @@ impl HasBulk for PeerFrameBack {
             | Self::Log(_)
             | Self::LogStatus(_)
             | Self::Members(_)
-            | Self::Own(_)
+            | Self::OwnView(_)
             | Self::HistoryFiles(_)
             | Self::Admin(_) => {}
         }
     }
 }
 
-type PeerLink = Link<PeerFrame, PeerFrameBack>;
+type PeerLink = Link<PeerFrame, PeerResponseFrame>;
 
 /// The links to the other coordinators.
 #[derive(Debug)]
@@ -149,7 +149,7 @@ pub(crate) struct QuicPeers {
     /// Where this process listens, and dials from.
     listen: IpAddr,
     /// Addresses given at start. They take precedence, because they are newer than those recorded when the cluster was founded.
-    given: BTreeMap<NodeId, HostPort>,
+    configured: BTreeMap<NodeId, HostPort>,
     /// Addresses learned from the log.
     learned: Mutex<BTreeMap<NodeId, HostPort>>,
     /// Whether another coordinator has said that this one was removed.
@@ -158,27 +158,27 @@ pub(crate) struct QuicPeers {
     /// The protocol version of the latest link to each peer.
     protocols: Arc<Mutex<BTreeMap<NodeId, u16>>>,
     /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own warnings are filtered out.
-    silence: Mutex<Silence>,
+    silence: Mutex<SilenceTracker>,
 }
 
 /// A connection attempt, pending or finished. Clones share the result.
-type Dialling = Shared<BoxFuture<'static, Result<Connection, Arc<str>>>>;
+type ConnectAttempt = Shared<BoxFuture<'static, Result<Connection, Arc<str>>>>;
 
 type Connections = Mutex<BTreeMap<(NodeId, TrafficClass), PeerConnection>>;
 
 /// The connection of one traffic class, and its idle links.
 #[derive(Debug)]
 struct PeerConnection {
-    connection: Dialling,
+    connection: ConnectAttempt,
     idle: Vec<PeerLink>,
 }
 
 impl QuicPeers {
-    pub(crate) fn new(endpoint: Endpoint, listen: IpAddr, given: BTreeMap<NodeId, HostPort>) -> Self {
+    pub(crate) fn new(endpoint: Endpoint, listen: IpAddr, configured: BTreeMap<NodeId, HostPort>) -> Self {
         Self {
             endpoint,
             listen,
-            given,
+            configured,
             learned: Mutex::default(),
             removed: watch::Sender::new(false),
             connections: Arc::default(),
@@ -188,7 +188,7 @@ impl QuicPeers {
     }
 
     /// Records the address of a coordinator that may not have been given at start.
-    pub(crate) fn learn_place(&self, node: NodeId, place: &str) {
+    pub(crate) fn learn_address(&self, node: NodeId, place: &str) {
         let mut learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         if learned.get(&node).is_none_or(|existing| existing.name() != place)
             && let Ok(place) = HostPort::new(place)
@@ -198,10 +198,10 @@ impl QuicPeers {
     }
 
     /// Learns addresses from membership changes, until the log stops.
-    pub(crate) async fn follow(&self, mut members: watch::Receiver<Members>) {
+    pub(crate) async fn follow_members(&self, mut members: watch::Receiver<Members>) {
         loop {
             let current = members.borrow_and_update().clone();
-            current.all.iter().for_each(|one| self.learn_place(one.coordinator.0, &one.address));
+            current.all.iter().for_each(|one| self.learn_address(one.coordinator.0, &one.address));
             if members.changed().await.is_err() {
                 return;
             }
@@ -211,19 +211,19 @@ impl QuicPeers {
     fn place(&self, node: NodeId) -> Option<HostPort> {
         let learned =
             || self.learned.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned();
-        self.given.get(&node).cloned().or_else(learned)
+        self.configured.get(&node).cloned().or_else(learned)
     }
 
     /// Whether a newcomer with this source port may be a coordinator, which dials from the port that it listens on. Others dial
     /// from any port. It is a hint before the handshake, and grants no access.
-    pub(crate) fn may_dial_from(&self, port: u16) -> bool {
+    pub(crate) fn is_coordinator_port(&self, port: u16) -> bool {
         let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut places = self.given.values().chain(learned.values());
+        let mut places = self.configured.values().chain(learned.values());
         places.any(|place| host_port::split_host_port(place.name()).is_ok_and(|(_, other)| other == port))
     }
 
     /// Waits until another coordinator says that this one was removed from the cluster.
-    pub(crate) async fn removed(&self) {
+    pub(crate) async fn wait_until_removed(&self) {
         // This cannot fail: `self` holds the sender.
         _ = self.removed.subscribe().wait_for(|removed| *removed).await;
     }
@@ -234,7 +234,7 @@ impl QuicPeers {
     }
 
     /// Logs, at a limited rate, when a peer stops or resumes answering.
-    fn note(&self, node: NodeId, class: TrafficClass, result: Result<(), &PeerError>) {
+    fn log_reachability(&self, node: NodeId, class: TrafficClass, result: Result<(), &PeerError>) {
         let mut silence = self.silence.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         match result {
@@ -244,7 +244,7 @@ impl QuicPeers {
                 }
             }
             Err(error) => {
-                if silence.failed(node, class, now) {
+                if silence.record_failure(node, class, now) {
                     tracing::warn!(
                         coordinator = node,
                         cause = chain(error),
@@ -256,7 +256,7 @@ impl QuicPeers {
     }
 
     /// The connection of a traffic class, and an idle link on it if there is one.
-    fn peer_connection(&self, node: NodeId, class: TrafficClass) -> (Dialling, Option<PeerLink>) {
+    fn peer_connection(&self, node: NodeId, class: TrafficClass) -> (ConnectAttempt, Option<PeerLink>) {
         let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop failed and closed connections, so that they are dialled again.
         connections.retain(|_, peer_connection| match peer_connection.connection.peek() {
@@ -284,7 +284,7 @@ impl QuicPeers {
             let addresses = host_port::reachable_from(listen, addresses);
             let name = name_of(CoordinatorId(node));
             let expected = ExpectedPeer { role: Role::Coordinator, name: Some(&name) };
-            let connecting = dial::connect(&endpoint, &addresses, expected, CONNECT_DEADLINE);
+            let connecting = dial::connect(&endpoint, &addresses, expected, CONNECT_TIMEOUT);
             connecting.await.map_err(|error| text(&error))
         };
         let connection = dialling.boxed().shared();
@@ -297,8 +297,8 @@ impl Peers for QuicPeers {
     fn program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> Asked<'_, Bytes> {
         let asked = async move {
             let frame = PeerFrame::Program { program, piece };
-            match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_DEADLINE).await? {
-                PeerFrameBack::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
+            match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_TIMEOUT).await? {
+                PeerResponseFrame::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
                 _ => Err(unexpected_response(of.0).into()),
             }
         };
@@ -308,8 +308,8 @@ impl Peers for QuicPeers {
     fn results(&self, of: CoordinatorId, from: Bound<CacheKey>) -> Asked<'_, (LogIndex, Bytes)> {
         let asked = async move {
             let frame = PeerFrame::Results { from };
-            match self.exchange(of.0, TrafficClass::Snapshot, frame, RESULTS_DEADLINE).await? {
-                PeerFrameBack::Results(results) => {
+            match self.exchange(of.0, TrafficClass::Snapshot, frame, RESULTS_TIMEOUT).await? {
+                PeerResponseFrame::Results(results) => {
                     Ok(results.map(|(applied, page)| (applied, page.bytes)))
                 }
                 _ => Err(unexpected_response(of.0).into()),
@@ -325,7 +325,7 @@ impl QuicPeers {
         let asking =
             self.exchange(node, TrafficClass::Snapshot, PeerFrame::LogStatus, STATUS_TIMEOUT);
         match asking.await {
-            Ok(PeerFrameBack::LogStatus(status)) => Some(status),
+            Ok(PeerResponseFrame::LogStatus(status)) => Some(status),
             _ => None,
         }
     }
@@ -335,7 +335,7 @@ impl QuicPeers {
         let asking =
             self.exchange(node, TrafficClass::Snapshot, PeerFrame::Members, STATUS_TIMEOUT);
         match asking.await {
-            Ok(PeerFrameBack::Members(members)) => Some(members),
+            Ok(PeerResponseFrame::Members(members)) => Some(members),
             _ => None,
         }
     }
@@ -344,21 +344,21 @@ impl QuicPeers {
     ///
     /// # Errors
     /// The node does not respond.
-    pub(crate) async fn own(&self, node: NodeId) -> Result<NodeStatusView, PeerError> {
-        let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::Own, STATUS_TIMEOUT);
+    pub(crate) async fn own_view(&self, node: NodeId) -> Result<NodeStatusView, PeerError> {
+        let asking = self.exchange(node, TrafficClass::Snapshot, PeerFrame::OwnView, STATUS_TIMEOUT);
         match asking.await? {
-            PeerFrameBack::Own(own) => Ok(own),
+            PeerResponseFrame::OwnView(own) => Ok(own),
             _ => Err(unexpected_response(node)),
         }
     }
 
     /// Makes a request for the history or the dashboard. A missing response is not logged.
-    pub(crate) async fn ask_quietly(
+    pub(crate) async fn request_quietly(
         &self,
         node: NodeId,
         frame: PeerFrame,
-    ) -> Option<PeerFrameBack> {
-        self.ask(node, TrafficClass::Snapshot, frame, QUIET_DEADLINE).await.ok()
+    ) -> Option<PeerResponseFrame> {
+        self.request(node, TrafficClass::Snapshot, frame, QUERY_TIMEOUT).await.ok()
     }
 
     /// Makes a request, and notes whether the peer answered.
@@ -368,19 +368,19 @@ impl QuicPeers {
         class: TrafficClass,
         frame: PeerFrame,
         ttl: Duration,
-    ) -> Result<PeerFrameBack, PeerError> {
-        let result = self.ask(node, class, frame, ttl).await;
-        self.note(node, class, result.as_ref().map(|_| ()));
+    ) -> Result<PeerResponseFrame, PeerError> {
+        let result = self.request(node, class, frame, ttl).await;
+        self.log_reachability(node, class, result.as_ref().map(|_| ()));
         result
     }
 
-    async fn ask(
+    async fn request(
         &self,
         node: NodeId,
         class: TrafficClass,
         frame: PeerFrame,
         ttl: Duration,
-    ) -> Result<PeerFrameBack, PeerError> {
+    ) -> Result<PeerResponseFrame, PeerError> {
         let no_response = move |cause: String| PeerError::NoResponse { node, cause };
         let unreachable =
             move |cause: &str| PeerError::Unreachable { node, cause: cause.to_owned() };
@@ -422,7 +422,7 @@ impl QuicPeers {
             Ok(result) => result,
             Err(_) => {
                 // Let the late response free the link. With a distant peer, a heartbeat has no time to open a new one.
-                tokio::spawn(tokio::time::timeout(LATE_MAX, exchange));
+                tokio::spawn(tokio::time::timeout(LATE_RESPONSE_TIMEOUT, exchange));
                 Err(no_response(format!("no reply within {} ms", ttl.as_millis())))
             }
         }
@@ -434,8 +434,8 @@ fn unexpected_response(node: NodeId) -> PeerError {
 }
 
 impl PeerTransport for QuicPeers {
-    fn learn(&self, node: NodeId, member: &Member) {
-        self.learn_place(node, &member.place());
+    fn set_address(&self, node: NodeId, member: &Member) {
+        self.learn_address(node, &member.address());
     }
 
     async fn call(
@@ -448,7 +448,7 @@ impl PeerTransport for QuicPeers {
     ) -> Result<PeerReply, PeerError> {
         let frame = PeerFrame::Log { request, bulk: bulk.into() };
         match self.exchange(node, class, frame, ttl).await? {
-            PeerFrameBack::Log(reply) => Ok(reply),
+            PeerResponseFrame::Log(reply) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
     }

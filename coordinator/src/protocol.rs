@@ -14,7 +14,7 @@ use crate::raft::node::Node;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Raises the protocol whenever this coordinator leads.
-pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: ServerHandle) {
+pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, server: ServerHandle) {
     loop {
         sleep(POLL_INTERVAL).await;
         if !node.leader().borrow().am_leader {
@@ -25,7 +25,7 @@ pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: ServerHa
         // `None` is the minimum: a coordinator that was never reached may run an older release.
         let common = others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();
         if let Some(protocol) = common {
-            entrance.raise(protocol).await;
+            server.raise(protocol).await;
         }
     }
 }

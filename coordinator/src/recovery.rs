@@ -19,7 +19,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _};
 
 use crate::directory::{Directory, DirectoryError, LogStatus};
 use crate::raft::error::StartError;
-use crate::raft::directory_lock::Claim;
+use crate::raft::directory_lock::DirectoryLock;
 use crate::raft::log::LogStore;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::{
@@ -29,7 +29,7 @@ use crate::raft::types::{
 
 /// More elections than the others can have held since. The new leader must not reuse the term of a lost one, which workers and
 /// programs may still know.
-const TERMS_LOST_MAX: u64 = 1 << 20;
+const TERM_INCREMENT: u64 = 1 << 20;
 
 /// Why a cluster is not founded again.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +76,7 @@ pub struct Survivor {
     log: LogStore,
     membership: StoredMembership,
     last: LogId,
-    _claim: Claim,
+    _lock: DirectoryLock,
 }
 
 impl Survivor {
@@ -96,7 +96,7 @@ impl Survivor {
         if !raft.join("log").exists() {
             return Err(empty());
         }
-        let claim = Claim::take(&raft, own.cluster, id.0).map_err(StartError::from)?;
+        let claim = DirectoryLock::acquire(&raft, own.cluster, id.0).map_err(StartError::from)?;
         let directory = Directory::open(dir, identity_dir, false)?;
         let mut log =
             LogStore::open(&raft.join("log"), Durability::Disk).map_err(StartError::from)?;
@@ -119,7 +119,7 @@ impl Survivor {
             });
         }
         let last = last.ok_or_else(empty)?;
-        Ok(Self { id, directory, log, membership, last, _claim: claim })
+        Ok(Self { id, directory, log, membership, last, _lock: claim })
     }
 
     pub const fn id(&self) -> CoordinatorId {
@@ -148,11 +148,11 @@ impl Survivor {
     ///
     /// # Errors
     /// The log cannot be written. The data is then unchanged, or needs this call again.
-    pub async fn found_again(mut self) -> Result<(), RecoveryError> {
+    pub async fn force_new_cluster(mut self) -> Result<(), RecoveryError> {
         let own: NodeId = self.id.0;
         let voted = self.log.get_log_reader().await.read_vote().await?;
         let term = voted.map_or(0, |vote: Vote| vote.leader_id.term).max(self.last.leader_id.term);
-        let leader_id = LeaderId { term: term + TERMS_LOST_MAX, node_id: own };
+        let leader_id = LeaderId { term: term + TERM_INCREMENT, node_id: own };
         let revoked = revocation(self.others().into_keys().map(name_of))?;
         let member = self.membership.membership().get_node(&own).cloned().unwrap_or_default();
         let alone = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, member)]))
@@ -163,7 +163,7 @@ impl Survivor {
         self.log.save_vote(&Vote { leader_id, committed: false }).await?;
         self.log.append(entries, IOFlushed::noop()).await?;
         self.log.flush().await?;
-        self.directory.advance(LogStatus::Whole)?;
+        self.directory.set_log_status(LogStatus::Complete)?;
         Ok(())
     }
 }

@@ -13,23 +13,23 @@ const SECRETS_MAX: usize = 1024;
 
 /// The issued secrets of one kind.
 #[derive(Debug, Default)]
-pub struct Secrets(Mutex<VecDeque<Issued>>);
+pub struct Secrets(Mutex<VecDeque<IssuedSecret>>);
 
 #[derive(Debug)]
-struct Issued {
+struct IssuedSecret {
     /// Hashes compare in constant time.
     hash: blake3::Hash,
     holder: Requester,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl Secrets {
     /// A new secret for `holder`; `None` if the system has no random bytes.
     pub fn issue(&self, holder: Requester, life: Duration) -> Option<String> {
         let secret = TokenSecret(random::bytes().ok()?).to_string();
-        let (hash, until) = (blake3::hash(secret.as_bytes()), Instant::now() + life);
-        let mut valid = self.valid();
-        valid.push_front(Issued { hash, holder, until });
+        let (hash, expires_at) = (blake3::hash(secret.as_bytes()), Instant::now() + life);
+        let mut valid = self.lock_unexpired();
+        valid.push_front(IssuedSecret { hash, holder, expires_at });
         valid.truncate(SECRETS_MAX);
         Some(secret)
     }
@@ -37,20 +37,20 @@ impl Secrets {
     /// Whom a valid secret identifies.
     pub fn holder(&self, secret: &str) -> Option<Requester> {
         let hash = blake3::hash(secret.as_bytes());
-        self.valid().iter().find(|one| one.hash == hash).map(|one| one.holder.clone())
+        self.lock_unexpired().iter().find(|one| one.hash == hash).map(|one| one.holder.clone())
     }
 
     /// Like [`Self::holder`], and invalidates the secret.
     pub fn redeem(&self, secret: &str) -> Option<Requester> {
-        let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.valid());
+        let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.lock_unexpired());
         let place = valid.iter().position(|one| one.hash == hash)?;
         valid.remove(place).map(|one| one.holder)
     }
 
-    fn valid(&self) -> MutexGuard<'_, VecDeque<Issued>> {
+    fn lock_unexpired(&self) -> MutexGuard<'_, VecDeque<IssuedSecret>> {
         let (mut all, now) =
             (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-        all.retain(|one| now < one.until);
+        all.retain(|one| now < one.expires_at);
         all
     }
 }

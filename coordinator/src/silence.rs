@@ -15,38 +15,38 @@ use crate::raft::types::NodeId;
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A silent coordinator counts as back after this long without a failed call.
-const CALM: Duration = Duration::from_secs(2);
+const RECOVERY_PERIOD: Duration = Duration::from_secs(2);
 
 /// Tracks which coordinators do not respond.
 #[derive(Debug, Default)]
-pub(crate) struct Silence {
+pub(crate) struct SilenceTracker {
     /// The first of the current run of failed calls, for each traffic class.
-    since: BTreeMap<(NodeId, TrafficClass), Instant>,
+    failing_since: BTreeMap<(NodeId, TrafficClass), Instant>,
     /// Coordinators reported as silent, with the time of their last failed call. One report covers all traffic classes, although their
     /// errors differ.
-    told: BTreeMap<NodeId, (LogThrottle, Instant)>,
+    reported: BTreeMap<NodeId, (LogThrottle, Instant)>,
 }
 
-impl Silence {
+impl SilenceTracker {
     /// Notes an answered call. Returns `true` if the end of a silence should be logged.
     pub(crate) fn record_success(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
-        self.since.remove(&(node, class));
-        match self.told.get(&node) {
-            Some((_, failed)) if now - *failed > CALM => self.told.remove(&node).is_some(),
+        self.failing_since.remove(&(node, class));
+        match self.reported.get(&node) {
+            Some((_, failed)) if now - *failed > RECOVERY_PERIOD => self.reported.remove(&node).is_some(),
             _ => false,
         }
     }
 
     /// Notes an unanswered call. Returns `true` if the silence should be logged.
-    pub(crate) fn failed(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
-        let since = *self.since.entry((node, class)).or_insert(now);
-        if let Some((_, failed)) = self.told.get_mut(&node) {
+    pub(crate) fn record_failure(&mut self, node: NodeId, class: TrafficClass, now: Instant) -> bool {
+        let since = *self.failing_since.entry((node, class)).or_insert(now);
+        if let Some((_, failed)) = self.reported.get_mut(&node) {
             *failed = now;
         }
         if now - since < SILENCE_TIMEOUT {
             return false;
         }
-        let (complaint, _) = self.told.entry(node).or_insert_with(|| (LogThrottle::default(), now));
+        let (complaint, _) = self.reported.entry(node).or_insert_with(|| (LogThrottle::default(), now));
         complaint.should_log("silent", now)
     }
 }
@@ -62,10 +62,10 @@ mod tests {
 
     #[test]
     fn peer_that_answers_late_is_not_logged_as_unreachable() {
-        let (start, mut silence) = (Instant::now(), Silence::default());
+        let (start, mut silence) = (Instant::now(), SilenceTracker::default());
         for second in 0..100 {
             for ms in [0, 100, 900] {
-                assert!(!silence.failed(
+                assert!(!silence.record_failure(
                     1,
                     TrafficClass::Heartbeat,
                     after(start, second * 1000 + ms)
@@ -81,11 +81,11 @@ mod tests {
 
     #[test]
     fn silent_peer_is_logged_periodically_and_on_recovery() {
-        let (start, mut silence) = (Instant::now(), Silence::default());
-        let every = |silence: &mut Silence, from: u64, to: u64| -> Vec<u64> {
+        let (start, mut silence) = (Instant::now(), SilenceTracker::default());
+        let every = |silence: &mut SilenceTracker, from: u64, to: u64| -> Vec<u64> {
             let calls = (from..to).step_by(100);
             calls
-                .filter(|ms| silence.failed(1, TrafficClass::Heartbeat, after(start, *ms)))
+                .filter(|ms| silence.record_failure(1, TrafficClass::Heartbeat, after(start, *ms)))
                 .collect()
         };
         assert_eq!(every(&mut silence, 0, 40_000), [1000, 31_000]);
@@ -103,15 +103,15 @@ mod tests {
 
     #[test]
     fn replication_failures_are_logged_even_if_the_peer_answers_heartbeats() {
-        let (start, mut silence) = (Instant::now(), Silence::default());
+        let (start, mut silence) = (Instant::now(), SilenceTracker::default());
         let mut reports = Vec::new();
         for ms in (0..3000).step_by(100) {
             assert!(!silence.record_success(1, TrafficClass::Heartbeat, after(start, ms)));
-            if silence.failed(1, TrafficClass::Append, after(start, ms)) {
+            if silence.record_failure(1, TrafficClass::Append, after(start, ms)) {
                 reports.push(ms);
             }
         }
         assert_eq!(reports, [1000]);
-        assert!(!silence.failed(2, TrafficClass::Append, after(start, 3000)), "each for himself");
+        assert!(!silence.record_failure(2, TrafficClass::Append, after(start, 3000)), "each for himself");
     }
 }

@@ -40,7 +40,7 @@ use crate::raft::node::Node;
 use crate::threads::{SecondThread, Threads};
 
 /// How long a hand-over of leadership may take. An election takes longer.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a failed lookup of the coordinator's own name.
 const LOOKUP_PAUSE: Duration = Duration::from_secs(1);
@@ -157,7 +157,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         dir: config.dir.join("raft"),
         durability: config.durability,
         compaction: Compaction::default(),
-        may_stand: directory.log() != directory::LogStatus::Copying,
+        may_campaign: directory.log_status() != directory::LogStatus::Copying,
     };
     // The log is restored through the loop, so the loop starts first and gets the log when it is up.
     let (up, is_up) = tokio::sync::oneshot::channel();
@@ -172,7 +172,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         identity: config.identity.clone(),
         issuing: issuing.clone(),
         data_listen: config.data_listen,
-        reached_at: reached_at(&config).await,
+        reached_at: advertised_ip(&config).await,
         cache: cache::Config {
             directory: config.dir.join("cache"),
             bytes_max: config.cache_bytes,
@@ -186,11 +186,11 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
     // If the loop no longer waits for this, it has stopped, which `Coordinator::stopped` reports.
     let _ = up.send(Arc::new(node.clone()));
-    let (told, admission) = watch::channel(Admission::Waits { answering: 1, of: places.len() });
-    let copying = tokio::spawn(history::follow(history.clone(), node.clone(), Arc::clone(&peers)));
+    let (told, admission) = watch::channel(Admission::Waiting { responding: 1, required: places.len() });
+    let copying = tokio::spawn(history::replicate(history.clone(), node.clone(), Arc::clone(&peers)));
     let observer = Observer {
         node: node.clone(),
-        entrance: entrance.clone(),
+        server: entrance.clone(),
         admission: admission.clone(),
         peers: Arc::clone(&peers),
         history,
@@ -201,25 +201,25 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         observer: observer.clone(),
         node: node.clone(),
         programs: programs_dir.into(),
-        entrance: entrance.clone(),
+        server: entrance.clone(),
         admission: admission.clone(),
     };
     let changer = MembershipChanger {
         node: node.clone(),
         peers: Arc::clone(&peers),
-        entrance: entrance.clone(),
+        server: entrance.clone(),
         identity: config.identity.clone(),
         step_lock: Arc::default(),
     };
-    let raising = protocol::follow(node.clone(), Arc::clone(&peers), entrance.clone());
+    let raising = protocol::raise_while_leading(node.clone(), Arc::clone(&peers), entrance.clone());
     let raising = tokio::spawn(raising);
     let acceptor = Acceptor::new(entrance, peer_service, changer, issuing, config.programs_max);
     let accepting = tokio::spawn(acceptor.serve(endpoint.clone(), threads.clone()));
     let (others, members) = (Arc::clone(&peers), node.members());
-    let following = tokio::spawn(async move { others.follow(members).await });
+    let following = tokio::spawn(async move { others.follow_members(members).await });
     let removal = Arc::clone(&peers);
     let admission_task = AdmissionTask { node: node.clone(), peers, places, directory };
-    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.enter(&told).await }));
+    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.run(&told).await }));
     let renewing = tokio::spawn(renewal::keep_renewed(config.identity, Vec::new()));
     let (tasks, dir) =
         (vec![core_loop, accepting, following, raising, renewing, copying], config.dir);
@@ -241,7 +241,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
 
 /// The address at which others reach this machine: the listening address, until its own member name resolves. A name server may
 /// learn of a machine only after its start.
-async fn reached_at(config: &Config) -> watch::Receiver<IpAddr> {
+async fn advertised_ip(config: &Config) -> watch::Receiver<IpAddr> {
     let listen = config.listen.ip();
     let (tell, told) = watch::channel(listen);
     let own = config.members.iter().find(|(id, _)| *id == config.id);
@@ -300,7 +300,7 @@ impl Coordinator {
         let mut admission = self.admission.clone();
         while admission.changed().await.is_ok() {}
         let mut admission_task = self.admission_task.lock().await;
-        if *self.admission.borrow() == Admission::Whole {
+        if *self.admission.borrow() == Admission::Admitted {
             return Ok(());
         }
         match (&mut *admission_task).await {
@@ -314,13 +314,13 @@ impl Coordinator {
     /// # Errors
     /// When it has stopped.
     pub async fn members(&self) -> Result<Members, RunError> {
-        let members = self.node.members_at_end().await;
+        let members = self.node.effective_members().await;
         members.map_err(|source| RunError::Stopped { source, dir: self.dir.clone() })
     }
 
     /// Waits until the others say that it was removed from the cluster.
     pub async fn removed(&self) {
-        self.peers.removed().await;
+        self.peers.wait_until_removed().await;
     }
 
     /// Waits until it stops on a failure, and tells all connected peers why.
@@ -333,7 +333,7 @@ impl Coordinator {
     /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so programs wait only for a
     /// moment, not for an election.
     pub async fn stop(self) {
-        if timeout(HAND_OVER, self.node.hand_over()).await.is_err() {
+        if timeout(HAND_OVER_TIMEOUT, self.node.hand_over()).await.is_err() {
             tracing::warn!(
                 "leadership transfer timed out; the other coordinators will elect a leader"
             );
@@ -343,7 +343,7 @@ impl Coordinator {
         self.node.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
         // This flushes the history, which responds only after it has handled all earlier requests.
-        _ = timeout(HAND_OVER, self.observer.history.list()).await;
+        _ = timeout(HAND_OVER_TIMEOUT, self.observer.history.list()).await;
         // A failure loses nothing, because the log has the segments too. Syncing saves work at the next start.
         _ = spawn_blocking(move || self.segments.sync()).await;
     }

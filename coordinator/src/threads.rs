@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 /// Connections of workers, programs and commands on the first thread. A busy one takes up to a millisecond of each round, and
 /// a heartbeat may take 180.
-const FIRST_CONNECTIONS_MAX: usize = 8;
+const FIRST_THREAD_CONNECTIONS_MAX: usize = 8;
 
 /// Owns the second thread, which ends on drop.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct SecondThread(Option<Runtime>);
 #[derive(Debug, Clone)]
 pub(crate) struct Threads {
     /// A permit for each connection that the first thread may serve.
-    first: Arc<Semaphore>,
+    first_thread_permits: Arc<Semaphore>,
     pub(crate) second: Handle,
 }
 
@@ -32,14 +32,14 @@ impl Threads {
         let mut builder = Builder::new_multi_thread();
         let runtime =
             builder.worker_threads(1).thread_name("allhands-links").enable_all().build()?;
-        let first = Arc::new(Semaphore::new(FIRST_CONNECTIONS_MAX));
-        Ok((Self { first, second: runtime.handle().clone() }, SecondThread(Some(runtime))))
+        let first_thread_permits = Arc::new(Semaphore::new(FIRST_THREAD_CONNECTIONS_MAX));
+        Ok((Self { first_thread_permits, second: runtime.handle().clone() }, SecondThread(Some(runtime))))
     }
 
     /// Runs a connection from its handshake on. QUIC drives a connection on the thread that has accepted it. Must be called on
     /// the first thread.
     pub(crate) fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
-        match Arc::clone(&self.first).try_acquire_owned() {
+        match Arc::clone(&self.first_thread_permits).try_acquire_owned() {
             Ok(permit) => tokio::spawn(async move {
                 connection.await;
                 drop(permit);
@@ -78,13 +78,13 @@ mod tests {
     async fn raft_thread_serves_only_a_limited_number_of_connections() {
         let (threads, _second) = Threads::start().unwrap();
         let mut open = Vec::new();
-        for before in 0..2 * FIRST_CONNECTIONS_MAX {
+        for before in 0..2 * FIRST_THREAD_CONNECTIONS_MAX {
             let (is_here, close) = connect(&threads).await;
-            assert_eq!(is_here, before < FIRST_CONNECTIONS_MAX);
+            assert_eq!(is_here, before < FIRST_THREAD_CONNECTIONS_MAX);
             open.push(close);
         }
         open.remove(0);
-        drop(threads.first.acquire().await);
+        drop(threads.first_thread_permits.acquire().await);
         assert!(connect(&threads).await.0, "a place has become free");
     }
 }

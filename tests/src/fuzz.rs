@@ -20,7 +20,7 @@ use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::executor::{FromExecutor, ToExecutor};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_common::wire::{admin, data, executor};
-use allhands_coordinator::{PeerFrame, PeerFrameBack};
+use allhands_coordinator::{PeerFrame, PeerResponseFrame};
 use allhands_scheduler::{Entry, State};
 use bytes::Bytes;
 use serde::Serialize;
@@ -101,7 +101,7 @@ fn is_message(bytes: &[u8]) -> bool {
         14 => read::<FromExecutor>(bytes),
         15 => read::<ToExecutor>(bytes),
         16 => read::<PeerFrame>(bytes),
-        17 => read::<PeerFrameBack>(bytes),
+        17 => read::<PeerResponseFrame>(bytes),
         18 => read::<RenewalRequest>(bytes),
         _ => read::<RenewalReply>(bytes),
     }

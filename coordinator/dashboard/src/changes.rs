@@ -29,7 +29,7 @@ pub(crate) async fn stream(
         async move {
             sleep(EVERY * number.min(1)).await;
             let (applied, trouble) = match site.observer() {
-                Some(observer) => (observer.part().applied, observer.health().await.err()),
+                Some(observer) => (observer.raft_status().applied, observer.health().await.err()),
                 // There is no log that says when a program has begun.
                 None => (allhands_history::now_ms(), None),
             };
@@ -45,7 +45,7 @@ async fn other_pages(site: &Site) -> Vec<String> {
     let mut others = observer.members().all;
     others.retain(|one| one.coordinator != observer.id());
     let links = others.iter().map(async |one| {
-        let asked = observer.ask_at(one.coordinator, "", AdminRequest::Dashboard { login: false });
+        let asked = observer.ask_coordinator(one.coordinator, "", AdminRequest::Dashboard { login: false });
         let AdminResponse::Dashboard { link, .. } = asked.await? else { return None };
         // The loopback of another machine is of no use.
         link.filter(|link| link.starts_with("https") || one.address.starts_with("127."))

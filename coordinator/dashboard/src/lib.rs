@@ -79,7 +79,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
     let certificate = certificate.map(|(chain, key)| read_certificate(chain, key));
     let tls = tls::https(&identity, certificate.transpose()?)?;
     let address = listener.local_addr()?;
-    observer.announce_pages(match address.ip() {
+    observer.set_dashboard_url(match address.ip() {
         ip if ip.is_loopback() => format!("http://{address}"),
         ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
         _ => format!("https://{address}"),

@@ -29,11 +29,11 @@ async fn respond(endpoint: Endpoint, permits: Arc<Semaphore>, links: Arc<AtomicU
         links.fetch_add(1, Ordering::Relaxed);
         let permits = Arc::clone(&permits);
         tokio::spawn(async move {
-            let link = applicant.welcome::<PeerFrameBack, PeerFrame>(BUILD).await.unwrap();
+            let link = applicant.welcome::<PeerResponseFrame, PeerFrame>(BUILD).await.unwrap();
             let (mut sender, mut receiver) = link.split();
             while let Ok(Some(_)) = receiver.recv_message().await {
                 permits.acquire().await.unwrap().forget();
-                sender.feed_message(PeerFrameBack::Program(None)).await.unwrap();
+                sender.feed_message(PeerResponseFrame::Program(None)).await.unwrap();
                 sender.flush().await.unwrap();
             }
         });
@@ -77,6 +77,6 @@ async fn only_coordinators_bypass_the_connection_admission_queue() {
     let endpoint = bind(&Authority::create(ClusterId([1; 16])).unwrap(), 1);
     let given = BTreeMap::from([(2, HostPort::new("c2:7110").unwrap())]);
     let peers = QuicPeers::new(endpoint, Ipv4Addr::LOCALHOST.into(), given);
-    peers.learn_place(3, "[::1]:7120");
-    assert_eq!([7110, 7120, 40_000].map(|port| peers.may_dial_from(port)), [true, true, false]);
+    peers.learn_address(3, "[::1]:7120");
+    assert_eq!([7110, 7120, 40_000].map(|port| peers.is_coordinator_port(port)), [true, true, false]);
 }

@@ -6,9 +6,9 @@ use std::io;
 
 /// A slice that is being read from its front.
 #[derive(Debug)]
-pub(crate) struct BytesIn<'a>(pub(crate) &'a [u8]);
+pub(crate) struct ByteReader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> BytesIn<'a> {
+impl<'a> ByteReader<'a> {
     pub(crate) fn take(&mut self, length: usize) -> io::Result<&'a [u8]> {
         let (front, rest) = self.0.split_at_checked(length).ok_or_else(|| {
             io::Error::new(
@@ -43,7 +43,7 @@ impl<'a> BytesIn<'a> {
     }
 
     /// Fails if bytes are left over.
-    pub(crate) fn end(&self) -> io::Result<()> {
+    pub(crate) fn expect_end(&self) -> io::Result<()> {
         match self.0.len() {
             0 => Ok(()),
             left => Err(io::Error::new(

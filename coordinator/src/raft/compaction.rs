@@ -36,12 +36,12 @@ impl Compactor {
         let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The last requested snapshot and purge, so that each is requested only once.
-        let (mut asked, mut purged) = (None, None);
+        let (mut requested_snapshot, mut purged) = (None, None);
         // A file that cannot be rewritten stays as it is until the next start.
         let mut rewriting = true;
         loop {
             tick.tick().await;
-            let done = self.compact_if_due(&mut asked, &mut purged).await;
+            let done = self.compact_if_due(&mut requested_snapshot, &mut purged).await;
             if let Err(error) = done {
                 tracing::info!(cause = %error, "Raft has stopped compacting its log");
                 return;
@@ -52,12 +52,12 @@ impl Compactor {
         }
     }
 
-    async fn compact_if_due(&self, asked: &mut Option<u64>, purged: &mut Option<u64>) -> io::Result<()> {
+    async fn compact_if_due(&self, requested_snapshot: &mut Option<u64>, purged: &mut Option<u64>) -> io::Result<()> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         metrics.running_state.map_err(|fatal| io::Error::other(describe(&fatal)))?;
         let snapshot = metrics.snapshot.map(|id| id.index);
-        if *asked <= snapshot {
-            *asked = None;
+        if *requested_snapshot <= snapshot {
+            *requested_snapshot = None;
         }
         let Some(applied) = metrics.last_applied.map(|id| id.index) else {
             return Ok(());
@@ -66,12 +66,12 @@ impl Compactor {
         let bytes = self.log.bytes_between(snapshot, applied).await?;
         let due =
             bytes >= self.bounds.snapshot_log_bytes || entries >= self.bounds.snapshot_log_entries;
-        if due && asked.is_none() && Some(applied) > snapshot {
-            *asked = Some(applied);
+        if due && requested_snapshot.is_none() && Some(applied) > snapshot {
+            *requested_snapshot = Some(applied);
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
         // Keep the log after the previous snapshot: the two together replace a damaged newest snapshot.
-        if let Some(upto) = self.snapshots.before_newest()
+        if let Some(upto) = self.snapshots.previous_index()
             && Some(upto) > *purged
         {
             *purged = Some(upto);

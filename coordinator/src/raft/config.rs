@@ -39,7 +39,7 @@ pub struct Config {
     /// When snapshots are taken, and how much log is kept.
     pub compaction: Compaction,
     /// Whether the node may stand for election from the start. `false` while it is still copying the log.
-    pub may_stand: bool,
+    pub may_campaign: bool,
 }
 
 /// Bounds of the log.

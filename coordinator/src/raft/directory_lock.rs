@@ -13,13 +13,13 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::types::NodeId;
 
-const STAMP: &str = "identity";
-const LOCK: &str = "lock";
+const STAMP_FILE: &str = "identity";
+const LOCK_FILE: &str = "lock";
 const FIRST_LINE: &str = "allhands coordinator directory 1";
 
 /// Why this node may not use a directory.
 #[derive(Debug, thiserror::Error)]
-pub enum ClaimError {
+pub enum DirectoryLockError {
     /// Another process holds the lock, until it ends.
     #[error("{dir} is in use by another process")]
     InUse { dir: PathBuf },
@@ -27,7 +27,7 @@ pub enum ClaimError {
     #[error(
         "{dir} belongs to another coordinator ({found}): give this one ({expected}) a directory of its own"
     )]
-    NotOurs {
+    WrongOwner {
         dir: PathBuf,
         /// The coordinator that the directory belongs to.
         found: String,
@@ -48,45 +48,45 @@ pub enum ClaimError {
 
 /// The lock on a directory. Held as long as anything writes there.
 #[derive(Debug)]
-pub struct Claim {
+pub struct DirectoryLock {
     lock: File,
 }
 
-impl Drop for Claim {
+impl Drop for DirectoryLock {
     fn drop(&mut self) {
         // Closing the file is not enough: a child process that is being started may share the descriptor.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
 
-impl Claim {
+impl DirectoryLock {
     /// Makes `dir` if need be, locks it, and checks or writes its stamp.
-    pub fn take(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, ClaimError> {
-        let io = |source| ClaimError::Io { dir: dir.to_owned(), source };
+    pub fn acquire(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<Self, DirectoryLockError> {
+        let io = |source| DirectoryLockError::Io { dir: dir.to_owned(), source };
         fs::create_dir_all(dir).map_err(io)?;
         let lock = File::options()
             .create(true)
             .truncate(false)
             .write(true)
-            .open(dir.join(LOCK))
+            .open(dir.join(LOCK_FILE))
             .map_err(io)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
             if error == rustix::io::Errno::WOULDBLOCK {
-                ClaimError::InUse { dir: dir.to_owned() }
+                DirectoryLockError::InUse { dir: dir.to_owned() }
             } else {
                 io(error.into())
             }
         })?;
         let claim = Self { lock };
         let expected = format!("cluster {cluster} node {node}");
-        match fs::read_to_string(dir.join(STAMP)) {
+        match fs::read_to_string(dir.join(STAMP_FILE)) {
             Ok(stamp) => {
                 let Some(found) = stamp.strip_prefix(FIRST_LINE) else {
-                    return Err(ClaimError::Unknown { dir: dir.to_owned() });
+                    return Err(DirectoryLockError::Unknown { dir: dir.to_owned() });
                 };
                 if found.trim() != expected {
                     let found = found.trim().to_owned();
-                    return Err(ClaimError::NotOurs { dir: dir.to_owned(), found, expected });
+                    return Err(DirectoryLockError::WrongOwner { dir: dir.to_owned(), found, expected });
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -94,15 +94,15 @@ impl Claim {
                     !entry.is_ok_and(|entry| {
                         let name = entry.file_name();
                         // An interrupted stamp has an extension.
-                        name == LOCK
-                            || Path::new(&name).file_stem().is_some_and(|stem| stem == STAMP)
+                        name == LOCK_FILE
+                            || Path::new(&name).file_stem().is_some_and(|stem| stem == STAMP_FILE)
                     })
                 });
                 if used {
-                    return Err(ClaimError::Unknown { dir: dir.to_owned() });
+                    return Err(DirectoryLockError::Unknown { dir: dir.to_owned() });
                 }
                 let stamp = format!("{FIRST_LINE}\n{expected}\n");
-                RealDisk.replace(&dir.join(STAMP), stamp.as_bytes()).map_err(io)?;
+                RealDisk.replace(&dir.join(STAMP_FILE), stamp.as_bytes()).map_err(io)?;
             }
             Err(error) => return Err(io(error)),
         }
@@ -118,20 +118,20 @@ mod tests {
     fn data_directory_is_refused_if_locked_or_owned_by_another_node_or_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = ClusterId([1; 16]);
-        let claim = Claim::take(dir.path(), cluster, 1).unwrap();
-        assert!(matches!(Claim::take(dir.path(), cluster, 1), Err(ClaimError::InUse { .. })));
+        let claim = DirectoryLock::acquire(dir.path(), cluster, 1).unwrap();
+        assert!(matches!(DirectoryLock::acquire(dir.path(), cluster, 1), Err(DirectoryLockError::InUse { .. })));
         drop(claim);
-        Claim::take(dir.path(), cluster, 1).unwrap();
-        assert!(matches!(Claim::take(dir.path(), cluster, 2), Err(ClaimError::NotOurs { .. })));
+        DirectoryLock::acquire(dir.path(), cluster, 1).unwrap();
+        assert!(matches!(DirectoryLock::acquire(dir.path(), cluster, 2), Err(DirectoryLockError::WrongOwner { .. })));
         let other = ClusterId([2; 16]);
-        assert!(matches!(Claim::take(dir.path(), other, 1), Err(ClaimError::NotOurs { .. })));
+        assert!(matches!(DirectoryLock::acquire(dir.path(), other, 1), Err(DirectoryLockError::WrongOwner { .. })));
     }
 
     #[test]
     fn data_directory_with_unrelated_files_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
-        let claim = Claim::take(dir.path(), ClusterId([1; 16]), 1);
-        assert!(matches!(claim, Err(ClaimError::Unknown { .. })));
+        let claim = DirectoryLock::acquire(dir.path(), ClusterId([1; 16]), 1);
+        assert!(matches!(claim, Err(DirectoryLockError::Unknown { .. })));
     }
 }

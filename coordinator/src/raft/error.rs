@@ -5,7 +5,7 @@ use std::io;
 use allhands_server::log::Leader;
 use openraft::errors::Fatal;
 
-use super::directory_lock::ClaimError;
+use super::directory_lock::DirectoryLockError;
 use super::log::OpenLogError;
 use super::types::{NodeId, TypeConfig};
 
@@ -27,7 +27,7 @@ pub(super) fn describe(fatal: &Fatal<TypeConfig>) -> String {
 pub enum StartError {
     /// The directory belongs to another process or node.
     #[error("cannot use the data directory")]
-    Claim(#[from] ClaimError),
+    Lock(#[from] DirectoryLockError),
     /// The log is damaged or cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenLogError),

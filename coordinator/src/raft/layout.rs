@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::byte_reader::BytesIn;
+use super::byte_reader::ByteReader;
 use super::types::{LeaderId, LogId, Member, Membership, Vote};
 
 pub(crate) const LOG_ID_BYTES: usize = 24;
@@ -24,7 +24,7 @@ pub(crate) fn put_log_id(id: &LogId, out: &mut Vec<u8>) {
     out.extend_from_slice(&id.index.to_le_bytes());
 }
 
-pub(crate) fn log_id(bytes: &mut BytesIn<'_>) -> io::Result<LogId> {
+pub(crate) fn read_log_id(bytes: &mut ByteReader<'_>) -> io::Result<LogId> {
     let leader_id = LeaderId { term: bytes.u64()?, node_id: bytes.u64()? };
     Ok(LogId { leader_id, index: bytes.u64()? })
 }
@@ -35,7 +35,7 @@ pub(crate) fn put_vote(vote: &Vote, out: &mut Vec<u8>) {
     out.push(u8::from(vote.committed));
 }
 
-pub(crate) fn vote(bytes: &mut BytesIn<'_>) -> io::Result<Vote> {
+pub(crate) fn read_vote(bytes: &mut ByteReader<'_>) -> io::Result<Vote> {
     let leader_id = LeaderId { term: bytes.u64()?, node_id: bytes.u64()? };
     Ok(Vote { leader_id, committed: bytes.u8()? != 0 })
 }
@@ -61,7 +61,7 @@ pub(crate) fn put_membership(membership: &Membership, out: &mut Vec<u8>) -> io::
     Ok(())
 }
 
-pub(crate) fn membership(bytes: &mut BytesIn<'_>) -> io::Result<Membership> {
+pub(crate) fn read_membership(bytes: &mut ByteReader<'_>) -> io::Result<Membership> {
     let mut configs = Vec::new();
     for _ in 0..bytes.u16()? {
         let voters = bytes.u16()?;
@@ -70,11 +70,11 @@ pub(crate) fn membership(bytes: &mut BytesIn<'_>) -> io::Result<Membership> {
     let mut nodes = BTreeMap::new();
     for _ in 0..bytes.u16()? {
         let node = bytes.u64()?;
-        let name = text(bytes)?.to_owned();
+        let name = read_text(bytes)?.to_owned();
         let count = bytes.u16()?;
         let addresses = (0..count)
             .map(|_| {
-                text(bytes)?
+                read_text(bytes)?
                     .parse()
                     .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
             })
@@ -101,7 +101,7 @@ fn put_text(text: &str, out: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-fn text<'a>(bytes: &mut BytesIn<'a>) -> io::Result<&'a str> {
+fn read_text<'a>(bytes: &mut ByteReader<'a>) -> io::Result<&'a str> {
     let length = bytes.u16()?;
     std::str::from_utf8(bytes.take(usize::from(length))?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
@@ -120,10 +120,10 @@ mod tests {
         put_membership(&given, &mut out).unwrap();
         let golden = b"\x01\0\x01\0\x07\0\0\0\0\0\0\0\x01\0\x07\0\0\0\0\0\0\0\x02\0ab\x01\0\x0b\x00127.0.0.1:9";
         assert_eq!(out, golden);
-        let mut bytes = BytesIn(&out);
-        assert_eq!(membership(&mut bytes).unwrap(), given);
-        bytes.end().unwrap();
-        assert!(membership(&mut BytesIn(&out[..out.len() - 1])).is_err());
+        let mut bytes = ByteReader(&out);
+        assert_eq!(read_membership(&mut bytes).unwrap(), given);
+        bytes.expect_end().unwrap();
+        assert!(read_membership(&mut ByteReader(&out[..out.len() - 1])).is_err());
     }
 
     #[test]
@@ -132,10 +132,10 @@ mod tests {
         let mut out = Vec::new();
         put_vote(&Vote { leader_id, committed: true }, &mut out);
         assert_eq!(out, b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01");
-        assert_eq!(vote(&mut BytesIn(&out)).unwrap(), Vote { leader_id, committed: true });
+        assert_eq!(read_vote(&mut ByteReader(&out)).unwrap(), Vote { leader_id, committed: true });
         out.clear();
         put_log_id(&LogId { leader_id, index: 3 }, &mut out);
         assert_eq!(out, b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0");
-        assert_eq!(log_id(&mut BytesIn(&out)).unwrap(), LogId { leader_id, index: 3 });
+        assert_eq!(read_log_id(&mut ByteReader(&out)).unwrap(), LogId { leader_id, index: 3 });
     }
 }

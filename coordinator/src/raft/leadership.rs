@@ -26,7 +26,7 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// The leader that a quorum has elected. If that is this node, also the rest of its lease.
-fn elected(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
+fn elected_leader(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
     // Read in this order: openraft publishes in the opposite one.
     let server = raft.server_metrics().borrow_watched().clone();
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
@@ -41,11 +41,11 @@ fn elected(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
 }
 
 /// Keeps `leadership` up to date until openraft stops.
-pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
+pub(crate) async fn publish_changes(raft: Raft, leadership: watch::Sender<Leadership>) {
     // Not `metrics`: openraft publishes those at each turn of its loop, changed or not.
     let (mut server, mut data) = (raft.server_metrics(), raft.data_metrics());
     while raft.metrics().borrow_watched().running_state.is_ok() {
-        let (leader, lease) = elected(&raft);
+        let (leader, lease) = elected_leader(&raft);
         let rest = lease.filter(|rest| !rest.is_zero());
         let seen = Leadership { leader, am_leader: rest.is_some() };
         leadership.send_if_modified(|current| std::mem::replace(current, seen) != seen);
@@ -63,7 +63,7 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
 
 /// Sends heartbeats whenever this node leads, until openraft stops. They wait for no disk, so they would keep a leader whose disk
 /// hangs in office. A leader that cannot commit therefore falls silent, and loses its lease.
-pub(crate) async fn beat(raft: Raft) {
+pub(crate) async fn send_heartbeats(raft: Raft) {
     let (mut awaited, mut since, mut is_silent) = (None, Instant::now(), false);
     while is_silent || raft.trigger().heartbeat().await.is_ok() {
         sleep(Duration::from_millis(HEARTBEAT_MS)).await;

@@ -27,9 +27,9 @@ use raft_log::api::raft_log_writer::RaftLogWriter;
 use tokio::sync::{oneshot, watch};
 
 pub(crate) use extents::Extents;
-use files::{Content, Files, RECORD_BYTES};
+use files::{OpenLog, Files, RECORD_OVERHEAD_BYTES};
 pub use reader::LogReader;
-use record::{Body, RecordId, RecordVote, Records, Synced, Waiting};
+use record::{Body, RecordId, RecordVote, Records, FlushCallback, FlushListener};
 use sizes::Sizes;
 
 use super::config::Durability;
@@ -138,7 +138,7 @@ impl LogStore {
     /// Waits until everything written so far is as durable as this log promises.
     pub(crate) async fn flush(&self) -> io::Result<()> {
         let (done, flushed) = oneshot::channel();
-        self.start_flush(Waiting::Waiter(done))?;
+        self.start_flush(FlushListener::Waiter(done))?;
         flushed.await.map_err(io::Error::other)?
     }
 
@@ -150,8 +150,8 @@ impl LogStore {
     }
 
     /// `waiting` is notified when the flush is done, or an earlier write has failed.
-    fn start_flush(&self, waiting: Waiting) -> io::Result<()> {
-        let synced = Synced { waiting: Some(waiting), failure: self.files.failure().clone() };
+    fn start_flush(&self, listener: FlushListener) -> io::Result<()> {
+        let synced = FlushCallback { listener: Some(listener), failure: self.files.failure().clone() };
         let syncs = self.durability.syncs();
         self.files.write(0, move |content| content.log.flush(syncs, Some(synced)))
     }
@@ -175,14 +175,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = RecordVote(*vote);
-        self.files.write(RECORD_BYTES, move |content| content.log.save_vote(vote).map(drop))?;
+        self.files.write(RECORD_OVERHEAD_BYTES, move |content| content.log.save_vote(vote).map(drop))?;
         self.flush().await
     }
 
     /// Goes to the writer with the next append, because waking it for this alone would delay the entry that is about
     /// to be applied. Losing it only makes the next start wait for the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.files.write(RECORD_BYTES, move |Content { log, .. }| {
+        self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, .. }| {
             let stored = log.log_state().committed().map(|id| id.0);
             let last = log.log_state().last().map(|id| id.0);
             // After a snapshot was installed the mark may lie beyond the log; the snapshot then covers it.
@@ -206,10 +206,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let is_written = (bytes >= extents::ENTRY_BYTES_MIN)
                 .then(|| signal.get_or_insert_default().subscribe());
             self.files.write(
-                RECORD_BYTES + bytes,
-                move |Content { log, sizes, extents, .. }| {
+                RECORD_OVERHEAD_BYTES + bytes,
+                move |OpenLog { log, sizes, extents, .. }| {
                     if let Some(is_written) = is_written {
-                        extents.note(log, log_id, is_written);
+                        extents.record_append(log, log_id, is_written);
                     }
                     log.append([(RecordId(log_id), Body(payload))])?;
                     sizes.append(log_id.index, bytes);
@@ -217,7 +217,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 },
             )?;
         }
-        self.start_flush(Waiting::Raft(callback, signal))
+        self.start_flush(FlushListener::Raft(callback, signal))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -226,7 +226,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if self.get_log_state().await?.last_log_id.is_none_or(|last| first_gone > last.index) {
             return Ok(());
         }
-        self.files.write(RECORD_BYTES, move |Content { log, sizes, .. }| {
+        self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, sizes, .. }| {
             log.truncate(first_gone)?;
             sizes.truncate(first_gone);
             Ok(())
@@ -236,7 +236,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     /// Chunk files are unlinked only after a sync, so a purge always syncs, whatever the durability.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        self.files.write(RECORD_BYTES, move |Content { log, sizes, .. }| {
+        self.files.write(RECORD_OVERHEAD_BYTES, move |OpenLog { log, sizes, .. }| {
             log.purge(RecordId(upto))?;
             sizes.purge(upto.index);
             log.flush(true, None)

@@ -10,5 +10,5 @@ pub struct PeerLogStatus {
     /// The latest term that it knows.
     pub(crate) term: u64,
     /// Its last log index, if it leads and a majority has just confirmed that.
-    pub(crate) leads_to: Option<u64>,
+    pub(crate) leader_last_index: Option<u64>,
 }

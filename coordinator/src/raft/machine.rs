@@ -25,7 +25,7 @@ use super::config::Durability;
 use super::log::Extents;
 use super::snapshot::{SnapshotHandle, Snapshots};
 use super::types::{
-    Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Written,
+    Entry, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, ProposalReceipt,
     leader_of, members_of,
 };
 
@@ -41,7 +41,7 @@ pub struct Machine {
     applied: Option<LogId>,
     membership: StoredMembership,
     /// Publishes the membership to the rest of the coordinator.
-    told: watch::Sender<Members>,
+    members_sender: watch::Sender<Members>,
 }
 
 impl Machine {
@@ -61,21 +61,21 @@ impl Machine {
         snapshots: Snapshots,
         extents: Extents,
     ) -> Self {
-        let (membership, told) = (StoredMembership::default(), watch::Sender::default());
-        Self { core, segments, snapshots, extents, applied: None, membership, told }
+        let (membership, members_sender) = (StoredMembership::default(), watch::Sender::default());
+        Self { core, segments, snapshots, extents, applied: None, membership, members_sender }
     }
 
     /// The members, according to the applied entries.
     pub(crate) fn members(&self) -> watch::Receiver<Members> {
-        self.told.subscribe()
+        self.members_sender.subscribe()
     }
 
     fn set_membership(&mut self, membership: StoredMembership) {
-        self.told.send_replace(members_of(&membership));
+        self.members_sender.send_replace(members_of(&membership));
         self.membership = membership;
     }
 
-    async fn ask<T>(
+    async fn call_core<T>(
         &self,
         request: impl FnOnce(oneshot::Sender<T>) -> CoreRequest,
     ) -> io::Result<T> {
@@ -88,13 +88,13 @@ impl Machine {
     async fn apply_buffer(&mut self, buffer: &mut ApplyBuffer) -> io::Result<()> {
         let ApplyBuffer { entries, responders, last, membership, .. } = std::mem::take(buffer);
         let Some(last) = last else { return Ok(()) };
-        self.ask(|done| CoreRequest::Apply { entries, done }).await?;
+        self.call_core(|done| CoreRequest::Apply { entries, done }).await?;
         self.applied = Some(last);
         if let Some(membership) = membership {
             self.set_membership(membership);
         }
         for (index, responder) in responders {
-            responder.send(Written { index });
+            responder.send(ProposalReceipt { index });
         }
         Ok(())
     }
@@ -168,7 +168,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta =
             SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        let image = self.ask(|reply| CoreRequest::Snapshot { reply }).await;
+        let image = self.call_core(|reply| CoreRequest::Snapshot { reply }).await;
         let segments = self.segments.clone();
         let snapshots = self.snapshots.clone();
         let staged = match image {
@@ -195,7 +195,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             blocking(move || import(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
-        self.ask(|done| CoreRequest::Install { image, leader, is_sent, done }).await?;
+        self.call_core(|done| CoreRequest::Install { image, leader, is_sent, done }).await?;
         // Also at start, when discarded segments reappear. Replaying the log appends those after the snapshot again.
         let segments = self.segments.clone();
         blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
@@ -213,13 +213,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
 #[derive(Debug)]
 pub struct Builder {
     meta: SnapshotMeta,
-    staged: Option<io::Result<Staged>>,
+    staged: Option<io::Result<StagedSnapshot>>,
     segments: Segments,
     snapshots: Snapshots,
 }
 
 #[derive(Debug)]
-struct Staged {
+struct StagedSnapshot {
     state: Bytes,
     scratch: PathBuf,
     linked: Linked,
@@ -232,7 +232,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let staged = self.staged.take().ok_or_else(|| {
             io::Error::other("cannot build the same Raft snapshot twice; this is a bug in allhands")
         })?;
-        let Staged { state, scratch, linked } = staged?;
+        let StagedSnapshot { state, scratch, linked } = staged?;
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
         let meta = self.meta.clone();
         let snapshot = blocking(move || {
@@ -245,10 +245,10 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-fn stage(segments: &Segments, snapshots: &Snapshots, image: &SnapshotImage) -> io::Result<Staged> {
+fn stage(segments: &Segments, snapshots: &Snapshots, image: &SnapshotImage) -> io::Result<StagedSnapshot> {
     let scratch = snapshots.scratch("building")?;
     let linked = segments.link_into(&scratch, &image.segments).map_err(io::Error::other)?;
-    Ok(Staged { state: image.state.clone(), scratch, linked })
+    Ok(StagedSnapshot { state: image.state.clone(), scratch, linked })
 }
 
 /// Brings a snapshot's missing segments into the store. A leader's snapshot is also synced and published as a local one.

@@ -93,7 +93,7 @@ impl From<VoteRequest<TypeConfig>> for Candidacy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
     /// The position of this request in a pipeline; `None` for heartbeats, which are not pipelined.
-    pub turn: Option<Turn>,
+    pub position: Option<PipelinePosition>,
     /// The leader's vote.
     pub vote: Vote,
     /// The entry before the first.
@@ -106,7 +106,7 @@ pub struct Append {
 
 /// The position of an append among those in flight, which may arrive out of order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct PipelinePosition {
     /// Identifies the sender's process. Each process numbers its pipelines anew.
     pub boot: u64,
     /// A pipeline of that process; a later one has a higher number.
@@ -159,7 +159,7 @@ pub enum Refusal {
     #[error(
         "the request reached the wrong node (coordinator {node} of cluster {cluster}): check --members"
     )]
-    NotMe {
+    WrongNode {
         /// The coordinator that received the request.
         node: NodeId,
         cluster: ClusterId,
@@ -169,7 +169,7 @@ pub enum Refusal {
     Malformed { what: String },
     /// A later pipeline or transfer has taken over, or an earlier turn never came.
     #[error("the request was dropped: {what}")]
-    Overtaken { what: String },
+    Superseded { what: String },
     /// The node has stopped, or stops because of this.
     #[error("the receiving coordinator has stopped: {cause}")]
     Stopped { cause: String },

@@ -24,7 +24,7 @@ use openraft::raft::{
 };
 use tokio::time::{Instant, sleep_until};
 
-use super::message::{self, Append, PeerCall, PeerReply, PeerRequest, Turn};
+use super::message::{self, Append, PeerCall, PeerReply, PeerRequest, PipelinePosition};
 use super::nonce::nonce;
 use super::send_snapshot;
 use super::snapshot::SnapshotHandle;
@@ -49,17 +49,17 @@ pub struct Peers<T> {
     pub(crate) transport: Arc<T>,
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
-    pub(crate) numbers: Arc<Numbers>,
+    pub(crate) numbers: Arc<SequenceNumbers>,
 }
 
 /// Numbers the pipelines and snapshot transfers of this process.
 #[derive(Debug)]
-pub(crate) struct Numbers {
+pub(crate) struct SequenceNumbers {
     boot: u64,
     next: AtomicU64,
 }
 
-impl Numbers {
+impl SequenceNumbers {
     /// Starts at a random number, to differ from other processes of this node. Their order does not matter.
     pub(crate) fn new() -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h, ..] = nonce()?;
@@ -80,12 +80,12 @@ pub struct Peer<T> {
     cluster: ClusterId,
     from: NodeId,
     target: NodeId,
-    numbers: Arc<Numbers>,
+    numbers: Arc<SequenceNumbers>,
 }
 
 impl<T: PeerTransport> Peers<T> {
     fn peer(&self, target: NodeId, member: &Member, class: TrafficClass) -> Peer<T> {
-        self.transport.learn(target, member);
+        self.transport.set_address(target, member);
         Peer {
             transport: Arc::clone(&self.transport),
             class,
@@ -140,13 +140,13 @@ impl<T: PeerTransport> Peer<T> {
 
     fn append(
         &self,
-        turn: Option<Turn>,
+        position: Option<PipelinePosition>,
         request: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> impl Future<Output = AppendResponse> + Send + use<T> {
         let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit } = request;
         let (entries, bulk) = message::pack(entries);
-        let append = Append { turn, vote, previous, committed: leader_commit, entries };
+        let append = Append { position, vote, previous, committed: leader_commit, entries };
         let response = self.call(self.class, PeerCall::Append(append), bulk, ttl);
         async move {
             match response.await.map_err(rpc_error)? {
@@ -196,21 +196,21 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         // openraft sends heartbeats as streams of one, beside the replication of entries to the same peer.
-        let turn = (self.class == TrafficClass::Append).then(|| Turn {
+        let position = (self.class == TrafficClass::Append).then(|| PipelinePosition {
             boot: self.numbers.boot,
             pipeline: self.next_number(),
             number: 0,
         });
         let pipeline = Pipeline {
-            turn,
+            position,
             peer: &*self,
             // openraft's ttl is the heartbeat interval, also for entries.
-            ttl: if turn.is_some() { APPEND_DEADLINE } else { option.soft_ttl() },
+            ttl: if position.is_some() { APPEND_DEADLINE } else { option.soft_ttl() },
             input: Some(input),
             in_flight: InFlight::new(),
             ends: VecDeque::new(),
-            agreed: false,
-            late: None,
+            logs_match: false,
+            delayed_commit: None,
         };
         let responses = stream::unfold(Some(pipeline), Pipeline::next);
         Box::pin(async move { Ok(responses.boxed()) })
@@ -262,16 +262,16 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
 /// The appends in flight to one peer. Answers come out in the order of the requests.
 struct Pipeline<'s, T, S> {
     peer: &'s Peer<T>,
-    turn: Option<Turn>,
+    position: Option<PipelinePosition>,
     ttl: Duration,
     input: Option<S>,
     in_flight: InFlight,
     /// Last entry of each request in flight.
     ends: VecDeque<Option<LogId>>,
     /// A request of this pipeline was accepted, so the logs agree up to its end.
-    agreed: bool,
+    logs_match: bool,
     /// A commit notice waiting for an append to carry it, and the deadline for sending it alone.
-    late: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
+    delayed_commit: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
 }
 
 impl<T, S> Pipeline<'_, T, S>
@@ -287,38 +287,38 @@ where
                 let response = this.in_flight.next().await?;
                 return Some(this.on_response(response));
             };
-            let due = this.late.as_ref().map(|(_, due)| *due);
+            let due = this.delayed_commit.as_ref().map(|(_, due)| *due);
             tokio::select! {
                 biased;
                 Some(response) = this.in_flight.next() => return Some(this.on_response(response)),
                 request = input.next() => match request {
-                    Some(request) if this.may_wait(&request) => {
+                    Some(request) if this.is_commit_notice(&request) => {
                         let due = due.unwrap_or_else(|| Instant::now() + COMMIT_NOTICE_DELAY);
-                        this.late = Some((request, due));
+                        this.delayed_commit = Some((request, due));
                     }
                     Some(request) => {
                         // This request carries the commit index too.
-                        this.late = None;
+                        this.delayed_commit = None;
                         this.send(request);
                     }
                     None => {
                         this.input = None;
-                        this.send_late();
+                        this.send_delayed_commit();
                     }
                 },
-                () = reached(due) => this.send_late(),
+                () = sleep_until_due(due) => this.send_delayed_commit(),
             }
         }
     }
 
     /// Whether `request` is only a commit notice. openraft accepts the response to a later request in place of its response.
     /// Heartbeats and probes look the same, but need their own responses.
-    fn may_wait(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        self.turn.is_some() && self.agreed && request.entries.is_empty()
+    fn is_commit_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        self.position.is_some() && self.logs_match && request.entries.is_empty()
     }
 
-    fn send_late(&mut self) {
-        if let Some((request, _)) = self.late.take() {
+    fn send_delayed_commit(&mut self) {
+        if let Some((request, _)) = self.delayed_commit.take() {
             self.send(request);
         }
     }
@@ -326,9 +326,9 @@ where
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
         let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         self.ends.push_back(end);
-        let response: Pin<Box<_>> = Box::pin(self.peer.append(self.turn, request, self.ttl));
+        let response: Pin<Box<_>> = Box::pin(self.peer.append(self.position, request, self.ttl));
         self.in_flight.push_back(response);
-        if let Some(turn) = &mut self.turn {
+        if let Some(turn) = &mut self.position {
             turn.number += 1;
         }
     }
@@ -338,12 +338,12 @@ where
         let end = self.ends.pop_front().flatten();
         match response {
             Ok(Ok(matching)) => {
-                self.agreed = true;
+                self.logs_match = true;
                 let goes_on = matching == end;
                 (Ok(Ok(matching)), goes_on.then_some(self))
             }
             // After an accepted request, a conflict can only be a response that is out of order. openraft would conclude that the follower has lost its log.
-            Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.agreed => {
+            Ok(Err(AppendError::Conflict { log_id: at, .. })) if self.logs_match => {
                 let cause = format!(
                     "the follower accepted log entries, but then reported that its log differs from the leader's at entry {}",
                     at.index
@@ -355,7 +355,7 @@ where
     }
 }
 
-async fn reached(due: Option<Instant>) {
+async fn sleep_until_due(due: Option<Instant>) {
     match due {
         Some(due) => sleep_until(due).await,
         None => std::future::pending().await,
@@ -433,7 +433,7 @@ mod tests {
             cluster: ClusterId([7; 16]),
             from: 1,
             target: 2,
-            numbers: Arc::new(Numbers::new().unwrap()),
+            numbers: Arc::new(SequenceNumbers::new().unwrap()),
         };
         let option = RPCOption::new(Duration::from_secs(60));
         let responses = peer.stream_append(stream::iter(requests), option).await.unwrap();

@@ -32,12 +32,12 @@ use super::config::{self, Config};
 use super::error::{
     MembershipError, ProposeError, ReadIndexError, StartError, StoppedError, describe,
 };
-use super::directory_lock::Claim;
+use super::directory_lock::DirectoryLock;
 use super::leadership;
 use super::log::{Extents, LogStore};
 use super::machine::Machine;
 use super::message::{PeerReply, PeerRequest};
-use super::network::{Numbers, Peers};
+use super::network::{SequenceNumbers, Peers};
 use super::receive_append::Pipelines;
 use super::receive_snapshot::Receiver;
 use super::serve::Server;
@@ -53,10 +53,10 @@ type Raft = openraft::Raft<TypeConfig, Machine>;
 type RaftState = openraft::RaftState<TypeConfig>;
 
 /// A follower counts as silent after this long without a response. It normally responds ten times a second.
-pub(crate) const SILENT: Duration = Duration::from_secs(1);
+pub(crate) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A leader counts as gone after this long. It sends ten heartbeats a second, and an election takes a second.
-const LEADER_SILENT: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a hand-over checks the new leader's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -76,14 +76,14 @@ pub struct Node {
 #[derive(Debug)]
 struct NodeGuards {
     _tasks: [AbortOnDropHandle<()>; 3],
-    _claim: Claim,
+    _lock: DirectoryLock,
 }
 
 /// Another coordinator, as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Follower {
     /// The time since the follower's last response.
-    pub heard: Option<Duration>,
+    pub since_response: Option<Duration>,
     /// The last entry that it has for certain.
     pub last_index: Option<u64>,
 }
@@ -112,7 +112,7 @@ impl Node {
         transport: Arc<T>,
         core: mpsc::Sender<CoreRequest>,
     ) -> Result<Self, StartError> {
-        let claim = Claim::take(&config.dir, config.cluster, config.node)?;
+        let claim = DirectoryLock::acquire(&config.dir, config.cluster, config.node)?;
         let extents = Extents::open(config.dir.join("links"));
         let log = LogStore::open_with(&config.dir.join("log"), config.durability, extents.clone())?;
         let snapshots = Snapshots::open(&config.dir.join("snapshots"), config.durability)
@@ -121,7 +121,7 @@ impl Node {
             .validate()
             .map_err(|error| StartError::Raft { cause: error.to_string() })?;
         let numbers =
-            Numbers::new().map_err(|error| StartError::Raft { cause: error.to_string() })?;
+            SequenceNumbers::new().map_err(|error| StartError::Raft { cause: error.to_string() })?;
         let peers = Peers {
             transport,
             cluster: config.cluster,
@@ -134,7 +134,7 @@ impl Node {
         let raft = built.map_err(|error| StartError::Raft {
             cause: error.fatal().map_or_else(|| error.to_string(), describe),
         })?;
-        raft.runtime_config().elect(config.may_stand);
+        raft.runtime_config().elect(config.may_campaign);
         raft.run();
         let (seen, leadership) = watch::channel(Leadership::NONE);
         let compactor = Compactor {
@@ -145,8 +145,8 @@ impl Node {
             bounds: config.compaction,
         };
         let tasks = [
-            AbortOnDropHandle::new(tokio::spawn(leadership::follow(raft.clone(), seen))),
-            AbortOnDropHandle::new(tokio::spawn(leadership::beat(raft.clone()))),
+            AbortOnDropHandle::new(tokio::spawn(leadership::publish_changes(raft.clone(), seen))),
+            AbortOnDropHandle::new(tokio::spawn(leadership::send_heartbeats(raft.clone()))),
             AbortOnDropHandle::new(tokio::spawn(compactor.run())),
         ];
         let server = Server {
@@ -156,7 +156,7 @@ impl Node {
             pipelines: Pipelines::default(),
             receiver: Receiver::new(segments, snapshots),
         };
-        let guards = NodeGuards { _tasks: tasks, _claim: claim };
+        let guards = NodeGuards { _tasks: tasks, _lock: claim };
         let node = Self {
             raft,
             log,
@@ -246,14 +246,14 @@ impl Node {
     }
 
     /// The leader that this node hears, or itself if it hears a majority.
-    pub async fn heard_leader(&self) -> Option<NodeId> {
+    pub async fn live_leader(&self) -> Option<NodeId> {
         let Leadership { leader, am_leader } = *self.leadership.borrow();
         let leader = leader?.id.0;
         if leader == self.id() {
             return am_leader.then_some(leader);
         }
         let heard = self.raft.with_raft_state(|state| state.vote_last_modified()).await.ok()??;
-        (heard.elapsed() < LEADER_SILENT).then_some(leader)
+        (heard.elapsed() < LEADER_TIMEOUT).then_some(leader)
     }
 
     /// Whether it has no log, and has given no vote.
@@ -262,27 +262,27 @@ impl Node {
     }
 
     /// Allows or forbids this node to stand for election.
-    pub(crate) fn may_stand(&self, yes: bool) {
+    pub(crate) fn set_may_campaign(&self, yes: bool) {
         self.raft.runtime_config().elect(yes);
     }
 
     /// This node's log status, for the node `asks`, whose log is empty. A leader then resends its log to `asks` from the
     /// beginning, even if it has sent it before.
-    pub(crate) async fn log_status_for(&self, asks: NodeId) -> Result<PeerLogStatus, StoppedError> {
+    pub(crate) async fn log_status_for(&self, requester: NodeId) -> Result<PeerLogStatus, StoppedError> {
         let seen = |state: &RaftState| {
             let last = state.log_ids.last();
             (last.map_or(0, |last| last.index), state.vote_ref().leader_id.term)
         };
         // Entry 0 is only the initial membership. Entry 1 is from a leader that a majority has elected.
         let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
-        let mut status = PeerLogStatus { is_new: last == 0, term, leads_to: None };
+        let mut status = PeerLogStatus { is_new: last == 0, term, leader_last_index: None };
         if !status.is_new && self.read_index().await.is_ok() {
-            let allowed = self.raft.trigger().allow_next_revert(&asks, true).await;
+            let allowed = self.raft.trigger().allow_next_revert(&requester, true).await;
             if allowed.map_err(stopped)?.is_ok() {
                 // The end of the log, not the commit index: `asks` may have acknowledged entries that are about to be
                 // committed.
                 let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
-                status = PeerLogStatus { is_new: false, term, leads_to: Some(last) };
+                status = PeerLogStatus { is_new: false, term, leader_last_index: Some(last) };
             }
         }
         Ok(status)
@@ -305,7 +305,7 @@ impl Node {
     }
 
     /// The members according to the end of the log, which may not be committed. Available as soon as the node starts.
-    pub async fn members_at_end(&self) -> Result<Members, StoppedError> {
+    pub async fn effective_members(&self) -> Result<Members, StoppedError> {
         let read_members = |state: &RaftState| members_of(state.membership_state.effective());
         self.raft.with_raft_state(read_members).await.map_err(stopped)
     }
@@ -320,13 +320,13 @@ impl Node {
 
     /// Lets a node receive the log without a vote. Its id must never have been used.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), MembershipError> {
-        changed(self.raft.add_learner(node, member, false).await)
+        membership_result(self.raft.add_learner(node, member, false).await)
     }
 
     /// Stops sending the log to a learner.
     pub(crate) async fn remove_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-        changed(self.raft.change_membership(change, false).await)
+        membership_result(self.raft.change_membership(change, false).await)
     }
 
     /// Makes exactly these nodes the voters. Former voters stay as learners if `retain` is set.
@@ -336,7 +336,7 @@ impl Node {
         retain: bool,
     ) -> Result<(), MembershipError> {
         let change = ChangeMembers::ReplaceAllVoters(voters);
-        changed(self.raft.change_membership(change, retain).await)
+        membership_result(self.raft.change_membership(change, retain).await)
     }
 
     /// Stands for election at once.
@@ -376,8 +376,8 @@ impl Node {
         let heard = metrics.heartbeat.unwrap_or_default();
         let replication = metrics.replication.unwrap_or_default();
         let follower = |(node, last): (NodeId, Option<LogId>)| {
-            let heard = heard.get(&node).copied().flatten().map(|at| at.elapsed());
-            (node, Follower { heard, last_index: last.map(|last| last.index) })
+            let since_response = heard.get(&node).copied().flatten().map(|at| at.elapsed());
+            (node, Follower { since_response, last_index: last.map(|last| last.index) })
         };
         replication.into_iter().map(follower).collect()
     }
@@ -393,7 +393,7 @@ impl Node {
         let able =
             followers.filter(|(node, _)| voters.contains(node) && node != self.raft.node_id());
         // A follower that has been silent for long is probably gone.
-        let heard = able.filter(|(_, one)| one.heard.is_some_and(|heard| heard < SILENT));
+        let heard = able.filter(|(_, one)| one.since_response.is_some_and(|heard| heard < FOLLOWER_TIMEOUT));
         let Some((to, _)) = heard.max_by_key(|(_, one)| one.last_index) else { return };
         if self.transfer_leader(to).await.is_err() {
             return;
@@ -446,7 +446,7 @@ fn stopped(fatal: Fatal<TypeConfig>) -> StoppedError {
     StoppedError { cause: describe(&fatal) }
 }
 
-fn changed<T>(
+fn membership_result<T>(
     result: Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>,
 ) -> Result<(), MembershipError> {
     match result {

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::error::describe;
 use super::machine::Machine;
-use super::message::{PeerReply, Refusal, Turn};
+use super::message::{PeerReply, Refusal, PipelinePosition};
 use super::network::APPENDS_IN_FLIGHT_MAX;
 use super::types::{NodeId, TypeConfig};
 
@@ -23,7 +23,7 @@ type Raft = openraft::Raft<TypeConfig, Machine>;
 type Request = AppendEntriesRequest<TypeConfig>;
 
 /// A pipeline without an append for this long ends; the sender's gives up far earlier.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The newest pipeline of each peer.
 #[derive(Debug, Default)]
@@ -35,11 +35,11 @@ pub(crate) struct Pipelines {
 struct Pipeline {
     boot: u64,
     pipeline: u64,
-    waiting: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<PendingAppend>,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingAppend {
     number: u64,
     request: Request,
     response: oneshot::Sender<PeerReply>,
@@ -51,59 +51,59 @@ impl Pipelines {
         &self,
         raft: &Raft,
         from: NodeId,
-        turn: Turn,
+        position: PipelinePosition,
         request: Request,
     ) -> PeerReply {
-        let Some(pipeline) = self.find(raft, from, turn) else {
-            return overtaken("the leader has opened a newer stream of log entries");
+        let Some(pipeline) = self.find(raft, from, position) else {
+            return superseded("the leader has opened a newer stream of log entries");
         };
         let (response, responded) = oneshot::channel();
-        let waiting = Waiting { number: turn.number, request, response };
+        let waiting = PendingAppend { number: position.number, request, response };
         if pipeline.send(waiting).await.is_err() {
-            return overtaken("the stream of log entries from the leader was closed");
+            return superseded("the stream of log entries from the leader was closed");
         }
         responded
             .await
-            .unwrap_or_else(|_| overtaken("the stream of log entries from the leader was closed"))
+            .unwrap_or_else(|_| superseded("the stream of log entries from the leader was closed"))
     }
 
-    fn find(&self, raft: &Raft, from: NodeId, turn: Turn) -> Option<mpsc::Sender<Waiting>> {
+    fn find(&self, raft: &Raft, from: NodeId, position: PipelinePosition) -> Option<mpsc::Sender<PendingAppend>> {
         // One map operation under the lock: a panic cannot leave it half done.
         let mut by_peer = self.by_peer.lock().unwrap_or_else(PoisonError::into_inner);
         // A late append of a process that has ended takes over for a moment; its successor then begins again.
-        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == turn.boot) {
-            if existing.pipeline == turn.pipeline {
-                return Some(existing.waiting.clone());
+        if let Some(existing) = by_peer.get(&from).filter(|existing| existing.boot == position.boot) {
+            if existing.pipeline == position.pipeline {
+                return Some(existing.queue.clone());
             }
-            if existing.pipeline > turn.pipeline {
+            if existing.pipeline > position.pipeline {
                 return None;
             }
         }
         let (waiting, turns) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
-        let Turn { boot, pipeline, .. } = turn;
-        by_peer.insert(from, Pipeline { boot, pipeline, waiting: waiting.clone() });
+        let PipelinePosition { boot, pipeline, .. } = position;
+        by_peer.insert(from, Pipeline { boot, pipeline, queue: waiting.clone() });
         tokio::spawn(run(raft.clone(), turns));
         Some(waiting)
     }
 }
 
 /// Serves one pipeline until it ends.
-async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
+async fn run(raft: Raft, mut turns: mpsc::Receiver<PendingAppend>) {
     let (requests, input) = mpsc::channel::<Request>(APPENDS_IN_FLIGHT_MAX);
     let input =
         stream::unfold(input, |mut input| async move { Some((input.recv().await?, input)) });
     let mut responses = pin!(raft.stream_append(input));
     let mut early: BTreeMap<u64, (Request, oneshot::Sender<PeerReply>)> = BTreeMap::new();
-    let mut asked: VecDeque<oneshot::Sender<PeerReply>> = VecDeque::new();
+    let mut reply_senders: VecDeque<oneshot::Sender<PeerReply>> = VecDeque::new();
     let mut next = 0;
     loop {
         tokio::select! {
-            response = responses.next(), if !asked.is_empty() => {
-                let Some(requester) = asked.pop_front() else { return };
+            response = responses.next(), if !reply_senders.is_empty() => {
+                let Some(requester) = reply_senders.pop_front() else { return };
                 let (reply, ends) = match response {
                     Some(Ok(result)) => (PeerReply::Append(result.clone().map_err(Into::into)), result.is_err()),
                     Some(Err(fatal)) => (PeerReply::Refused(Refusal::Stopped { cause: describe(&fatal) }), true),
-                    None => (overtaken("the stream of log entries from the leader was closed"), true),
+                    None => (superseded("the stream of log entries from the leader was closed"), true),
                 };
                 // The requester may have given up; the entries are appended all the same.
                 drop(requester.send(reply));
@@ -111,11 +111,11 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                     return;
                 }
             }
-            waiting = tokio::time::timeout(IDLE, turns.recv()) => {
-                let Ok(Some(Waiting { number, request, response })) = waiting else { return };
+            waiting = tokio::time::timeout(IDLE_TIMEOUT, turns.recv()) => {
+                let Ok(Some(PendingAppend { number, request, response })) = waiting else { return };
                 // Refuse a repeated turn, and a faulty sender that has too many appends in flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
-                    drop(response.send(overtaken("the request to append log entries is a duplicate, or too many are in flight")));
+                    drop(response.send(superseded("the request to append log entries is a duplicate, or too many are in flight")));
                     continue;
                 }
                 early.insert(number, (request, response));
@@ -123,7 +123,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
                     if requests.send(request).await.is_err() {
                         return;
                     }
-                    asked.push_back(response);
+                    reply_senders.push_back(response);
                     next += 1;
                 }
             }
@@ -131,6 +131,6 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
     }
 }
 
-fn overtaken(by: &str) -> PeerReply {
-    PeerReply::Refused(Refusal::Overtaken { what: by.to_owned() })
+fn superseded(by: &str) -> PeerReply {
+    PeerReply::Refused(Refusal::Superseded { what: by.to_owned() })
 }

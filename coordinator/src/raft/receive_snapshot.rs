@@ -81,15 +81,15 @@ impl Receiver {
         Ok(PeerReply::Stored)
     }
 
-    pub(crate) async fn part(
+    pub(crate) async fn write_part(
         &self,
         from: NodeId,
         number: u64,
         offset: u64,
         bulk: Bytes,
     ) -> Result<PeerReply, Refusal> {
-        let mut current = self.current(from, number).await?;
-        let transfer = of(&mut current)?;
+        let mut current = self.lock_transfer(from, number).await?;
+        let transfer = active_transfer(&mut current)?;
         let end = offset + bulk.len() as u64;
         if offset != transfer.received || end > transfer.file_bytes {
             return Err(malformed("a part of the snapshot has the wrong offset or length"));
@@ -100,9 +100,9 @@ impl Receiver {
         Ok(PeerReply::Stored)
     }
 
-    pub(crate) async fn missing(&self, from: NodeId, number: u64) -> Result<PeerReply, Refusal> {
-        let mut current = self.current(from, number).await?;
-        let heads = self.heads(of(&mut current)?).await?;
+    pub(crate) async fn missing_segments(&self, from: NodeId, number: u64) -> Result<PeerReply, Refusal> {
+        let mut current = self.lock_transfer(from, number).await?;
+        let heads = self.heads(active_transfer(&mut current)?).await?;
         let segments = self.segments.clone();
         let missing =
             blocking(move || segments.missing(&heads, Check::Bytes).map_err(io::Error::other));
@@ -111,14 +111,14 @@ impl Receiver {
         Ok(PeerReply::Missing(missing))
     }
 
-    pub(crate) async fn segments(
+    pub(crate) async fn store_segments(
         &self,
         from: NodeId,
         number: u64,
         heads: Vec<SegmentHead>,
         mut bulk: Bytes,
     ) -> Result<PeerReply, Refusal> {
-        let current = self.current(from, number).await?;
+        let current = self.lock_transfer(from, number).await?;
         let segments = self.segments.clone();
         let stored = spawn_blocking(move || {
             for head in heads {
@@ -156,8 +156,8 @@ impl Receiver {
         number: u64,
         vote: Vote,
     ) -> Result<PeerReply, Refusal> {
-        let mut current = self.current(from, number).await?;
-        let transfer = of(&mut current)?;
+        let mut current = self.lock_transfer(from, number).await?;
+        let transfer = active_transfer(&mut current)?;
         let heads = self.heads(transfer).await?;
         let handle = SnapshotHandle { dir: transfer.scratch.clone() };
         let (segments, read) = (self.segments.clone(), handle.clone());
@@ -175,14 +175,14 @@ impl Receiver {
         response.map(|response| PeerReply::Installed(response.vote)).map_err(stopped)
     }
 
-    async fn current(
+    async fn lock_transfer(
         &self,
         from: NodeId,
         number: u64,
     ) -> Result<MutexGuard<'_, Option<Transfer>>, Refusal> {
         let current = self.transfer.lock().await;
         let is_it = |transfer: &Transfer| transfer.from == from && transfer.number == number;
-        if current.as_ref().is_some_and(is_it) { Ok(current) } else { Err(overtaken()) }
+        if current.as_ref().is_some_and(is_it) { Ok(current) } else { Err(superseded()) }
     }
 
     /// The segment heads in the complete state file. The first call checks the file and gives it its final name.
@@ -206,12 +206,12 @@ impl Receiver {
     }
 }
 
-fn of(current: &mut Option<Transfer>) -> Result<&mut Transfer, Refusal> {
-    current.as_mut().ok_or_else(overtaken)
+fn active_transfer(current: &mut Option<Transfer>) -> Result<&mut Transfer, Refusal> {
+    current.as_mut().ok_or_else(superseded)
 }
 
-fn overtaken() -> Refusal {
-    Refusal::Overtaken { what: "another snapshot transfer has started".to_owned() }
+fn superseded() -> Refusal {
+    Refusal::Superseded { what: "another snapshot transfer has started".to_owned() }
 }
 
 fn stopped(error: impl std::fmt::Display) -> Refusal {

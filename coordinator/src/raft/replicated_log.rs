@@ -35,7 +35,7 @@ impl ReplicatedLog for Node {
         let view = |(id, member): (&NodeId, &Member)| {
             let follower = followers.get(id).filter(|_| *id != self.id());
             let addresses: Vec<_> = member.addresses.iter().map(ToString::to_string).collect();
-            let heard = follower.and_then(|one| one.heard);
+            let heard = follower.and_then(|one| one.since_response);
             let lacks = |last: u64| progress.last_index.unwrap_or(0).saturating_sub(last);
             CoordinatorView {
                 coordinator: CoordinatorId(*id),

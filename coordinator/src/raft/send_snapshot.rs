@@ -25,26 +25,26 @@ use super::types::{ENTRY_BYTES_MAX, TypeConfig, Vote};
 /// State file bytes in one message, and segment bytes unless a single one is longer.
 const PART_BYTES: usize = ENTRY_BYTES_MAX;
 
-type Failed = StreamingError<TypeConfig>;
+type SendSnapshotError = StreamingError<TypeConfig>;
 
 pub(crate) async fn send<T: PeerTransport>(
     peer: &Peer<T>,
     vote: Vote,
     snapshot: &SnapshotHandle,
     ttl: Duration,
-) -> Result<SnapshotResponse<TypeConfig>, Failed> {
+) -> Result<SnapshotResponse<TypeConfig>, SendSnapshotError> {
     let transfer = peer.next_number();
     let places = send_file(peer, transfer, snapshot, ttl).await?;
     // Bound the rounds: a follower that keeps reporting stored segments as missing would be asked for ever.
     let rounds_max = places.len() / message::MISSING_SEGMENTS_MAX + 2;
     for round in 1.. {
         if round > rounds_max {
-            return Err(retry(
+            return Err(retryable_error(
                 "the follower still lacks some of the snapshot's data segments after all were sent",
             ));
         }
         let missing =
-            match ask(peer, PeerCall::SnapshotMissing { transfer }, Bytes::new(), ttl).await? {
+            match call_peer(peer, PeerCall::SnapshotMissing { transfer }, Bytes::new(), ttl).await? {
                 PeerReply::Missing(missing) => missing,
                 other => return Err(unexpected(&other).into()),
             };
@@ -52,12 +52,12 @@ pub(crate) async fn send<T: PeerTransport>(
             break;
         }
         for batch in batches(&places, &missing).ok_or_else(|| {
-            retry("the follower asked for data segments that are not in the snapshot")
+            retryable_error("the follower asked for data segments that are not in the snapshot")
         })? {
             send_segments(peer, transfer, snapshot, batch, ttl).await?;
         }
     }
-    match ask(peer, PeerCall::SnapshotInstall { transfer, vote }, Bytes::new(), ttl).await? {
+    match call_peer(peer, PeerCall::SnapshotInstall { transfer, vote }, Bytes::new(), ttl).await? {
         PeerReply::Installed(vote) => Ok(SnapshotResponse::new(vote)),
         other => Err(unexpected(&other).into()),
     }
@@ -88,7 +88,7 @@ async fn send_file<T: PeerTransport>(
     transfer: u64,
     snapshot: &SnapshotHandle,
     ttl: Duration,
-) -> Result<Places, Failed> {
+) -> Result<Places, SendSnapshotError> {
     let path = snapshot.state_path();
     let opened = blocking(move || {
         let file = File::open(path)?;
@@ -96,7 +96,7 @@ async fn send_file<T: PeerTransport>(
         Ok((file, bytes))
     });
     let (mut file, file_bytes) = opened.await?;
-    stored(peer, PeerCall::SnapshotBegin { transfer, file_bytes }, Bytes::new(), ttl).await?;
+    call_expecting_stored(peer, PeerCall::SnapshotBegin { transfer, file_bytes }, Bytes::new(), ttl).await?;
     let mut offset = 0;
     while offset < file_bytes {
         let length = usize::try_from(file_bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES);
@@ -107,7 +107,7 @@ async fn send_file<T: PeerTransport>(
         });
         let (back, part) = read.await?;
         file = back;
-        stored(peer, PeerCall::SnapshotPart { transfer, offset }, part, ttl).await?;
+        call_expecting_stored(peer, PeerCall::SnapshotPart { transfer, offset }, part, ttl).await?;
         offset += length as u64;
     }
     let handle = snapshot.clone();
@@ -121,7 +121,7 @@ async fn send_segments<T: PeerTransport>(
     snapshot: &SnapshotHandle,
     batch: Vec<SegmentPlace>,
     ttl: Duration,
-) -> Result<(), Failed> {
+) -> Result<(), SendSnapshotError> {
     let heads: Vec<SegmentHead> = batch.iter().map(|place| place.head).collect();
     let dir = snapshot.dir.clone();
     let read = blocking(move || {
@@ -130,39 +130,39 @@ async fn send_segments<T: PeerTransport>(
         Ok(message::join(parts.map_err(ReadError::into_io)?))
     });
     let bulk = read.await?;
-    stored(peer, PeerCall::SnapshotSegments { transfer, heads }, bulk, ttl).await
+    call_expecting_stored(peer, PeerCall::SnapshotSegments { transfer, heads }, bulk, ttl).await
 }
 
-async fn stored<T: PeerTransport>(
+async fn call_expecting_stored<T: PeerTransport>(
     peer: &Peer<T>,
     call: PeerCall,
     bulk: Bytes,
     ttl: Duration,
-) -> Result<(), Failed> {
-    match ask(peer, call, bulk, ttl).await? {
+) -> Result<(), SendSnapshotError> {
+    match call_peer(peer, call, bulk, ttl).await? {
         PeerReply::Stored => Ok(()),
         other => Err(unexpected(&other).into()),
     }
 }
 
-async fn ask<T: PeerTransport>(
+async fn call_peer<T: PeerTransport>(
     peer: &Peer<T>,
     call: PeerCall,
     bulk: Bytes,
     ttl: Duration,
-) -> Result<PeerReply, Failed> {
+) -> Result<PeerReply, SendSnapshotError> {
     Ok(peer.call(TrafficClass::Snapshot, call, bulk, ttl).await.map_err(rpc_error)?)
 }
 
-fn retry(cause: &str) -> Failed {
+fn retryable_error(cause: &str) -> SendSnapshotError {
     StreamingError::Network(NetworkError::from_string(cause))
 }
 
 /// A missing file means that two newer snapshots replaced this one: retry. Any other error is a disk failure, and stops the
 /// node.
-fn read_failed(error: io::Error) -> Failed {
+fn read_failed(error: io::Error) -> SendSnapshotError {
     if error.kind() == io::ErrorKind::NotFound {
-        return retry("the snapshot was replaced while it was sent");
+        return retryable_error("the snapshot was replaced while it was sent");
     }
     StreamingError::StorageError(StorageError::from_io_error(
         openraft::ErrorSubject::Snapshot(None),
@@ -173,6 +173,6 @@ fn read_failed(error: io::Error) -> Failed {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, Failed> {
+) -> Result<T, SendSnapshotError> {
     spawn_blocking(work).await.map_err(io::Error::other).flatten().map_err(read_failed)
 }

@@ -26,13 +26,13 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) async fn serve(&self, request: PeerRequest, bulk: Bytes) -> PeerReply {
         if request.cluster != self.cluster || request.to != self.node {
-            let refusal = Refusal::NotMe { node: self.node, cluster: self.cluster };
+            let refusal = Refusal::WrongNode { node: self.node, cluster: self.cluster };
             return PeerReply::Refused(refusal);
         }
-        self.carry_out(request.from, request.call, bulk).await.unwrap_or_else(PeerReply::Refused)
+        self.handle_call(request.from, request.call, bulk).await.unwrap_or_else(PeerReply::Refused)
     }
 
-    async fn carry_out(
+    async fn handle_call(
         &self,
         from: NodeId,
         call: PeerCall,
@@ -56,11 +56,11 @@ impl Server {
                 self.receiver.begin(from, transfer, file_bytes).await
             }
             PeerCall::SnapshotPart { transfer, offset } => {
-                self.receiver.part(from, transfer, offset, bulk).await
+                self.receiver.write_part(from, transfer, offset, bulk).await
             }
-            PeerCall::SnapshotMissing { transfer } => self.receiver.missing(from, transfer).await,
+            PeerCall::SnapshotMissing { transfer } => self.receiver.missing_segments(from, transfer).await,
             PeerCall::SnapshotSegments { transfer, heads } => {
-                self.receiver.segments(from, transfer, heads, bulk).await
+                self.receiver.store_segments(from, transfer, heads, bulk).await
             }
             PeerCall::SnapshotInstall { transfer, vote } => {
                 self.receiver.install(&self.raft, from, transfer, vote).await
@@ -84,11 +84,11 @@ impl Server {
         append: Append,
         bulk: Bytes,
     ) -> Result<PeerReply, Refusal> {
-        let Append { turn, vote, previous, committed, entries } = append;
+        let Append { position, vote, previous, committed, entries } = append;
         let entries = message::unpack(entries, bulk)?;
         let request =
             AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit: committed };
-        match turn {
+        match position {
             Some(turn) => Ok(self.pipelines.append(&self.raft, from, turn, request).await),
             None => {
                 let response = self.raft.append_entries(request).await.map_err(stopped)?;

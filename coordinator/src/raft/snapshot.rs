@@ -27,8 +27,8 @@ use allhands_server::segments::SegmentPlace;
 use super::config::Durability;
 use super::types::SnapshotMeta;
 
-const KEPT: usize = 2;
-const STATE: &str = "state";
+const SNAPSHOTS_KEPT: usize = 2;
+const STATE_FILE: &str = "state";
 
 /// The location of a snapshot, as openraft passes it around. Its files do not change while it is one of the last two.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct SnapshotHandle {
 
 impl SnapshotHandle {
     pub(crate) fn state_path(&self) -> PathBuf {
-        self.dir.join(STATE)
+        self.dir.join(STATE_FILE)
     }
 
     /// Reads and checks the state file.
@@ -55,14 +55,14 @@ pub(crate) struct Snapshots {
     /// Raft's thread takes this lock, so it is never held while the disk works.
     state: Arc<Mutex<Latest>>,
     /// Held while a snapshot is named, so that the newest has the highest number.
-    naming: Arc<Mutex<()>>,
+    publish_lock: Arc<Mutex<()>>,
 }
 
 #[derive(Debug)]
 struct Latest {
     newest: Option<(SnapshotMeta, SnapshotHandle)>,
     /// The last entry in the previous snapshot, if there is one.
-    before: Option<u64>,
+    previous_index: Option<u64>,
     next: u64,
 }
 
@@ -81,13 +81,13 @@ impl Snapshots {
         published.sort();
         let next =
             published.iter().map(|((_, sequence), _)| sequence + 1).max().unwrap_or_default();
-        let (mut newest, mut before) = (None, None);
+        let (mut newest, mut previous_index) = (None, None);
         while let Some(((_, sequence), dir)) = published.pop() {
             let handle = SnapshotHandle { dir };
             match handle.read() {
                 Ok(file) => {
                     newest = Some((file.meta, handle));
-                    before = published.last().map(|((index, _), _)| *index);
+                    previous_index = published.last().map(|((index, _), _)| *index);
                     break;
                 }
                 Err(error) => {
@@ -97,8 +97,8 @@ impl Snapshots {
                 }
             }
         }
-        let state = Arc::new(Mutex::new(Latest { newest, before, next }));
-        Ok(Self { root: root.to_owned(), durability, state, naming: Arc::default() })
+        let state = Arc::new(Mutex::new(Latest { newest, previous_index, next }));
+        Ok(Self { root: root.to_owned(), durability, state, publish_lock: Arc::default() })
     }
 
     pub(crate) fn newest(&self) -> Option<(SnapshotMeta, SnapshotHandle)> {
@@ -106,8 +106,8 @@ impl Snapshots {
     }
 
     /// The last entry in the snapshot before the newest.
-    pub(crate) fn before_newest(&self) -> Option<u64> {
-        self.lock_latest().before
+    pub(crate) fn previous_index(&self) -> Option<u64> {
+        self.lock_latest().previous_index
     }
 
     /// An empty directory, for a snapshot that is being built or received. Not a snapshot until published.
@@ -125,13 +125,13 @@ impl Snapshots {
         state: &Bytes,
         places: &[SegmentPlace],
     ) -> io::Result<SnapshotHandle> {
-        let mut file = File::create_new(scratch.join(STATE))?;
+        let mut file = File::create_new(scratch.join(STATE_FILE))?;
         write_state_file(&mut file, &meta, state, places)?;
         if self.durability.syncs() {
             file.sync_all()?;
             File::open(scratch)?.sync_all()?;
         }
-        let _naming = self.naming.lock().unwrap_or_else(PoisonError::into_inner);
+        let _naming = self.publish_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let handle = SnapshotHandle { dir: self.root.join(name(index, self.next_number())) };
         fs::rename(scratch, &handle.dir)?;
@@ -140,7 +140,7 @@ impl Snapshots {
         }
         let mut latest = self.lock_latest();
         let newest = latest.newest.replace((meta, handle.clone()));
-        latest.before = newest.and_then(|(meta, _)| Some(meta.last_log_id?.index));
+        latest.previous_index = newest.and_then(|(meta, _)| Some(meta.last_log_id?.index));
         drop(latest);
         self.prune()?;
         Ok(handle)
@@ -162,7 +162,7 @@ impl Snapshots {
             }
         }
         published.sort();
-        let surplus = published.len().saturating_sub(KEPT);
+        let surplus = published.len().saturating_sub(SNAPSHOTS_KEPT);
         for (_, dir) in published.into_iter().take(surplus) {
             fs::remove_dir_all(dir)?;
         }
@@ -217,7 +217,7 @@ mod tests {
         let written = fs::read(whole.state_path()).unwrap();
         for length in 0..=written.len() {
             let scratch = open().scratch("building").unwrap();
-            fs::write(scratch.join(STATE), &written[..length]).unwrap();
+            fs::write(scratch.join(STATE_FILE), &written[..length]).unwrap();
             let found = open();
             assert_eq!(newest(&found), Some(7), "{length} bytes");
             assert!(!scratch.exists(), "what was not finished is removed");

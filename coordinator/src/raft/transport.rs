@@ -34,7 +34,7 @@ pub enum PeerError {
 /// The links to the other coordinators.
 pub trait PeerTransport: Send + Sync + 'static {
     /// Gives the address, from the log, of a coordinator that will be called soon.
-    fn learn(&self, _node: NodeId, _member: &Member) {}
+    fn set_address(&self, _node: NodeId, _member: &Member) {}
 
     /// Sends `request` with its `bulk` to `target` and waits at most `ttl` for the response.
     fn call(

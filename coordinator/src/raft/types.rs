@@ -24,7 +24,7 @@ openraft::declare_raft_types!(
     /// Default leader-id mode: an id is (term, node), so that two candidates of one term are ordered.
     pub TypeConfig:
         D = Proposal,
-        R = Written,
+        R = ProposalReceipt,
         NodeId = NodeId,
         Node = Member,
 );
@@ -70,7 +70,7 @@ impl fmt::Display for Proposal {
 
 /// The response to a proposal, once it is committed and applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Written {
+pub struct ProposalReceipt {
     /// Index of the entry.
     pub index: u64,
 }
@@ -86,13 +86,13 @@ pub struct Member {
 
 impl Member {
     /// The coordinator at `place`.
-    pub(crate) async fn at(place: &HostPort) -> Self {
+    pub(crate) async fn resolve(place: &HostPort) -> Self {
         let addresses = place.addresses().await.unwrap_or_default();
         Self { name: place.name().to_owned(), addresses }
     }
 
     /// The address to dial: `name`, or the first address if `name` is not `HOST:PORT`.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn address(&self) -> String {
         match self.addresses.first() {
             Some(address) if host_port::split_host_port(&self.name).is_err() => address.to_string(),
             _ => self.name.clone(),
@@ -105,7 +105,7 @@ pub(crate) fn members_of(stored: &StoredMembership) -> Members {
     let voters: BTreeSet<NodeId> = stored.membership().voter_ids().collect();
     let member = |(id, member): (&NodeId, &Member)| members::Member {
         coordinator: CoordinatorId(*id),
-        address: member.place(),
+        address: member.address(),
         is_voter: voters.contains(id),
     };
     let since = stored.log_id().as_ref().map_or((0, 0), |id| (id.leader_id.term, id.index));

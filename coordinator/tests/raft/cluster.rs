@@ -385,11 +385,11 @@ async fn misaddressed_or_malformed_messages_are_refused() {
         |cluster, to, call| node.serve(PeerRequest { cluster, from: 2, to, call }, Bytes::new());
 
     let other_node = ask(CLUSTER, 3, call()).await;
-    assert!(matches!(other_node, PeerReply::Refused(Refusal::NotMe { node: 1, .. })));
+    assert!(matches!(other_node, PeerReply::Refused(Refusal::WrongNode { node: 1, .. })));
     let other_cluster = ask(ClusterId([8; 16]), 1, call()).await;
-    assert!(matches!(other_cluster, PeerReply::Refused(Refusal::NotMe { .. })));
+    assert!(matches!(other_cluster, PeerReply::Refused(Refusal::WrongNode { .. })));
     let unknown_transfer = ask(CLUSTER, 1, call()).await;
-    assert!(matches!(unknown_transfer, PeerReply::Refused(Refusal::Overtaken { .. })));
+    assert!(matches!(unknown_transfer, PeerReply::Refused(Refusal::Superseded { .. })));
     let huge = ask(CLUSTER, 1, PeerCall::SnapshotBegin { transfer: 1, file_bytes: u64::MAX }).await;
     assert!(matches!(huge, PeerReply::Refused(Refusal::Malformed { .. })));
 

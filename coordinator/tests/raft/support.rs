@@ -212,7 +212,7 @@ impl Cluster {
             dir: dir.join("raft"),
             durability: Durability::Disk,
             compaction: self.compaction,
-            may_stand: true,
+            may_campaign: true,
         };
         loop {
             let (sender, requests) = mpsc::channel(CORE_REQUESTS_MAX);
@@ -227,7 +227,7 @@ impl Cluster {
                     return;
                 }
                 // A stopped node releases its files only when its last task has ended, and may still finish a snapshot until then.
-                Err(StartError::Claim(_) | StartError::Log(_) | StartError::Snapshots(_)) => {
+                Err(StartError::Lock(_) | StartError::Log(_) | StartError::Snapshots(_)) => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
                 Err(other) => panic!("node {id} does not start: {other:?}"),

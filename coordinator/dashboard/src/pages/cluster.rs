@@ -118,7 +118,7 @@ pub(super) async fn coordinators(
     let observer = check(&site, &viewer)?;
     let members = observer.members().all;
     let own = members.iter().map(async |one| {
-        match observer.ask_at(one.coordinator, viewer.name(), AdminRequest::NodeStatus).await? {
+        match observer.ask_coordinator(one.coordinator, viewer.name(), AdminRequest::NodeStatus).await? {
             AdminResponse::NodeStatus(own) => Some(own),
             _ => None,
         }

@@ -27,21 +27,21 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
 pub(crate) struct Extents {
     directory: Option<Arc<Path>>,
     /// Raft's thread takes this lock, so it is never held while the disk works.
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<ExtentState>>,
     /// The second names, by number. This lock is held while they change.
     links: Arc<Mutex<BTreeMap<u64, Arc<LogFile>>>>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ExtentState {
     /// The chunk that takes the next entry.
     open: Option<Arc<LogFile>>,
     /// The large entries that are not applied yet, by index.
-    unapplied: BTreeMap<u64, Appended>,
+    unapplied: BTreeMap<u64, AppendedEntry>,
 }
 
 #[derive(Debug)]
-struct Appended {
+struct AppendedEntry {
     id: LogId,
     extent: Extent,
     at: Instant,
@@ -70,39 +70,39 @@ impl Extents {
     }
 
     /// Links the open chunk if it is new, and then removes the unused names. Blocks on the disk.
-    pub(super) fn follow(&self, log: &RaftLog<Records>) {
+    pub(super) fn link_open_chunk(&self, log: &RaftLog<Records>) {
         let chunk = log.stat().open_chunk.chunk_id;
-        if lock(&self.known).open.as_ref().is_some_and(|open| open.number == chunk.offset()) {
+        if lock(&self.state).open.as_ref().is_some_and(|open| open.number == chunk.offset()) {
             return;
         }
         let open = self.link(chunk.offset(), log.config().wal.chunk_path(chunk).as_ref());
-        lock(&self.known).open = open;
+        lock(&self.state).open = open;
         lock(&self.links)
             .retain(|_, file| Arc::strong_count(file) > 1 || fs::remove_file(&file.path).is_err());
     }
 
     /// Records the extent of a large entry that is about to be appended to `log`.
-    pub(super) fn note(
+    pub(super) fn record_append(
         &self,
         log: &RaftLog<Records>,
         id: LogId,
         is_written: watch::Receiver<bool>,
     ) {
-        let (chunk, mut known) = (log.stat().open_chunk, lock(&self.known));
+        let (chunk, mut known) = (log.stat().open_chunk, lock(&self.state));
         if let Some(file) = known.open.clone().filter(|open| open.number == chunk.chunk_id.offset())
         {
             let extent = Extent { file, offset: chunk.size + PROPOSAL_OFFSET };
             known
                 .unapplied
-                .insert(id.index, Appended { id, extent, at: Instant::now(), is_written });
+                .insert(id.index, AppendedEntry { id, extent, at: Instant::now(), is_written });
         }
     }
 
     /// The extent of the proposal that is applied next, once it is written.
     pub(crate) async fn take(&self, applied: LogId) -> Option<Extent> {
         // Earlier ones were truncated, or replaced by a snapshot.
-        let last = lock(&self.known).unapplied.extract_if(..=applied.index, |_, _| true).last();
-        let (_, Appended { extent, at, mut is_written, .. }) =
+        let last = lock(&self.state).unapplied.extract_if(..=applied.index, |_, _| true).last();
+        let (_, AppendedEntry { extent, at, mut is_written, .. }) =
             last.filter(|(_, it)| it.id == applied)?;
         timeout_at(at + WRITE_TIMEOUT, is_written.wait_for(|is| *is)).await.ok()?.ok()?;
         Some(extent)

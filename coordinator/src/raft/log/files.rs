@@ -16,10 +16,10 @@ use super::record::{FirstFailure, Records};
 use super::sizes::Sizes;
 
 /// More than a record takes beside an entry's body.
-pub(super) const RECORD_BYTES: u64 = 128;
+pub(super) const RECORD_OVERHEAD_BYTES: u64 = 128;
 
 #[derive(Debug)]
-pub(super) struct Content {
+pub(super) struct OpenLog {
     pub(super) log: RaftLog<Records>,
     pub(super) sizes: Sizes,
     pub(super) extents: Extents,
@@ -27,7 +27,7 @@ pub(super) struct Content {
     room_bytes: u64,
 }
 
-type Write = Box<dyn FnOnce(&mut Content) -> io::Result<()> + Send>;
+type Write = Box<dyn FnOnce(&mut OpenLog) -> io::Result<()> + Send>;
 
 /// The open log. Dropping it completes the deferred writes.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) struct Files {
 
 #[derive(Debug)]
 struct Shared {
-    content: RwLock<Content>,
+    content: RwLock<OpenLog>,
     /// The number of deferred writes that are not done.
     deferred: watch::Sender<usize>,
     failure: FirstFailure,
@@ -47,8 +47,8 @@ struct Shared {
 
 impl Files {
     pub(super) fn new(log: RaftLog<Records>, sizes: Sizes, extents: Extents) -> io::Result<Self> {
-        extents.follow(&log);
-        let content = RwLock::new(Content { log, sizes, extents, room_bytes: 0 });
+        extents.link_open_chunk(&log);
+        let content = RwLock::new(OpenLog { log, sizes, extents, room_bytes: 0 });
         let (deferred, failure) = Default::default();
         let shared = Arc::new(Shared { content, deferred, failure });
         // Unbounded, because Raft's thread must not block. Only a few appends are in flight until one is synced.
@@ -63,7 +63,7 @@ impl Files {
     }
 
     /// The log with all writes so far.
-    pub(super) async fn read(&self) -> io::Result<RwLockReadGuard<'_, Content>> {
+    pub(super) async fn read(&self) -> io::Result<RwLockReadGuard<'_, OpenLog>> {
         if self.is_deferring() {
             // This cannot fail: `self` holds the sender.
             _ = self.shared.deferred.subscribe().wait_for(|writes| *writes == 0).await;
@@ -76,7 +76,7 @@ impl Files {
     pub(super) fn write(
         &self,
         bytes: u64,
-        write: impl FnOnce(&mut Content) -> io::Result<()> + Send + 'static,
+        write: impl FnOnce(&mut OpenLog) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         let is_deferring = self.is_deferring();
         self.failure().check()?;
@@ -114,16 +114,16 @@ impl Shared {
     fn write_deferred(&self, write: Write) {
         let content = self.failure.check().and_then(|()| self.content.write().map_err(panicked));
         let written = content.and_then(|mut content| {
-            write(&mut content).inspect(|()| content.extents.follow(&content.log))
+            write(&mut content).inspect(|()| content.extents.link_open_chunk(&content.log))
         });
         if let Err(error) = written {
-            self.failure.note(&error);
+            self.failure.record(&error);
         }
         self.deferred.send_modify(|writes| *writes -= 1);
     }
 }
 
-impl Content {
+impl OpenLog {
     /// Counts `bytes` against the open chunk. Returns whether it has room left afterwards.
     fn reserve(&mut self, bytes: u64) -> bool {
         if self.room_bytes <= bytes {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::{Stream, TryStreamExt as _, stream};
 use openraft::{OptionalSend, RaftLogReader};
 
-use super::files::{Content, Files};
+use super::files::{OpenLog, Files};
 use super::record::Body;
 use crate::raft::types::{ENTRY_BYTES_MAX, Entry, TypeConfig, Vote};
 
@@ -28,15 +28,15 @@ impl LogReader {
     }
 
     /// Those of the entries `start..end` that the log holds, as many as fit one read; at least one where there is one.
-    async fn some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+    async fn read_batch(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let content = self.files.read().await?;
-        let Content { log, sizes, .. } = &*content;
+        let OpenLog { log, sizes, .. } = &*content;
         let start = start.max(log.log_state().purged().map_or(0, |id| id.0.index + 1));
         let end = end.min(log.log_state().last().map_or(0, |id| id.0.index + 1));
         if start >= end {
             return Ok(Vec::new());
         }
-        log.read(start, sizes.run(start, end, READ_BYTES_MAX))
+        log.read(start, sizes.end_within_budget(start, end, READ_BYTES_MAX))
             .map(|entry| {
                 let (id, Body(payload)) = entry?;
                 Ok(Entry { log_id: id.0, payload })
@@ -54,7 +54,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.some(start, end).await
+        self.read_batch(start, end).await
     }
 
     async fn entries_stream<RB>(
@@ -67,7 +67,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         let ((first, end), reader) = (bounds(&range), &*self);
         // Applied in order, so a part is read only when the part before it has been taken.
         let parts = stream::try_unfold(first, move |start| async move {
-            let part = if start < end { reader.some(start, end).await? } else { Vec::new() };
+            let part = if start < end { reader.read_batch(start, end).await? } else { Vec::new() };
             // A purge between two reads must not leave a gap.
             let has_gap = start > first && part.first().is_some_and(|one| one.log_id.index > start);
             let next = part.last().filter(|_| !has_gap).map(|last| last.log_id.index + 1);

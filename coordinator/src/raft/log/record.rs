@@ -11,7 +11,7 @@
 //! ends before its length says, and must only do that where the file itself ends.
 //!
 //! Driven by the log store, on the caller's thread when encoding, on the opening thread when replaying.
-//! A record is on disk only once its [`Synced`] callback has run.
+//! A record is on disk only once its [`FlushCallback`] callback has run.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
@@ -20,7 +20,7 @@ use openraft::storage::IOFlushed;
 use raft_log::codeq::{Decode, Encode};
 use tokio::sync::{oneshot, watch};
 
-use crate::raft::byte_reader::BytesIn;
+use crate::raft::byte_reader::ByteReader;
 use crate::raft::layout::{self, LOG_ID_BYTES, VOTE_BYTES};
 use crate::raft::types::{ENTRY_BYTES_MAX, LogId, Payload, Proposal, TypeConfig, Vote};
 
@@ -42,10 +42,10 @@ pub(crate) struct Body(pub(crate) Payload);
 
 /// The user's part of a checkpoint, which we never write: one fixed byte, so that damage cannot give it a length.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Nothing;
+pub(crate) struct NoUserData;
 
 /// The party to notify when a write has reached the disk, or has failed.
-pub(crate) enum Waiting {
+pub(crate) enum FlushListener {
     /// openraft's callback, and a signal for the extents of any large entries in the write.
     Raft(IOFlushed<TypeConfig>, Option<watch::Sender<bool>>),
     Waiter(oneshot::Sender<io::Result<()>>),
@@ -56,7 +56,7 @@ pub(crate) enum Waiting {
 pub(crate) struct FirstFailure(Arc<OnceLock<(io::ErrorKind, String)>>);
 
 impl FirstFailure {
-    pub(crate) fn note(&self, error: &io::Error) {
+    pub(crate) fn record(&self, error: &io::Error) {
         self.0.get_or_init(|| (error.kind(), error.to_string()));
     }
 
@@ -71,29 +71,29 @@ impl FirstFailure {
 }
 
 /// The callback of a flush. If it is dropped without a call, it reports a failure.
-pub(crate) struct Synced {
-    pub(crate) waiting: Option<Waiting>,
+pub(crate) struct FlushCallback {
+    pub(crate) listener: Option<FlushListener>,
     pub(crate) failure: FirstFailure,
 }
 
-impl raft_log::Callback for Synced {
+impl raft_log::Callback for FlushCallback {
     fn send(mut self, result: io::Result<()>) {
-        if let Some(waiting) = self.waiting.take() {
-            waiting.notify(result.inspect_err(|error| self.failure.note(error)));
+        if let Some(waiting) = self.listener.take() {
+            waiting.notify(result.inspect_err(|error| self.failure.record(error)));
         }
     }
 }
 
-impl Drop for Synced {
+impl Drop for FlushCallback {
     fn drop(&mut self) {
-        if let Some(waiting) = self.waiting.take() {
+        if let Some(waiting) = self.listener.take() {
             let stopped = io::Error::other("the writer of the raft log has stopped");
             waiting.notify(Err(self.failure.or(stopped)));
         }
     }
 }
 
-impl Waiting {
+impl FlushListener {
     fn notify(self, result: io::Result<()>) {
         match self {
             Self::Raft(flushed, is_written) => {
@@ -112,8 +112,8 @@ impl raft_log::Types for Records {
     type LogId = RecordId;
     type LogPayload = Body;
     type Vote = RecordVote;
-    type Callback = Synced;
-    type UserData = Nothing;
+    type Callback = FlushCallback;
+    type UserData = NoUserData;
 
     fn log_index(id: &RecordId) -> u64 {
         id.0.index
@@ -126,10 +126,10 @@ impl raft_log::Types for Records {
 
 /// Bytes that an entry counts for in every budget of this module.
 pub(crate) fn body_bytes(payload: &Payload) -> u64 {
-    const OTHER_BYTES: u64 = 64;
+    const OVERHEAD_BYTES: u64 = 64;
     match payload {
-        Payload::Normal(Proposal(bytes)) => OTHER_BYTES + bytes.len() as u64,
-        Payload::Blank | Payload::Membership(_) => OTHER_BYTES,
+        Payload::Normal(Proposal(bytes)) => OVERHEAD_BYTES + bytes.len() as u64,
+        Payload::Blank | Payload::Membership(_) => OVERHEAD_BYTES,
     }
 }
 
@@ -146,7 +146,7 @@ impl Decode for RecordId {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
         let mut bytes = [0; LOG_ID_BYTES];
         r.read_exact(&mut bytes)?;
-        layout::log_id(&mut BytesIn(&bytes)).map(Self)
+        layout::read_log_id(&mut ByteReader(&bytes)).map(Self)
     }
 }
 
@@ -163,7 +163,7 @@ impl Decode for RecordVote {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
         let mut bytes = [0; VOTE_BYTES];
         r.read_exact(&mut bytes)?;
-        layout::vote(&mut BytesIn(&bytes)).map(Self)
+        layout::read_vote(&mut ByteReader(&bytes)).map(Self)
     }
 }
 
@@ -191,7 +191,7 @@ impl Decode for Body {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
         let mut given = [0; BODY_HEAD_BYTES];
         r.read_exact(&mut given)?;
-        let mut head = BytesIn(&given);
+        let mut head = ByteReader(&given);
         let (kind, length) = (head.u8()?, head.u32()?);
         if given != body_head(kind, length) {
             return Err(invalid("a log entry's header does not match its checksum".to_owned()));
@@ -209,7 +209,7 @@ impl Decode for Body {
         match kind {
             0 => Ok(Self(Payload::Blank)),
             1 => Ok(Self(Payload::Normal(Proposal(bytes.into())))),
-            2 => layout::membership(&mut BytesIn(&bytes))
+            2 => layout::read_membership(&mut ByteReader(&bytes))
                 .map(|given| Self(Payload::Membership(given))),
             other => Err(invalid(format!(
                 "a log entry is of unknown kind {other}; if a newer allhands wrote it, keep the data and upgrade instead"
@@ -218,18 +218,18 @@ impl Decode for Body {
     }
 }
 
-impl Encode for Nothing {
+impl Encode for NoUserData {
     fn encode<W: Write>(&self, mut w: W) -> io::Result<usize> {
-        w.write_all(&NOTHING)?;
-        Ok(NOTHING.len())
+        w.write_all(&NO_USER_DATA)?;
+        Ok(NO_USER_DATA.len())
     }
 }
 
-impl Decode for Nothing {
+impl Decode for NoUserData {
     fn decode<R: Read>(mut r: R) -> io::Result<Self> {
-        let mut given = [0; NOTHING.len()];
+        let mut given = [0; NO_USER_DATA.len()];
         r.read_exact(&mut given)?;
-        if given == NOTHING {
+        if given == NO_USER_DATA {
             Ok(Self)
         } else {
             Err(invalid(
@@ -240,7 +240,7 @@ impl Decode for Nothing {
     }
 }
 
-const NOTHING: [u8; 1] = [0x4e];
+const NO_USER_DATA: [u8; 1] = [0x4e];
 const BODY_HEAD_BYTES: usize = 9;
 /// Where a proposal begins in its record, which `raft-log` opens with a type of four bytes.
 pub(super) const PROPOSAL_OFFSET: u64 = (4 + LOG_ID_BYTES + BODY_HEAD_BYTES) as u64;

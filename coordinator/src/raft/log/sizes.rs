@@ -45,7 +45,7 @@ impl Sizes {
     }
 
     /// The end of the longest run from `start` that has at most `budget` bytes: at least one entry, at most `end`.
-    pub(crate) fn run(&self, start: u64, end: u64, budget: u64) -> u64 {
+    pub(crate) fn end_within_budget(&self, start: u64, end: u64, budget: u64) -> u64 {
         let mut total = 0;
         for (index, bytes) in self.range(start, end) {
             total += bytes;
@@ -86,9 +86,9 @@ mod tests {
     #[test]
     fn batch_of_log_entries_respects_the_byte_limit_but_has_at_least_one_entry() {
         let sizes = of(5, &[10, 10, 10, 100]);
-        assert_eq!(sizes.run(5, 9, 20), 7);
-        assert_eq!(sizes.run(8, 9, 20), 9);
-        assert_eq!(sizes.run(5, 9, 1000), 9);
+        assert_eq!(sizes.end_within_budget(5, 9, 20), 7);
+        assert_eq!(sizes.end_within_budget(8, 9, 20), 9);
+        assert_eq!(sizes.end_within_budget(5, 9, 1000), 9);
         assert_eq!(sizes.between(6, 8), 20);
     }
 

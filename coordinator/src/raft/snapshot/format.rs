@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use allhands_common::id::SegmentId;
 
-use crate::raft::byte_reader::BytesIn;
+use crate::raft::byte_reader::ByteReader;
 use crate::raft::layout;
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 
@@ -38,7 +38,7 @@ pub fn write_state_file(
     state: &Bytes,
     places: &[SegmentPlace],
 ) -> io::Result<()> {
-    let mut out = Hashing { out: BufWriter::new(file), hasher: blake3::Hasher::new() };
+    let mut out = HashingWriter { out: BufWriter::new(file), hasher: blake3::Hasher::new() };
     let meta = encode_meta(meta)?;
     out.write_all(MAGIC)?;
     let meta_length = u32::try_from(meta.len())
@@ -66,7 +66,7 @@ impl SnapshotFile {
         if blake3::hash(&file[..content]) != file[content..] {
             return Err(damaged());
         }
-        let mut bytes = BytesIn(&file[..content]);
+        let mut bytes = ByteReader(&file[..content]);
         if bytes.take(MAGIC.len())? != MAGIC {
             return Err(damaged());
         }
@@ -78,13 +78,13 @@ impl SnapshotFile {
         if bytes.0.len() != count.saturating_mul(PLACE_BYTES) {
             return Err(damaged());
         }
-        let places = (0..count).map(|_| place(&mut bytes)).collect::<io::Result<_>>()?;
-        bytes.end()?;
+        let places = (0..count).map(|_| read_place(&mut bytes)).collect::<io::Result<_>>()?;
+        bytes.expect_end()?;
         Ok(Self { meta, state, places })
     }
 }
 
-fn place(bytes: &mut BytesIn<'_>) -> io::Result<SegmentPlace> {
+fn read_place(bytes: &mut ByteReader<'_>) -> io::Result<SegmentPlace> {
     let head =
         SegmentHead { id: SegmentId(bytes.u64()?), length: bytes.u32()?, digest: bytes.array()? };
     Ok(SegmentPlace { head, file: bytes.u64()?, offset: bytes.u64()? })
@@ -92,35 +92,35 @@ fn place(bytes: &mut BytesIn<'_>) -> io::Result<SegmentPlace> {
 
 fn encode_meta(meta: &SnapshotMeta) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
-    put_some(meta.last_log_id.as_ref(), &mut out);
-    put_some(meta.last_membership.log_id().as_ref(), &mut out);
+    put_optional_log_id(meta.last_log_id.as_ref(), &mut out);
+    put_optional_log_id(meta.last_membership.log_id().as_ref(), &mut out);
     layout::put_membership(meta.last_membership.membership(), &mut out)?;
     Ok(out)
 }
 
 fn decode_meta(meta: &[u8]) -> io::Result<SnapshotMeta> {
-    let mut bytes = BytesIn(meta);
-    let last_log_id = some(&mut bytes)?;
-    let membership_id = some(&mut bytes)?;
-    let membership = layout::membership(&mut bytes)?;
-    bytes.end()?;
+    let mut bytes = ByteReader(meta);
+    let last_log_id = read_optional_log_id(&mut bytes)?;
+    let membership_id = read_optional_log_id(&mut bytes)?;
+    let membership = layout::read_membership(&mut bytes)?;
+    bytes.expect_end()?;
     Ok(SnapshotMeta {
         last_log_id,
         last_membership: StoredMembership::new(membership_id, membership),
     })
 }
 
-fn put_some(id: Option<&LogId>, out: &mut Vec<u8>) {
+fn put_optional_log_id(id: Option<&LogId>, out: &mut Vec<u8>) {
     out.push(u8::from(id.is_some()));
     if let Some(id) = id {
         layout::put_log_id(id, out);
     }
 }
 
-fn some(bytes: &mut BytesIn<'_>) -> io::Result<Option<LogId>> {
+fn read_optional_log_id(bytes: &mut ByteReader<'_>) -> io::Result<Option<LogId>> {
     match bytes.u8()? {
         0 => Ok(None),
-        1 => layout::log_id(bytes).map(Some),
+        1 => layout::read_log_id(bytes).map(Some),
         _ => Err(damaged()),
     }
 }
@@ -129,12 +129,12 @@ fn damaged() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the snapshot is incomplete or damaged")
 }
 
-struct Hashing<W> {
+struct HashingWriter<W> {
     out: W,
     hasher: blake3::Hasher,
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.hasher.update(&bytes[..written]);
