@@ -21,7 +21,7 @@ use crate::layout::Problem;
 use crate::listener::Peer;
 use crate::site::{Site, Viewer};
 
-const LOGIN_LIFE: Duration = Duration::from_hours(12);
+const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
 
 /// Passes only requests that come over loopback or TLS, and that no other site has triggered.
 pub(crate) async fn check_origin(
@@ -30,7 +30,7 @@ pub(crate) async fn check_origin(
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let host = text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
+    let host = header_text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let host = host.ok_or_else(|| Problem::forbidden("The request has no valid Host header."))?;
     if site.address.ip().is_loopback() {
         // DNS rebinding: any site can point its own name at loopback.
@@ -44,7 +44,7 @@ pub(crate) async fn check_origin(
         return Ok(Redirect::to(&format!("https://{host}{}", request.uri())).into_response());
     }
     let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, origin)| origin == host);
-    if !request.method().is_safe() && !text(&request, &header::ORIGIN).is_none_or(is_own) {
+    if !request.method().is_safe() && !header_text(&request, &header::ORIGIN).is_none_or(is_own) {
         return Err(Problem::forbidden(
             "This request is refused because it came from another website.",
         ));
@@ -53,15 +53,15 @@ pub(crate) async fn check_origin(
 }
 
 /// Gives a request its [`Viewer`], or refuses it.
-pub(crate) async fn admit(
+pub(crate) async fn authenticate(
     State(site): State<Arc<Site>>,
     Extension(peer): Extension<Peer>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    let cookies = text(&request, &header::COOKIE).unwrap_or_default().split("; ");
+    let cookies = header_text(&request, &header::COOKIE).unwrap_or_default().split("; ");
     let mut logins =
-        cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&cookie(&site))?));
+        cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&cookie_prefix(&site))?));
     let certified = peer.identity.and_then(|identity| match identity.role {
         Role::Admin => Some(Viewer::Operator(identity.name)),
         Role::Client => Some(Viewer::Owner(identity.name)),
@@ -74,8 +74,8 @@ pub(crate) async fn admit(
     let authenticated = logged_in.or(certified);
     let viewer = match authenticated.filter(|viewer| !site.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
-        None if site.is_open => Viewer::Local,
-        None => return Err(log_in_first("You are not logged in.")),
+        None if site.allows_anonymous => Viewer::Local,
+        None => return Err(login_required("You are not logged in.")),
     };
     request.extensions_mut().insert(viewer);
     Ok(next.run(request).await)
@@ -87,16 +87,16 @@ pub(crate) async fn log_in(
     Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
 ) -> Result<impl IntoResponse, Problem> {
-    let secret = site.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFE));
+    let secret = site.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFETIME));
     let secret =
-        secret.ok_or_else(|| log_in_first("This link was already used, or has expired."))?;
+        secret.ok_or_else(|| login_required("This link was already used, or has expired."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
-    let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie(&site));
+    let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie_prefix(&site));
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 
 /// Sets headers that let the browser run and load only this site's own resources, in case a text is ever not escaped.
-pub(crate) async fn protect(mut response: Response) -> Response {
+pub(crate) async fn add_security_headers(mut response: Response) -> Response {
     const POLICY: &str =
         "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
     let headers = [
@@ -112,15 +112,15 @@ pub(crate) async fn protect(mut response: Response) -> Response {
 }
 
 /// The cookie's name, with `=`. It includes the port, because browsers share cookies between the ports of a host.
-fn cookie(site: &Site) -> String {
+fn cookie_prefix(site: &Site) -> String {
     format!("allhands-{}=", site.address.port())
 }
 
-fn text<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
+fn header_text<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
     request.headers().get(name)?.to_str().ok()
 }
 
-fn log_in_first(why: &str) -> Problem {
+fn login_required(why: &str) -> Problem {
     let text = format!("{why} Run `allhands dashboard`, and open the link that it prints.");
     Problem { status: StatusCode::UNAUTHORIZED, text }
 }

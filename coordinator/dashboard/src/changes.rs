@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::site::Site;
 
-const EVERY: Duration = Duration::from_secs(1);
+const EVENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Events per connection. The browser then reconnects, which checks its access again and updates the other coordinators' URLs.
 const EVENTS_MAX: u32 = 60;
@@ -23,24 +23,24 @@ const EVENTS_MAX: u32 = 60;
 pub(crate) async fn stream(
     State(site): State<Arc<Site>>,
 ) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
-    let others = other_pages(&site).await;
+    let others = other_dashboards(&site).await;
     Sse::new(stream::iter(0..EVENTS_MAX).then(move |number| {
         let (site, others) = (Arc::clone(&site), others.clone());
         async move {
-            sleep(EVERY * number.min(1)).await;
+            sleep(EVENT_INTERVAL * number.min(1)).await;
             let (applied, trouble) = match site.observer() {
                 Some(observer) => (observer.raft_status().applied, observer.health().await.err()),
                 // There is no log that says when a program has begun.
                 None => (allhands_history::now_ms(), None),
             };
             let data = json!({ "applied": applied, "trouble": trouble, "others": others });
-            Ok(Event::default().retry(EVERY).data(data.to_string()))
+            Ok(Event::default().retry(EVENT_INTERVAL).data(data.to_string()))
         }
     }))
 }
 
 /// The dashboard URLs of the other coordinators, which a browser can switch to if this one stops.
-async fn other_pages(site: &Site) -> Vec<String> {
+async fn other_dashboards(site: &Site) -> Vec<String> {
     let Some(observer) = site.observer() else { return Vec::new() };
     let mut others = observer.members().all;
     others.retain(|one| one.coordinator != observer.id());

@@ -19,11 +19,11 @@ const BYTES_MAX: u64 = 8 << 20;
 
 /// Each job, and where its attempts are if they are to be read.
 #[derive(Debug, Default)]
-pub(crate) struct Neighbours(Vec<(Summary, Option<Attempts>)>);
+pub(crate) struct ConcurrentJobs(Vec<(Summary, Option<Attempts>)>);
 
 type Attempts = (Stored, Option<LiveJob>);
 
-impl Neighbours {
+impl ConcurrentJobs {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
         let history = site.history();
         let mut all = match site.ask(viewer, AdminRequest::RunningJobs).await {
@@ -34,7 +34,7 @@ impl Neighbours {
             Some(own) => Some(own.clone()),
             None => history.over(1, move |one| one.job == job).await.jobs.pop(),
         };
-        let Some(own) = own.filter(|own| viewer.sees(own)) else { return Self::default() };
+        let Some(own) = own.filter(|own| viewer.can_see(own)) else { return Self::default() };
         all.retain(|other| overlap(&own, other));
         let mut lives = Vec::new();
         for other in all.iter().take(RUNNING_MAX) {
@@ -67,7 +67,7 @@ impl Neighbours {
                 Some(other) => Neighbour::of(&other, run),
                 None => Neighbour::unread(&summary, run),
             };
-            neighbour.name.take_if(|_| !viewer.sees(&summary));
+            neighbour.name.take_if(|_| !viewer.can_see(&summary));
             neighbour
         });
         each.collect()

@@ -91,15 +91,15 @@ impl Problem {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let title = self.status.canonical_reason().unwrap_or_default();
-        let passes = self.status == StatusCode::SERVICE_UNAVAILABLE;
-        let refresh = if passes { Refresh::Always } else { Refresh::Never };
+        let is_transient = self.status == StatusCode::SERVICE_UNAVAILABLE;
+        let refresh = if is_transient { Refresh::Always } else { Refresh::Never };
         let body = html! { h1 { (title) } p { (self.text) } };
         (self.status, Page { title: title.into(), section: "", refresh, body }).into_response()
     }
 }
 
 /// The link to the same page with this query.
-pub(crate) fn with(query: &impl Serialize) -> String {
+pub(crate) fn query_link(query: &impl Serialize) -> String {
     format!("?{}", serde_urlencoded::to_string(query).unwrap_or_default())
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
 }
 
 /// A cell of a [`wrapping_table`]. A phone leaves it out if it is zero.
-pub(crate) fn counted(number: u64, unit: &str) -> Markup {
+pub(crate) fn count_cell(number: u64, unit: &str) -> Markup {
     html! { td.number.zero[number == 0].bad[number > 0 && unit == "failed"] data-unit=(unit) { (count(number)) } }
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn search(text: &str, hint: &str) -> Markup {
 }
 
 /// Whether each word of a search is in `text`.
-pub(crate) fn is_found(search: &str, text: impl FnOnce() -> String) -> bool {
+pub(crate) fn matches_search(search: &str, text: impl FnOnce() -> String) -> bool {
     search.is_empty() || {
         let text = text().to_lowercase();
         search.to_lowercase().split_whitespace().all(|word| text.contains(word))
@@ -187,7 +187,7 @@ pub(crate) fn progress(counts: &Counts, total: Option<u64>) -> Markup {
 }
 
 /// A job's duration. For a running job with a total, also the remaining time.
-pub(crate) fn took(job: &Summary) -> Markup {
+pub(crate) fn job_duration(job: &Summary) -> Markup {
     html! {
         (duration(job.duration_ms(now_ms()) * 1000))
         @if let Some(us) = left_us(job, now_ms()) { span.quiet { ", about " (duration(us)) " left" } }

@@ -43,7 +43,7 @@ use listener::Limits;
 use site::{Site, Source};
 
 /// How long the link to the pages of programs is valid.
-const TICKET_LIFE: Duration = Duration::from_hours(1);
+const TICKET_LIFETIME: Duration = Duration::from_hours(1);
 
 /// How the pages are served.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
     let is_open = address.ip().is_loopback() && !needs_login;
     let site = Site::new(Source::Cluster(Box::new(observer), identity), address, is_open);
     let tls = Some(TlsAcceptor::from(Arc::new(tls)));
-    match listener::serve(listener, tls, router(site).merge(open), Limits::USUAL).await {}
+    match listener::serve(listener, tls, router(site).merge(open), Limits::DEFAULT).await {}
 }
 
 /// Serves the dashboard for a user's local programs, on loopback, until the process ends. `announce` receives the login link. A login is required so that other users of the machine cannot view the pages.
@@ -97,12 +97,12 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
 pub async fn serve_programs(programs: Programs, announce: impl FnOnce(String)) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let (address, tickets) = (listener.local_addr()?, Secrets::default());
-    let ticket = tickets.issue(Requester::Operator(String::new()), TICKET_LIFE);
+    let ticket = tickets.issue(Requester::Operator(String::new()), TICKET_LIFETIME);
     let ticket =
         ticket.ok_or_else(|| io::Error::other("cannot get random bytes from the system"))?;
     announce(format!("http://{address}/login/{ticket}"));
     let site = Site::new(Source::Programs(programs, tickets), address, false);
-    match listener::serve(listener, None, router(site), Limits::USUAL).await {}
+    match listener::serve(listener, None, router(site), Limits::DEFAULT).await {}
 }
 
 fn router(site: Site) -> Router {
@@ -110,14 +110,14 @@ fn router(site: Site) -> Router {
     let asset = |kind, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
     pages::router()
         .route("/changes", get(changes::stream))
-        .route_layer(from_fn_with_state(Arc::clone(&site), access::admit))
+        .route_layer(from_fn_with_state(Arc::clone(&site), access::authenticate))
         .route("/login/{ticket}", get(access::log_in))
         .route_layer(from_fn_with_state(Arc::clone(&site), access::check_origin))
         .route("/page.css", asset("text/css", include_str!("../assets/page.css")))
         .route("/page.js", asset("text/javascript", include_str!("../assets/page.js")))
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
         .fallback(async || layout::Problem::not_found("There is no such page."))
-        .layer(map_response(access::protect))
+        .layer(map_response(access::add_security_headers))
         .with_state(site)
 }
 

@@ -34,17 +34,17 @@ pub(crate) struct Limits {
     /// Open connections. A further one closes the oldest: making it wait would let idle peers keep `/healthz` from answering.
     connections_max: usize,
     /// For the first byte with the TLS handshake, and then for the head of each request. No route reads a body.
-    request: Duration,
+    request_timeout: Duration,
     /// After this time a connection takes no further request, and its last response has the same time again.
-    life: Duration,
+    lifetime: Duration,
 }
 
 impl Limits {
     /// A browser opens six connections, and a process may have only 1,024 files. Ten minutes carry a trace of 75 MB at 1 Mbit/s.
-    pub(crate) const USUAL: Self = Self {
+    pub(crate) const DEFAULT: Self = Self {
         connections_max: 256,
-        request: Duration::from_secs(10),
-        life: Duration::from_mins(10),
+        request_timeout: Duration::from_secs(10),
+        lifetime: Duration::from_mins(10),
     };
 }
 
@@ -88,23 +88,23 @@ async fn serve_connection(
     router: Router,
     limits: Limits,
 ) -> Option<()> {
-    let (stream, peer) = timeout(limits.request, greet(stream, tls)).await.ok()?.ok()?;
+    let (stream, peer) = timeout(limits.request_timeout, negotiate_tls(stream, tls)).await.ok()?.ok()?;
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request| {
         request.extensions_mut().insert(peer.clone());
         router.call(request)
     });
     let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(limits.request).max_buf_size(HEAD_BYTES_MAX);
+    http.timer(TokioTimer::new()).header_read_timeout(limits.request_timeout).max_buf_size(HEAD_BYTES_MAX);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    if let Ok(ended) = timeout(limits.life, connection.as_mut()).await {
+    if let Ok(ended) = timeout(limits.lifetime, connection.as_mut()).await {
         return ended.ok();
     }
     connection.as_mut().graceful_shutdown();
-    timeout(limits.life, connection).await.ok()?.ok()
+    timeout(limits.lifetime, connection).await.ok()?.ok()
 }
 
-async fn greet(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<(Stream, Peer)> {
+async fn negotiate_tls(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<(Stream, Peer)> {
     stream.set_nodelay(true)?;
     let mut first = [0];
     stream.peek(&mut first).await?;
@@ -133,7 +133,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(50);
     const NEVER: Duration = Duration::from_hours(1);
-    const NO_LIMITS: Limits = Limits { connections_max: usize::MAX, request: NEVER, life: NEVER };
+    const NO_LIMITS: Limits = Limits { connections_max: usize::MAX, request_timeout: NEVER, lifetime: NEVER };
 
     #[expect(deprecated, reason = "no test here completes a handshake, so any provider will do")]
     async fn start(limits: Limits) -> SocketAddr {
@@ -164,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn client_that_stalls_at_any_stage_of_an_http_request_is_disconnected() {
-        let address = start(Limits { request: SOON, ..NO_LIMITS }).await;
+        let address = start(Limits { request_timeout: SOON, ..NO_LIMITS }).await;
         for text in [
             "",
             "\x16\x03\x01",
@@ -178,7 +178,7 @@ mod tests {
 
     #[tokio::test]
     async fn endless_response_is_aborted() {
-        let address = start(Limits { life: SOON, ..NO_LIMITS }).await;
+        let address = start(Limits { lifetime: SOON, ..NO_LIMITS }).await;
         until_closed(send(address, "GET /endless HTTP/1.1\r\n\r\n").await).await;
     }
 

@@ -22,7 +22,7 @@ use crate::layout::Problem;
 const RUNS_MAX: usize = 2;
 
 /// How long a page waits for the history to catch up with the leader's.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the data of pages comes from.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct Site {
     source: Source,
     pub(crate) address: SocketAddr,
     /// Whether anybody may view the pages without a login.
-    pub(crate) is_open: bool,
+    pub(crate) allows_anonymous: bool,
     pub(crate) logins: Secrets,
     readers: Arc<Semaphore>,
 }
@@ -62,20 +62,20 @@ impl Viewer {
         }
     }
 
-    pub(crate) fn sees(&self, job: &Summary) -> bool {
+    pub(crate) fn can_see(&self, job: &Summary) -> bool {
         !matches!(self, Self::Owner(name) if *name != job.owner)
     }
 
     /// Whether this viewer may cancel the jobs that it sees.
-    pub(crate) const fn cancels(&self) -> bool {
+    pub(crate) const fn can_cancel(&self) -> bool {
         !matches!(self, Self::Local)
     }
 }
 
 impl Site {
-    pub(crate) fn new(source: Source, address: SocketAddr, is_open: bool) -> Self {
+    pub(crate) fn new(source: Source, address: SocketAddr, allows_anonymous: bool) -> Self {
         let readers = Arc::new(Semaphore::new(RUNS_MAX));
-        Self { source, address, is_open, logins: Secrets::default(), readers }
+        Self { source, address, allows_anonymous, logins: Secrets::default(), readers }
     }
 
     /// `None` without a cluster.
@@ -119,7 +119,7 @@ impl Site {
     /// dropped.
     pub(crate) async fn catch_up(&self) {
         match &self.source {
-            Source::Cluster(observer, _) => _ = timeout(CATCH_UP, observer.catch_up()).await,
+            Source::Cluster(observer, _) => _ = timeout(CATCH_UP_TIMEOUT, observer.catch_up()).await,
             Source::Programs(programs, _) => _ = programs.ask(AdminRequest::FinishedJobs).await,
         }
     }
@@ -145,7 +145,7 @@ impl Site {
         let made = spawn_blocking(move || {
             let _permit = permit;
             let run = stored.run(response.ok().and_then(AdminResponse::into_live));
-            run.filter(|run| viewer.sees(&run.summary))
+            run.filter(|run| viewer.can_see(&run.summary))
                 .map(|run| make(&run, &viewer))
                 .ok_or(missing)
         });

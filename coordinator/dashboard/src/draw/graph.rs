@@ -20,9 +20,9 @@ const EDGES_MAX: usize = 120;
 const TITLE_MAX: usize = 32;
 
 /// Width of a character of the monospaced font, in pixels.
-const LETTER: f64 = 7.9;
-const SMALL_LETTER: f64 = 6.7;
-const LINE: f64 = 15.0;
+const CHAR_WIDTH: f64 = 7.9;
+const SMALL_CHAR_WIDTH: f64 = 6.7;
+const LINE_HEIGHT: f64 = 15.0;
 
 pub(crate) struct Node {
     pub(crate) title: String,
@@ -73,7 +73,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
         Graph::with_options(GraphOptions { directed: true, multigraph: true, compound: true });
     for (id, node, lines) in &nodes {
         let (width, height) = size(lines);
-        let width = width.max(title(node).chars().count() as f64 * LETTER) + 24.0;
+        let width = width.max(title(node).chars().count() as f64 * CHAR_WIDTH) + 24.0;
         graph
             .set_node(id, Some(NodeLabel { width, height: height + 30.0, ..NodeLabel::default() }));
     }
@@ -138,11 +138,11 @@ fn title(node: &Node) -> String {
 
 fn size(lines: &[String]) -> (f64, f64) {
     let letters = lines.iter().map(|line| line.chars().count()).max().unwrap_or(0);
-    (letters as f64 * SMALL_LETTER, lines.len() as f64 * LINE)
+    (letters as f64 * SMALL_CHAR_WIDTH, lines.len() as f64 * LINE_HEIGHT)
 }
 
 fn text(lines: &[String], x: f64, top: f64) -> Markup {
-    html! { @for (number, line) in lines.iter().enumerate() { text x=(x) y=(top + 11.0 + number as f64 * LINE) { (line) } } }
+    html! { @for (number, line) in lines.iter().enumerate() { text x=(x) y=(top + 11.0 + number as f64 * LINE_HEIGHT) { (line) } } }
 }
 
 /// A smooth path through points that lie in columns.

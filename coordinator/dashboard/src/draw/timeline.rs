@@ -17,14 +17,14 @@ use super::colour::Colour;
 use crate::layout::{percent, task_link};
 
 /// Approximate limit on the shapes of a picture. `ROW_SHAPES` is that of a row.
-const SHAPES: usize = 3000;
-const ROW_SHAPES: usize = 250;
+const SHAPES_MAX: usize = 3000;
+const ROW_SHAPES_MAX: usize = 250;
 
 /// In a row with at most this many bars, narrow bars are not merged.
-const FEW_BARS: usize = 30;
+const UNMERGED_BARS_MAX: usize = 30;
 
 /// A bar gets a label if it takes at least this share of the width.
-const LABELLED: f64 = 0.06;
+const LABEL_SHARE_MIN: f64 = 0.06;
 
 pub(crate) struct Row<'r, 'a> {
     pub(crate) label: Markup,
@@ -44,7 +44,7 @@ struct Shape<'r, 'a> {
     busy: u64,
     /// The same for each function.
     functions: BTreeMap<u32, u64>,
-    is_one: bool,
+    is_single_bar: bool,
 }
 
 /// A row for each kind of waiting, then one for each slot.
@@ -67,7 +67,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
     }
     let width = window.end - window.start;
     let x = |at: u64| percent((at - window.start) as f64 / width as f64);
-    let narrow = width / ROW_SHAPES.min(SHAPES / rows.len()).max(1) as u64;
+    let narrow = width / ROW_SHAPES_MAX.min(SHAPES_MAX / rows.len()).max(1) as u64;
     let rows: Vec<_> = rows.iter().map(|row| (row, shapes(&row.bars, window, narrow))).collect();
     let all = || rows.iter().flat_map(|(_, shapes)| shapes);
     let phases = all().map(|shape| shape.first.phase).filter(|phase| *phase != Phase::Runs);
@@ -114,12 +114,12 @@ impl Shape<'_, '_> {
 
     fn draw(&self, run: &Run, x: &str, width: u64, is_track: bool) -> Markup {
         let (Bar { span, phase, .. }, us) = (self.first, self.during.end - self.during.start);
-        let (who, what) = match self.is_one {
+        let (who, what) = match self.is_single_bar {
             true => (run.title(span), self.first.text(run)),
             false if is_track => (format!("{} tasks", count(self.tasks)), phase.text().into()),
             false => ("several tasks".into(), phase.text().into()),
         };
-        let link = match self.is_one {
+        let link = match self.is_single_bar {
             true => task_link(run.summary.job, span.stretch.first()),
             false => format!(
                 "/jobs/{}/timeline?from={}&to={}",
@@ -136,7 +136,7 @@ impl Shape<'_, '_> {
                 title { (who) ": " (what) ", " (duration(us.min(self.busy))) @if partly_failed { "; " (count(self.failed)) " failed" } }
                 rect.edged[share > 0.004] x=(x) y="2" width=(percent(share)) height="18" rx="2" {}
                 @if partly_failed { rect.fails x=(x) y="17" width=(percent(share)) height="3" {} }
-                @if share >= LABELLED {
+                @if share >= LABEL_SHARE_MIN {
                     svg x=(x) width=(percent(share)) {
                         text x="5" y="15" {
                             @match (is_track, *phase == Phase::Runs) {
@@ -163,16 +163,16 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
         let busy = during.end - during.start;
         let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
         let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {
-            let is_small = is_narrow(&during) && (is_narrow(&last.during) || !last.is_one);
+            let is_small = is_narrow(&during) && (is_narrow(&last.during) || !last.is_single_bar);
             during.start
-                < last.during.end + if is_small && bars.len() > FEW_BARS { narrow } else { 0 }
+                < last.during.end + if is_small && bars.len() > UNMERGED_BARS_MAX { narrow } else { 0 }
         });
         match last {
             Some(last) => {
                 last.during.end = last.during.end.max(during.end);
                 last.busy += busy;
                 *last.functions.entry(bar.span.function).or_default() += busy;
-                (last.tasks, last.failed, last.is_one) =
+                (last.tasks, last.failed, last.is_single_bar) =
                     (last.tasks + tasks, last.failed + failed, false);
             }
             None => {
@@ -184,7 +184,7 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
                     failed,
                     busy,
                     functions,
-                    is_one: true,
+                    is_single_bar: true,
                 });
             }
         }

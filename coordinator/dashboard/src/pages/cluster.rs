@@ -24,7 +24,7 @@ pub(super) async fn workers(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
-    check(&site, &viewer)?;
+    check_access(&site, &viewer)?;
     let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
     status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
     let loads: BTreeMap<_, _> = match site.ask(&viewer, AdminRequest::Usage).await {
@@ -69,7 +69,7 @@ pub(super) async fn data(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
-    check(&site, &viewer)?;
+    check_access(&site, &viewer)?;
     let AdminResponse::Blobs(mut all) = site.ask(&viewer, AdminRequest::Blobs).await? else {
         return Err(Problem::no_leader());
     };
@@ -115,7 +115,7 @@ pub(super) async fn coordinators(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
 ) -> Result<Page, Problem> {
-    let observer = check(&site, &viewer)?;
+    let observer = check_access(&site, &viewer)?;
     let members = observer.members().all;
     let own = members.iter().map(async |one| {
         match observer.ask_coordinator(one.coordinator, viewer.name(), AdminRequest::NodeStatus).await? {
@@ -165,7 +165,7 @@ async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
     }
 }
 
-fn check<'a>(site: &'a Site, viewer: &Viewer) -> Result<&'a Observer, Problem> {
+fn check_access<'a>(site: &'a Site, viewer: &Viewer) -> Result<&'a Observer, Problem> {
     let observer = site.observer().ok_or_else(|| {
         Problem::not_found("This page is available only on a cluster, not for local runs.")
     })?;

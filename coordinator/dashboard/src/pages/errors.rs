@@ -5,7 +5,7 @@ use allhands_history::{ErrorGroup, Run};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use crate::layout::{pager, task_link, with};
+use crate::layout::{pager, task_link, query_link};
 
 /// Groups, or errors of one group, on a page.
 const ROWS: usize = 50;
@@ -24,7 +24,7 @@ pub(super) struct Params {
 pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
     let groups = run.error_groups();
     if let Some(group) = groups.iter().find(|group| Some(&group.kind) == kind.as_ref()) {
-        return opened(run, group, page);
+        return expanded_group(run, group, page);
     }
     html! {
         @match (groups.len(), run.summary.counts.failed) {
@@ -50,7 +50,7 @@ pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
     }
 }
 
-fn opened(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
+fn expanded_group(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
     let pages = pager(page, group.errors.len().div_ceil(ROWS), |page| link(Some(group), page));
     html! {
         p.facts {
@@ -67,5 +67,5 @@ fn opened(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
 }
 
 fn link(group: Option<&ErrorGroup<'_>>, page: usize) -> String {
-    with(&Params { kind: group.map(|group| group.kind.clone()), page })
+    query_link(&Params { kind: group.map(|group| group.kind.clone()), page })
 }

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::task::state;
 use crate::draw::colour::Colour;
 use crate::draw::graph::{Edges, Node, draw};
-use crate::layout::{task_link, with};
+use crate::layout::{task_link, query_link};
 
 /// Limit on the boxes of an expanded function.
-const OPEN_MAX: usize = 12;
+const EXPANDED_BOXES_MAX: usize = 12;
 
 /// Limit on functions with a box. The last box stands for all the rest.
 const FUNCTIONS_MAX: usize = 48;
@@ -54,7 +54,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
                     count(counts.tasks),
                     if counts.tasks == 1 { "" } else { "s" }
                 ),
-                link: with(&Params { open: Some(name.clone()), skip: 0 }),
+                link: query_link(&Params { open: Some(name.clone()), skip: 0 }),
                 is_group: counts.tasks > 1,
                 has_failed: counts.failed > 0,
                 colour: Colour::of(run, name),
@@ -76,12 +76,12 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         );
         opened.sort_by_key(|span| span.stretch.submitted);
         let all = opened.len();
-        opened = opened.into_iter().skip(params.skip).take(OPEN_MAX).collect();
+        opened = opened.into_iter().skip(params.skip).take(EXPANDED_BOXES_MAX).collect();
         let skip =
-            Some(params.skip.saturating_add(OPEN_MAX)).filter(|next| *next < all).unwrap_or(0);
+            Some(params.skip.saturating_add(EXPANDED_BOXES_MAX)).filter(|next| *next < all).unwrap_or(0);
         nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
             text: format!("{} more", count((all - opened.len()) as u64)),
-            link: with(&Params { skip, ..params }),
+            link: query_link(&Params { skip, ..params }),
             ..node
         });
     }

@@ -15,7 +15,7 @@ use axum::routing::{MethodRouter, get};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
-use crate::layout::{Page, Problem, Refresh, badge, is_settled, progress, time, took};
+use crate::layout::{Page, Problem, Refresh, badge, is_settled, progress, time, job_duration};
 use crate::site::{Site, Viewer};
 
 /// Name, path and shortcut key of each tab.
@@ -59,7 +59,7 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
         p.facts {
             span { b { (count(counts.done)) } @if let Some(total) = job.total() { " of " (count(total)) } " tasks done" }
             @for (number, what) in others { @if number > 0 { span { b { (count(number)) } " " (what) } } }
-            span { (took(job)) }
+            span { (job_duration(job)) }
             span.quiet { (job.program) ", started by " (job.owner) " on " (time(job.started_ms)) }
         }
         (progress(&counts, job.total()))
@@ -78,7 +78,7 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
 
 pub(super) fn cancel_button(viewer: &Viewer, path: &str, text: &str) -> Markup {
     html! {
-        @if viewer.cancels() {
+        @if viewer.can_cancel() {
             form method="post" action={ (path) "/cancel" } data-confirm={ (text) "?" } { button.bad { (text) } }
         } @else {
             span.quiet { "To cancel, log in with " code { "allhands dashboard" } }
@@ -107,5 +107,5 @@ pub(super) async fn cancel(
 
 pub(super) fn may_cancel(viewer: &Viewer) -> Result<(), Problem> {
     let refusal = || Problem::forbidden("To cancel, log in with `allhands dashboard`.");
-    viewer.cancels().then_some(()).ok_or_else(refusal)
+    viewer.can_cancel().then_some(()).ok_or_else(refusal)
 }

@@ -14,8 +14,8 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{
-    Page, Refresh, badge, counted, is_found, is_settled, progress, search, tasks_unit, time, took,
-    with, wrapping_table,
+    Page, Refresh, badge, count_cell, matches_search, is_settled, progress, search, tasks_unit, time, job_duration,
+    query_link, wrapping_table,
 };
 use crate::site::{Site, Viewer};
 
@@ -30,7 +30,7 @@ pub(super) struct Params {
 }
 
 impl Params {
-    fn wants(&self, job: &Summary) -> bool {
+    fn matches(&self, job: &Summary) -> bool {
         let text = || {
             let error = job.first_error.as_ref().map_or("", |error| &error.cause);
             [
@@ -44,7 +44,7 @@ impl Params {
             ]
             .join(" ")
         };
-        self.before.is_none_or(|before| job.job.0 < before) && is_found(&self.q, text)
+        self.before.is_none_or(|before| job.job.0 < before) && matches_search(&self.q, text)
     }
 }
 
@@ -68,7 +68,7 @@ pub(super) async fn page(
         ),
     };
     let q = params.q.clone();
-    let wanted = move |job: &Summary| viewer.sees(job) && params.wants(job);
+    let wanted = move |job: &Summary| viewer.can_see(job) && params.matches(job);
     let over = site.history().over(ROWS, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
     let before = over.jobs.last().filter(|_| over.omitted > 0).map(|last| last.job.0);
@@ -89,7 +89,7 @@ pub(super) async fn page(
         } @else {
             (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
         }
-        @if before.is_some() { p { a href=(with(&Params { q, before })) { (count(over.omitted)) " older jobs" } } }
+        @if before.is_some() { p { a href=(query_link(&Params { q, before })) { (count(over.omitted)) " older jobs" } } }
     };
     let refresh = if is_still { Refresh::OnChange } else { Refresh::Always };
     Page { title: "Jobs".into(), section: "/", refresh, body }
@@ -110,8 +110,8 @@ fn row(job: &Summary) -> Markup {
             td.number data-unit=(tasks_unit(job.total())) {
                 @match job.total() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }
             }
-            (counted(job.counts.failed, "failed"))
-            td { (took(job)) }
+            (count_cell(job.counts.failed, "failed"))
+            td { (job_duration(job)) }
             td.aside { (time(job.started_ms)) }
             td.aside { (job.owner) }
         }

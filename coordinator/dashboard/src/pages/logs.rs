@@ -7,7 +7,7 @@ use allhands_history::formatting::{count, duration};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::layout::{badge, is_found, search, task_link, wrapping_table};
+use crate::layout::{badge, matches_search, search, task_link, wrapping_table};
 
 const LINES_MAX: usize = 500;
 
@@ -20,7 +20,7 @@ pub(super) struct Params {
 pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
     html! {
         div.heading { (search(&q, "Search by level, task or text")) }
-        (lines(run, |task, line| is_found(&q, || format!("{} {} {line}", line.origin(), run.task_title(task)))))
+        (lines(run, |task, line| matches_search(&q, || format!("{} {} {line}", line.origin(), run.task_title(task)))))
     }
 }
 

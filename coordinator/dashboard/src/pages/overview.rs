@@ -19,9 +19,9 @@ use super::running;
 use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, track_rows};
 use crate::layout::{
-    Page, Problem, counted, percent, progress, task_link, tasks_unit, wrapping_table,
+    Page, Problem, count_cell, percent, progress, task_link, tasks_unit, wrapping_table,
 };
-use crate::concurrent_jobs::Neighbours;
+use crate::concurrent_jobs::ConcurrentJobs;
 use crate::site::{Site, Viewer};
 
 /// Causes with a smaller share are not shown.
@@ -35,7 +35,7 @@ pub(super) async fn page(
     Extension(viewer): Extension<Viewer>,
     Path(job): Path<JobId>,
 ) -> Result<Page, Problem> {
-    let neighbours = Neighbours::find(&site, &viewer, job).await;
+    let neighbours = ConcurrentJobs::find(&site, &viewer, job).await;
     let running = running::fetch(&site, &viewer, job).await;
     site.with_run(viewer, job, move |run, viewer| {
         frame(run, viewer, "Overview", &body(run, &neighbours.read(run, viewer), &running))
@@ -81,9 +81,9 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
                     td.number data-unit=(tasks_unit(total_of(counts.tasks))) {
                         @match total_of(counts.tasks) { Some(total) => (count(total)), None => { (count(counts.tasks)) @if job.ended_ms.is_none() { "+" } } }
                     }
-                    (counted(counts.failed, "failed"))
-                    (counted(counts.retries, "retries"))
-                    (counted(counts.cached, "cache hits"))
+                    (count_cell(counts.failed, "failed"))
+                    (count_cell(counts.retries, "retries"))
+                    (count_cell(counts.cached, "cache hits"))
                     td.number data-unit="each" { (mean_us(run, name).map(duration).unwrap_or_default()) }
                     @let used = job.report.used.iter().find(|(of, _)| of == name).map(|(_, used)| used);
                     @let percent = used.and_then(|used| used.cpu_percent());

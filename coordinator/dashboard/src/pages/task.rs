@@ -28,11 +28,11 @@ pub(super) async fn page(
     Extension(viewer): Extension<Viewer>,
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Page, Problem> {
-    let task = task.parse().map_err(|_| unknown())?;
+    let task = task.parse().map_err(|_| unknown_task())?;
     let response = site.ask(&viewer, AdminRequest::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
         // Use the leader's response only for a task of this job: the viewer may not be allowed to see others.
-        let recorded = run.explain(task).ok_or_else(unknown)?;
+        let recorded = run.explain(task).ok_or_else(unknown_task)?;
         let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
         let explanation = match response {
             Ok(AdminResponse::Explanation(lines)) if is_open => lines,
@@ -97,10 +97,10 @@ pub(super) async fn cancel(
     Extension(viewer): Extension<Viewer>,
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Redirect, Problem> {
-    let task = task.parse().map_err(|_| unknown())?;
+    let task = task.parse().map_err(|_| unknown_task())?;
     may_cancel(&viewer)?;
     if site.with_run(viewer.clone(), job, move |run, _| run.tries(task).is_empty()).await? {
-        return Err(unknown());
+        return Err(unknown_task());
     }
     site.ask(&viewer, AdminRequest::CancelTask(task)).await?;
     Ok(Redirect::to(&task_link(job, task)))
@@ -125,6 +125,6 @@ pub(super) fn state(span: &Span) -> String {
     word.into()
 }
 
-fn unknown() -> Problem {
+fn unknown_task() -> Problem {
     Problem::not_found("This job has no record of that task.")
 }

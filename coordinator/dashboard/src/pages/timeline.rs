@@ -14,7 +14,7 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::draw::timeline::{Row, draw, track_rows};
-use crate::layout::{pager, task_link, with};
+use crate::layout::{pager, task_link, query_link};
 
 const ROWS: usize = 100;
 
@@ -24,7 +24,7 @@ const DEPTH_MAX: usize = 8;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
-    by: By,
+    by: GroupBy,
     /// The task whose calls are shown; `None` for the program's calls.
     under: Option<String>,
     /// In microseconds.
@@ -35,7 +35,7 @@ pub(super) struct Params {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum By {
+enum GroupBy {
     #[default]
     Workers,
     Calls,
@@ -47,24 +47,24 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let under = params.under.as_ref().and_then(|task| task.parse().ok());
     let first = params.page.saturating_mul(ROWS);
     let (all, chart) = match params.by {
-        By::Workers => {
+        GroupBy::Workers => {
             let tracks = Tracks::of(run);
             let rows = track_rows(run, &tracks);
             (rows.len(), draw(run, rows.chunks(ROWS).nth(params.page).unwrap_or_default(), &window))
         }
-        By::Calls => {
+        GroupBy::Calls => {
             let tree = Tree::new(run, &window);
-            let nodes = tree.opened(under);
+            let nodes = tree.visible_nodes(under);
             let rows = nodes.iter().skip(first).take(ROWS).map(|node| tree.row(*node, &params));
             (nodes.len(), draw(run, &rows.collect::<Vec<_>>(), &window))
         }
     };
-    let by = |by| with(&Params { by, under: None, page: 0, ..params.clone() });
-    let page = |page| with(&Params { page, ..params.clone() });
+    let by = |by| query_link(&Params { by, under: None, page: 0, ..params.clone() });
+    let page = |page| query_link(&Params { page, ..params.clone() });
     html! {
         div.heading {
             div.buttons {
-                @for (name, which, key) in [("Workers", By::Workers, "w"), ("Calls", By::Calls, "c")] {
+                @for (name, which, key) in [("Workers", GroupBy::Workers, "w"), ("Calls", GroupBy::Calls, "c")] {
                     a.button href=(by(which)) data-key=(key) title={ "Key: " (key) }
                         aria-current=[(which == params.by).then_some("true")] { (name) }
                 }
@@ -92,7 +92,7 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
         div.buttons {
             @for (name, key, from, width) in moves {
                 @let from = (width < run.end).then(|| from.min(run.end - width));
-                @let link = with(&Params { from, to: from.map(|from| from + width), page: 0, ..params.clone() });
+                @let link = query_link(&Params { from, to: from.map(|from| from + width), page: 0, ..params.clone() });
                 a.button href=(link) data-key=(key) title={ "Key: " (key) } { (name) }
             }
         }
@@ -132,7 +132,7 @@ impl<'a> Tree<'a> {
     }
 
     /// The calls of `under`'s span, or of the program, with as many levels below them as fit on a page.
-    fn opened(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
+    fn visible_nodes(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_open: false };
         let top = match under.and_then(|task| self.run.tries(task).pop()) {
             Some(caller) => self.children(caller).collect(),
@@ -177,7 +177,7 @@ impl<'a> Tree<'a> {
             span.indent { ("\u{2003}".repeat(depth)) }
             a href=(task_link(self.run.summary.job, span.stretch.first())) title=(title) { (title) }
             @if let Some(task) = caller {
-                a.more href=(with(&Params { under: Some(task.to_string()), page: 0, ..params.clone() })) title="Show the tasks that this task submitted" {
+                a.more href=(query_link(&Params { under: Some(task.to_string()), page: 0, ..params.clone() })) title="Show the tasks that this task submitted" {
                     "+" (count(self.children(span).count() as u64))
                 }
             }
