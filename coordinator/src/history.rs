@@ -58,7 +58,7 @@ pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
         return;
     };
     let mut last = None;
-    while let Some((theirs, offset)) = history.missing(files.clone()).await {
+    while let Some((theirs, offset)) = history.next_to_copy(files.clone()).await {
         // No complete frame came: the file is gone or damaged there.
         if last.replace((theirs, offset)) == Some((theirs, offset)) {
             files.retain(|one| *one != theirs);

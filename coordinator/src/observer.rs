@@ -163,7 +163,7 @@ impl Observer {
             // The leader's history is the newest.
             AdminRequest::FinishedJobs if self.raft_status().is_leader => {
                 let is_seen = move |job: &Summary| requester.sees(&job.owner);
-                AdminResponse::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
+                AdminResponse::Summaries(self.history.finished_jobs(JOBS_SHOWN_MAX, is_seen).await)
             }
             AdminRequest::History { job, from } if self.raft_status().is_leader => {
                 AdminResponse::History(Box::new(self.excerpt(requester, job, from).await?))
@@ -198,7 +198,7 @@ impl Observer {
                 )
             }
         };
-        let stored = self.history.stored(job).await;
+        let stored = self.history.locate_job(job).await;
         let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
         let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.sees(&job.owner));
         Some(if is_seen {
@@ -214,7 +214,7 @@ impl Observer {
         let AdminResponse::Unknown(_) = response else { return Some(response) };
         let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(response) };
         let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live();
-        let stored = self.history.stored(job).await;
+        let stored = self.history.locate_job(job).await;
         let explain =
             move || stored.run(live).filter(|run| requester.sees(&run.summary.owner))?.explain(task);
         Some(spawn_blocking(explain).await.ok()?.map_or(response, AdminResponse::Explanation))

@@ -23,7 +23,7 @@ use allhands_common::net::host_port::{self, HostPort};
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::admin::{AdminResponse, NodeStatusView, AdminRequest};
 use allhands_common::wire::members::Members;
-use allhands_history::{FileId, Listed};
+use allhands_history::{FileId, FileInfo};
 use allhands_server::peers::{Asked, Peers, name_of};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -93,7 +93,7 @@ pub enum PeerResponseFrame {
     LogStatus(PeerLogStatus),
     Members(Members),
     OwnView(NodeStatusView),
-    HistoryFiles(Vec<Listed>),
+    HistoryFiles(Vec<FileInfo>),
     HistoryTail(Bulk),
     Admin(AdminResponse),
 }

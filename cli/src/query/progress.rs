@@ -7,7 +7,7 @@ use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::now_ms;
-use allhands_history::progress::left_us;
+use allhands_history::progress::remaining_us;
 use allhands_history::formatting::duration;
 use serde::Serialize;
 
@@ -27,7 +27,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     fn new(job: &Summary, now_ms: u64) -> Self {
-        let left_ms = left_us(job, now_ms).map(|us| us / 1000);
+        let left_ms = remaining_us(job, now_ms).map(|us| us / 1000);
         Self { state: job.state(), total_ended: job.counts.ended(), total: job.total(), left_ms }
     }
 

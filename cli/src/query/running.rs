@@ -6,8 +6,8 @@ use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
-use allhands_history::running::{NO_STACK, remark, with_stacks};
-use allhands_history::formatting::{duration, short};
+use allhands_history::running::{NO_STACK, straggler_note, fetch_stacks};
+use allhands_history::formatting::{duration, short_name};
 use serde::Serialize;
 
 use super::source::Source;
@@ -51,7 +51,7 @@ impl RunningTasksView {
 
     fn new(RunningTasks { tasks, is_truncated }: RunningTasks) -> Self {
         let view = |task: RunningView| TaskView {
-            slow: remark(&task),
+            slow: straggler_note(&task),
             task: task.running.task.to_string(),
             call: task.running.call,
             worker: task.worker,
@@ -68,7 +68,7 @@ impl TaskView {
     fn cells(&self) -> [String; 7] {
         [
             self.task.clone(),
-            short(&self.call).into(),
+            short_name(&self.call).into(),
             self.worker.clone(),
             duration(self.age_ms.saturating_mul(1000)),
             format!("{} %", self.cpu_percent),
@@ -118,7 +118,7 @@ impl Display for Stacks<'_> {
 pub(crate) fn stack(QueryStack { job, query }: &QueryStack) -> anyhow::Result<()> {
     with_source(query, async |source| {
         let ask = |request| async move { source.request(&request).await };
-        let view = RunningTasksView::new(with_stacks(*job, ask).await?);
+        let view = RunningTasksView::new(fetch_stacks(*job, ask).await?);
         output::print_as(&view, &Stacks(&view), query.json)
     })
 }

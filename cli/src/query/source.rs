@@ -2,7 +2,7 @@
 
 use allhands_common::net::host_port::history_directory;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
-use allhands_history::programs::Programs;
+use allhands_history::programs::LocalPrograms;
 use anyhow::{Context as _, ensure};
 
 use crate::operator::{AdminError, Operator};
@@ -10,7 +10,7 @@ use crate::operator::{AdminError, Operator};
 #[derive(Debug)]
 pub(super) enum Source<'a> {
     Cluster(&'a Operator),
-    LocalHistory(Programs),
+    LocalHistory(LocalPrograms),
 }
 
 impl Source<'_> {
@@ -27,12 +27,12 @@ impl Source<'_> {
     }
 }
 
-pub(super) fn open_local_history() -> anyhow::Result<Programs> {
+pub(super) fn open_local_history() -> anyhow::Result<LocalPrograms> {
     let directory = history_directory();
     ensure!(
         directory.is_dir(),
         "no program has left a job history in {}: run one, or name a cluster as --cluster or ALLHANDS_CLUSTER",
         directory.display()
     );
-    Programs::open(directory).context("cannot start the thread that reads the job history")
+    LocalPrograms::open(directory).context("cannot start the thread that reads the job history")
 }

@@ -121,7 +121,7 @@ impl Scale {
         let mut fill = |from: usize, to: usize, sign| bar[from.min(to)..to].fill(sign);
         for Bar { phase, during, .. } in bars(run, span) {
             let sign = match phase {
-                Phase::Waits | Phase::Delayed => WAITING_GLYPH,
+                Phase::Waiting | Phase::Delayed => WAITING_GLYPH,
                 Phase::Queued(_) | Phase::Assigned => QUEUED_GLYPH,
                 _ => RUNNING_GLYPH,
             };

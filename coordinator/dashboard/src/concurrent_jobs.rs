@@ -3,8 +3,8 @@
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::{LiveJob, Summary};
-use allhands_history::concurrent_job::{Neighbour, overlap};
-use allhands_history::{Run, Stored};
+use allhands_history::concurrent_job::{ConcurrentJob, overlap};
+use allhands_history::{Run, StoredJob};
 
 use crate::site::{Site, Viewer};
 
@@ -21,7 +21,7 @@ const BYTES_MAX: u64 = 8 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct ConcurrentJobs(Vec<(Summary, Option<Attempts>)>);
 
-type Attempts = (Stored, Option<LiveJob>);
+type Attempts = (StoredJob, Option<LiveJob>);
 
 impl ConcurrentJobs {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {
@@ -32,7 +32,7 @@ impl ConcurrentJobs {
         };
         let own = match all.iter().find(|one| one.job == job) {
             Some(own) => Some(own.clone()),
-            None => history.over(1, move |one| one.job == job).await.jobs.pop(),
+            None => history.finished_jobs(1, move |one| one.job == job).await.jobs.pop(),
         };
         let Some(own) = own.filter(|own| viewer.can_see(own)) else { return Self::default() };
         all.retain(|other| overlap(&own, other));
@@ -49,10 +49,10 @@ impl ConcurrentJobs {
         let unasked = lives.len()..running.len();
         let is_wanted =
             move |other: &Summary| overlap(&own, other) && !running.contains(&other.job);
-        all.extend(history.over(FINISHED_MAX, is_wanted).await.jobs);
+        all.extend(history.finished_jobs(FINISHED_MAX, is_wanted).await.jobs);
         let (mut found, mut lives, mut room) = (Vec::new(), lives.into_iter(), BYTES_MAX);
         for (place, other) in all.into_iter().enumerate() {
-            let (stored, live) = (history.stored(other.job).await, lives.next().flatten());
+            let (stored, live) = (history.locate_job(other.job).await, lives.next().flatten());
             let is_read = stored.bytes() <= room && !unasked.contains(&place);
             room -= if is_read { stored.bytes() } else { 0 };
             found.push((other, is_read.then_some((stored, live))));
@@ -61,11 +61,11 @@ impl ConcurrentJobs {
     }
 
     /// Reads the disk.
-    pub(crate) fn read(self, run: &Run, viewer: &Viewer) -> Vec<Neighbour> {
+    pub(crate) fn read(self, run: &Run, viewer: &Viewer) -> Vec<ConcurrentJob> {
         let each = self.0.into_iter().map(|(summary, attempts)| {
             let mut neighbour = match attempts.and_then(|(stored, live)| stored.run(live)) {
-                Some(other) => Neighbour::of(&other, run),
-                None => Neighbour::unread(&summary, run),
+                Some(other) => ConcurrentJob::of(&other, run),
+                None => ConcurrentJob::estimated(&summary, run),
             };
             neighbour.name.take_if(|_| !viewer.can_see(&summary));
             neighbour

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Counts, Summary};
 use allhands_history::now_ms;
-use allhands_history::progress::left_us;
+use allhands_history::progress::remaining_us;
 use allhands_history::formatting::{count, duration, escaped, is_direction_mark};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
@@ -190,7 +190,7 @@ pub(crate) fn progress(counts: &Counts, total: Option<u64>) -> Markup {
 pub(crate) fn job_duration(job: &Summary) -> Markup {
     html! {
         (duration(job.duration_ms(now_ms()) * 1000))
-        @if let Some(us) = left_us(job, now_ms()) { span.quiet { ", about " (duration(us)) " left" } }
+        @if let Some(us) = remaining_us(job, now_ms()) { span.quiet { ", about " (duration(us)) " left" } }
     }
 }
 

@@ -9,7 +9,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_coordinator::{Requester, Observer, Secrets};
-use allhands_history::programs::Programs;
+use allhands_history::programs::LocalPrograms;
 use allhands_history::{History, Run};
 use axum::http::StatusCode;
 use tokio::sync::Semaphore;
@@ -30,7 +30,7 @@ pub(crate) enum Source {
     /// The coordinator that serves them.
     Cluster(Box<Observer>, Identity),
     /// A user's programs without a cluster, and the ticket of that user's link.
-    Programs(Programs, Secrets),
+    Programs(LocalPrograms, Secrets),
 }
 
 #[derive(Debug)]
@@ -141,7 +141,7 @@ impl Site {
         if response.is_ok() {
             self.catch_up().await;
         }
-        let stored = self.history().stored(job).await;
+        let stored = self.history().locate_job(job).await;
         let made = spawn_blocking(move || {
             let _permit = permit;
             let run = stored.run(response.ok().and_then(AdminResponse::into_live));

@@ -10,42 +10,42 @@ use allhands_common::id::WorkerId;
 use allhands_common::wire::history::{Event, QueueReason};
 use allhands_common::wire::record::EndReason;
 
-use crate::concurrent_job::Neighbour;
+use crate::concurrent_job::ConcurrentJob;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
 use crate::tracks::Tracks;
 use crate::formatting::duration;
 
 /// Attempts that run for less on average are short beside the time that it takes to hand them to a worker.
-const SHORT_US: u64 = 10_000;
+const SHORT_ATTEMPT_US: u64 = 10_000;
 
 /// What slots did, or why they were idle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     Work,
     Failures,
-    Deaths,
+    Killed,
     Cancelled,
-    Data,
+    FetchingData,
     LostWorker,
-    Unread,
+    UnreadResults,
     Memory,
     Resource,
-    Cap,
+    ConcurrencyLimit,
     OtherJobs,
     Starting,
-    Short,
+    ShortTasks,
     Handover,
     Queue,
     Dependencies,
     Tail,
     Delay,
-    Program,
+    NothingSubmitted,
 }
 
 /// The causes of a run with their shares of its time, the largest first. The shares add up to 1.
-pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Vec<(Cause, f64)> {
-    let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end, Cause::Program, 0)];
+pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[ConcurrentJob]) -> Vec<(Cause, f64)> {
+    let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end, Cause::NothingSubmitted, 0)];
     for (cause, during) in intervals(run, tracks) {
         changes.extend([(during.start, cause, 1), (during.end, cause, -1)]);
     }
@@ -53,11 +53,11 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Ve
         let (cause, slots) = (Cause::OtherJobs, i64::from(*slots));
         changes.extend([(during.start, cause, slots), (during.end, cause, -slots)]);
     }
-    let is_short = mean_attempt_us(run).is_some_and(|us| us < SHORT_US);
+    let is_short = mean_attempt_us(run).is_some_and(|us| us < SHORT_ATTEMPT_US);
     changes.sort_unstable_by_key(|(at, ..)| *at);
     let worked: u32 = run.workers.values().map(|worker| worker.slots).sum();
     // A cluster that has lost a worker may never have been seen with all its slots.
-    let slots = i64::from(run.slots.max(run.losses().next().map_or(1, |_| worked)));
+    let slots = i64::from(run.slots.max(run.worker_losses().next().map_or(1, |_| worked)));
     let (mut now, mut sums) = (BTreeMap::<Cause, i64>::new(), BTreeMap::<Cause, f64>::new());
     let mut since = 0;
     for (at, cause, change) in changes {
@@ -65,7 +65,7 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Ve
             let mut add = |cause, slots: i64| {
                 *sums.entry(cause).or_default() += slots as f64 * (at - since) as f64;
             };
-            let (mut idle, mut reason) = (slots, Cause::Program);
+            let (mut idle, mut reason) = (slots, Cause::NothingSubmitted);
             for (&cause, &count) in now.iter().filter(|(_, count)| **count > 0) {
                 if cause <= Cause::LostWorker {
                     add(cause, count);
@@ -73,8 +73,8 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Ve
                 }
                 reason = reason.min(match cause {
                     Cause::Work | Cause::Failures | Cause::Cancelled => Cause::Tail,
-                    Cause::LostWorker | Cause::OtherJobs | Cause::Starting => Cause::Program,
-                    Cause::Data | Cause::Deaths if is_queued(&now) => Cause::Tail,
+                    Cause::LostWorker | Cause::OtherJobs | Cause::Starting => Cause::NothingSubmitted,
+                    Cause::FetchingData | Cause::Killed if is_queued(&now) => Cause::Tail,
                     cause => cause,
                 });
             }
@@ -85,7 +85,7 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Ve
                     add(cause, kept);
                     idle -= kept;
                 }
-                reason = if is_short { Cause::Short } else { reason };
+                reason = if is_short { Cause::ShortTasks } else { reason };
             }
             add(reason, idle.max(0));
             since = at;
@@ -93,7 +93,7 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Ve
         *now.entry(cause).or_default() += change;
     }
     // If attempts are missing from the record, it is unknown whether a slot was idle.
-    sums.retain(|cause, _| !run.is_cut || *cause < Cause::Tail);
+    sums.retain(|cause, _| !run.is_truncated || *cause < Cause::Tail);
     let all: f64 = sums.values().sum();
     let mut shares: Vec<_> = sums.into_iter().map(|(cause, sum)| (cause, sum / all)).collect();
     shares.retain(|(_, share)| *share > 0.0);
@@ -103,7 +103,7 @@ pub fn breakdown(run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> Ve
 
 /// Whether any tasks are ready to start. If none are, idle slots wait for the slow tasks.
 fn is_queued(now: &BTreeMap<Cause, i64>) -> bool {
-    let limited = now.range(Cause::Unread..=Cause::Cap);
+    let limited = now.range(Cause::UnreadResults..=Cause::ConcurrencyLimit);
     limited.chain(now.range(Cause::Handover..=Cause::Queue)).any(|(_, count)| *count > 0)
 }
 
@@ -116,7 +116,7 @@ fn mean_attempt_us(run: &Run) -> Option<u64> {
 
 /// For each slot, the time from its worker's first tasks until it began one. A slot that never did is covered until the last of
 /// its worker has.
-fn starts(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
+fn startup_intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(WorkerId, Range<u64>)> {
     let mut given = BTreeMap::<WorkerId, u64>::new();
     for stretch in run.spans.iter().map(|span| &span.stretch) {
         if let Some(((_, worker), at)) = stretch.attempt.zip(stretch.assigned) {
@@ -158,7 +158,7 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
         });
         next.map(|bar| bar.during.start).min().unwrap_or(run.end).max(at)
     };
-    let losses: Vec<_> = run.losses().collect();
+    let losses: Vec<_> = run.worker_losses().collect();
     for track in slots() {
         all.extend(track.bars.iter().map(|bar| {
             let is_lost = losses.contains(&(bar.during.end, track.worker));
@@ -169,26 +169,26 @@ fn intervals(run: &Run, tracks: &Tracks<'_>) -> Vec<(Cause, Range<u64>)> {
             own.map(|(at, worker)| (Cause::LostWorker, *at..next_start(Some(*worker), *at))),
         );
     }
-    all.extend(starts(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)));
+    all.extend(startup_intervals(run, tracks).into_iter().map(|(_, during)| (Cause::Starting, during)));
     let unread = run.events.iter().filter(|(_, event)| *event == Event::ResultsUnread);
-    all.extend(unread.map(|(at, _)| (Cause::Unread, at.0..next_start(None, at.0))));
+    all.extend(unread.map(|(at, _)| (Cause::UnreadResults, at.0..next_start(None, at.0))));
     all
 }
 
 impl Cause {
     const fn of(bar: &Bar<'_>) -> Self {
         match (bar.phase, bar.span.queued_for) {
-            (Phase::Runs, _) => Self::Work,
-            (Phase::Fails, _) => Self::Failures,
-            (Phase::Killed, _) => Self::Deaths,
+            (Phase::Running, _) => Self::Work,
+            (Phase::Failing, _) => Self::Failures,
+            (Phase::Killed, _) => Self::Killed,
             (Phase::GivenUp, _) => Self::Cancelled,
-            (Phase::Fetches, _) => Self::Data,
+            (Phase::Fetching, _) => Self::FetchingData,
             (Phase::Queued(_) | Phase::Assigned, QueueReason::Memory) => Self::Memory,
             (Phase::Queued(_) | Phase::Assigned, QueueReason::Resource) => Self::Resource,
-            (Phase::Queued(_), QueueReason::ConcurrencyLimit) => Self::Cap,
+            (Phase::Queued(_), QueueReason::ConcurrencyLimit) => Self::ConcurrencyLimit,
             (Phase::Queued(_), QueueReason::Slot | QueueReason::Cache) => Self::Queue,
             (Phase::Assigned, _) => Self::Handover,
-            (Phase::Waits | Phase::Blocked, _) => Self::Dependencies,
+            (Phase::Waiting | Phase::Blocked, _) => Self::Dependencies,
             (Phase::Delayed, _) => Self::Delay,
         }
     }
@@ -197,17 +197,17 @@ impl Cause {
         match self {
             Self::Work => "Tasks ran",
             Self::Failures => "Tasks ran and failed",
-            Self::Deaths => "Tasks were killed",
+            Self::Killed => "Tasks were killed",
             Self::Cancelled => "Tasks ran and were cancelled",
-            Self::Data => "Tasks waited for data",
+            Self::FetchingData => "Tasks waited for data",
             Self::LostWorker => "A worker was lost",
-            Self::Unread => "Slots were idle: the program had unread results",
+            Self::UnreadResults => "Slots were idle: the program had unread results",
             Self::Memory => "Slots were idle: tasks waited for memory",
             Self::Resource => "Slots were idle: tasks waited for a resource that they requested",
-            Self::Cap => "Slots were idle: the n_jobs limit was reached",
+            Self::ConcurrencyLimit => "Slots were idle: the n_jobs limit was reached",
             Self::OtherJobs => "Other jobs were using the slots",
             Self::Starting => "Slots were idle: workers were starting the program",
-            Self::Short => "Slots were idle: tasks finished faster than new ones arrived",
+            Self::ShortTasks => "Slots were idle: tasks finished faster than new ones arrived",
             Self::Handover => {
                 "Slots were idle: tasks were assigned to a worker but had not started"
             }
@@ -215,19 +215,19 @@ impl Cause {
             Self::Dependencies => "Slots were idle: tasks waited for other tasks",
             Self::Tail => "Slots were idle: too few tasks were left to fill them",
             Self::Delay => "Slots were idle: tasks were scheduled to start later",
-            Self::Program => "Slots were idle: there were no tasks to run",
+            Self::NothingSubmitted => "Slots were idle: there were no tasks to run",
         }
     }
 
     /// A text that names the tasks or workers concerned, and what would help.
-    pub fn detail(self, run: &Run, tracks: &Tracks<'_>, neighbours: &[Neighbour]) -> String {
+    pub fn detail(self, run: &Run, tracks: &Tracks<'_>, neighbours: &[ConcurrentJob]) -> String {
         let bars = || tracks.slots.iter().flat_map(|track| &track.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
         let text = match self {
             Self::Work => "Time spent on useful work.",
             Self::Failures => "See the errors page for the causes.",
             Self::Cancelled => "The results of these tasks were no longer needed.",
-            Self::Unread => "The program has to read the finished results before more tasks start.",
+            Self::UnreadResults => "The program has to read the finished results before more tasks start.",
             Self::Memory => {
                 "The workers have too little memory to run one of these tasks in every slot. \
                  Request less memory per task, or add memory."
@@ -235,9 +235,9 @@ impl Cause {
             Self::Resource => {
                 "These tasks need a resource, and the workers have too little of it to run one task in every slot."
             }
-            Self::Cap => "The call's n_jobs allows fewer tasks at once than there are slots.",
+            Self::ConcurrencyLimit => "The call's n_jobs allows fewer tasks at once than there are slots.",
             Self::OtherJobs => {
-                let most = neighbours.iter().max_by_key(|other| other.used());
+                let most = neighbours.iter().max_by_key(|other| other.slot_us());
                 let name = most.and_then(|other| other.name.as_deref());
                 return format!(
                     "This job's tasks waited for slots. The largest share was used by {}.",
@@ -245,14 +245,14 @@ impl Cause {
                 );
             }
             Self::Starting => {
-                let each = starts(run, tracks).into_iter();
+                let each = startup_intervals(run, tracks).into_iter();
                 let longest =
                     each.map(|(worker, during)| (during.end - during.start, worker)).max();
                 let (us, worker) = longest.unwrap_or_default();
                 let (worker, time) = (run.worker_name(worker), duration(us));
                 return format!("{worker} took {time} to start its first tasks.");
             }
-            Self::Short => {
+            Self::ShortTasks => {
                 let time = duration(mean_attempt_us(run).unwrap_or(0));
                 return format!(
                     "On average, a worker finished the tasks sent to it in {time}, then waited for \
@@ -274,21 +274,21 @@ impl Cause {
             }
             Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
             Self::Delay => "Tasks waited for their start delay, or for a retry.",
-            Self::Program if run.has_unrecorded_tasks() => {
+            Self::NothingSubmitted if run.has_unrecorded_tasks() => {
                 "This share may be too high: some tasks were not recorded, and their time counts as idle."
             }
-            Self::Program => "The program had submitted no tasks to run.",
-            Self::Deaths => {
+            Self::NothingSubmitted => "The program had submitted no tasks to run.",
+            Self::Killed => {
                 let killed = bars().find(|bar| bar.phase == Phase::Killed).map(|bar| bar.span);
                 let error = run.errors().find(|(error, _)| {
                     killed.is_some_and(|span| span.stretch.first() == error.task)
                 });
                 error.map_or("See the errors page for the causes.", |(error, _)| &error.cause)
             }
-            Self::Data => {
+            Self::FetchingData => {
                 let mut waited = BTreeMap::<WorkerId, u64>::new();
                 for track in &tracks.slots {
-                    let fetches = track.bars.iter().filter(|bar| bar.phase == Phase::Fetches);
+                    let fetches = track.bars.iter().filter(|bar| bar.phase == Phase::Fetching);
                     let longest = waited.entry(track.worker).or_default();
                     *longest = fetches.map(us).sum::<u64>().max(*longest);
                 }
@@ -303,7 +303,7 @@ impl Cause {
                 );
             }
             Self::LostWorker => {
-                let (at, worker) = run.losses().next().unwrap_or_default();
+                let (at, worker) = run.worker_losses().next().unwrap_or_default();
                 let (worker, at) = (run.worker_name(worker), duration(at));
                 return format!(
                     "{worker} was declared lost {at} into the job. Its tasks were interrupted, and the \
@@ -335,7 +335,7 @@ mod tests {
         percent_of(&run(Details { events, ..details(spans) }), &[])
     }
 
-    fn percent_of(run: &Run, neighbours: &[Neighbour]) -> Vec<(Cause, u32)> {
+    fn percent_of(run: &Run, neighbours: &[ConcurrentJob]) -> Vec<(Cause, u32)> {
         let shares = breakdown(run, &Tracks::of(run), neighbours).into_iter();
         shares.map(|(cause, share)| (cause, (share * 100.0).round() as u32)).collect()
     }
@@ -356,7 +356,7 @@ mod tests {
     fn time_breakdown_identifies_cores_used_by_another_job() {
         let (mut run, mut other) = (late(), run(details(vec![ran(0, 1, 0..9), ran(1, 2, 0..9)])));
         (run.summary.started_ms, other.summary.name) = (2000, "sweep".into());
-        let neighbours = [Neighbour::of(&other, &run)];
+        let neighbours = [ConcurrentJob::of(&other, &run)];
         let found = percent_of(&run, &neighbours);
         assert_eq!(found, [(Cause::OtherJobs, 70), (Cause::Work, 20), (Cause::Starting, 10)]);
         let detail = Cause::OtherJobs.detail(&run, &Tracks::of(&run), &neighbours);
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn time_breakdown_does_not_blame_another_job_for_cores_this_job_did_not_need() {
         let run = run(details(vec![ran(0, 1, 0..10)]));
-        let neighbours = [Neighbour::unread(&run.summary, &run)];
+        let neighbours = [ConcurrentJob::estimated(&run.summary, &run)];
         assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::Tail, 50)]);
     }
 
@@ -376,13 +376,13 @@ mod tests {
         spans.iter_mut().for_each(|span| {
             span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50))
         });
-        assert_eq!(percent(spans, vec![])[0], (Cause::Short, 90));
+        assert_eq!(percent(spans, vec![])[0], (Cause::ShortTasks, 90));
     }
 
     #[test]
     fn time_breakdown_identifies_a_straggler() {
         let found = percent(vec![ran(0, 1, 0..2), ran(1, 2, 0..9)], vec![]);
-        assert_eq!(found, [(Cause::Work, 55), (Cause::Tail, 35), (Cause::Program, 10)]);
+        assert_eq!(found, [(Cause::Work, 55), (Cause::Tail, 35), (Cause::NothingSubmitted, 10)]);
     }
 
     #[test]
@@ -417,6 +417,6 @@ mod tests {
         let late = ran(1, 2, 0..10);
         let (attempt, what) = (late.stretch.attempt.unwrap().0, Observation::Fetch { us: at(8).0 });
         let fetch = (at(8), Event::Observed { attempt, what });
-        assert_eq!(percent(vec![ran(0, 1, 0..2), late], vec![fetch])[0], (Cause::Data, 70));
+        assert_eq!(percent(vec![ran(0, 1, 0..2), late], vec![fetch])[0], (Cause::FetchingData, 70));
     }
 }

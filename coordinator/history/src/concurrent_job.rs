@@ -9,22 +9,22 @@ use crate::tracks::Tracks;
 
 /// The intervals in which another job occupied slots, on the time axis of the job being viewed.
 #[derive(Debug)]
-pub struct Neighbour {
+pub struct ConcurrentJob {
     /// `None` if the viewer may not know it.
     pub name: Option<String>,
     /// Each with its number of slots.
     pub(crate) busy: Vec<(Range<u64>, u32)>,
 }
 
-impl Neighbour {
+impl ConcurrentJob {
     /// The tasks of `other`, as `run` has seen them.
     pub fn of(other: &Run, run: &Run) -> Self {
-        let shift = |at| shifted(at, &other.summary, run);
+        let shift = |at| to_run_time(at, &other.summary, run);
         let tracks = Tracks::of(other);
         let bars = tracks.slots.iter().flat_map(|track| &track.bars);
         let mut busy: Vec<_> =
             bars.map(|bar| (shift(bar.during.start)..shift(bar.during.end), 1)).collect();
-        if other.is_cut {
+        if other.is_truncated {
             let recorded = busy.iter().map(|(during, _)| during.end).max();
             busy.push((recorded.unwrap_or_else(|| shift(0))..shift(other.end), run.slots));
         }
@@ -33,13 +33,13 @@ impl Neighbour {
     }
 
     /// Estimates the usage of a job whose record is too large to read. Such a job is assumed to use every slot.
-    pub fn unread(other: &Summary, run: &Run) -> Self {
-        let end = other.ended_ms.map_or(run.end, |_| shifted(other.duration_ms(0) * 1000, other, run));
-        Self { name: Some(name(other)), busy: vec![(shifted(0, other, run)..end, run.slots)] }
+    pub fn estimated(other: &Summary, run: &Run) -> Self {
+        let end = other.ended_ms.map_or(run.end, |_| to_run_time(other.duration_ms(0) * 1000, other, run));
+        Self { name: Some(name(other)), busy: vec![(to_run_time(0, other, run)..end, run.slots)] }
     }
 
     /// Microseconds of slots.
-    pub(crate) fn used(&self) -> u64 {
+    pub(crate) fn slot_us(&self) -> u64 {
         let each =
             self.busy.iter().map(|(during, slots)| (during.end - during.start) * u64::from(*slots));
         each.sum()
@@ -53,7 +53,7 @@ pub fn overlap(one: &Summary, other: &Summary) -> bool {
 }
 
 /// A moment of `other` in the time of `run`, or the nearest that is.
-fn shifted(at: u64, other: &Summary, run: &Run) -> u64 {
+fn to_run_time(at: u64, other: &Summary, run: &Run) -> u64 {
     (at + other.started_ms * 1000).saturating_sub(run.summary.started_ms * 1000).min(run.end)
 }
 

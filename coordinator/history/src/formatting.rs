@@ -32,11 +32,11 @@ pub fn count(number: u64) -> String {
 }
 
 /// Strips the module path from a function or a call. A method keeps its type, and a closure its function.
-pub fn short(name: &str) -> &str {
+pub fn short_name(name: &str) -> &str {
     let is_module =
         |text: &str| text.chars().all(|c| c.is_lowercase() || c.is_numeric() || c == '_');
     match name.split_once("::") {
-        Some((module, rest)) if is_module(module) && !rest.starts_with('{') => short(rest),
+        Some((module, rest)) if is_module(module) && !rest.starts_with('{') => short_name(rest),
         _ => name,
     }
 }
@@ -75,7 +75,7 @@ mod tests {
         let durations = [7, 1500, 12_345_678, 125_000_000, 7_260_000_000].map(duration);
         assert_eq!(durations, ["7 µs", "1.5 ms", "12.3 s", "2 min 5 s", "2 h 1 min"]);
         assert_eq!([999, 10_000_007].map(count), ["999", "10,000,007"]);
-        let names = ["a::b::f(x::Y)", "a::Model::fit", "a::main::{{closure}}"].map(short);
+        let names = ["a::b::f(x::Y)", "a::Model::fit", "a::main::{{closure}}"].map(short_name);
         assert_eq!(names, ["f(x::Y)", "Model::fit", "main::{{closure}}"]);
     }
 }

@@ -29,7 +29,7 @@ pub struct Edge {
 pub fn edges(run: &Run) -> Vec<Edge> {
     let edge = |from, to, relation| Edge { from, to, tasks: 1, relation, is_handle: false };
     let (mut edges, mut counted) = (Vec::new(), None);
-    for Span { stretch, parent, .. } in run.by_task().filter(|span| span.stretch.is_try()) {
+    for Span { stretch, parent, .. } in run.spans_by_task().filter(|span| span.stretch.is_try()) {
         let task = |index| TaskId { batch: stretch.batch, index };
         let first = counted.unwrap_or_else(|| stretch.first()).max(stretch.first());
         let tasks = stretch.range.end.saturating_sub(first.index);

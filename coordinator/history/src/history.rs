@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::journal::{Extent, FileId, Journal, Listed, Retention};
+use crate::journal::{Extent, FileId, Journal, FileInfo, Retention};
 use crate::run::Run;
 
 /// Capacity of the request queue. A restart replays the ends of all jobs in the log at once.
@@ -29,10 +29,10 @@ const DETAILS_MAX: usize = 1024;
 const EXCERPT_BYTES: u64 = 384 << 10;
 
 /// Time limit on searching the files for a batch. The requester waits for five seconds.
-const SEARCH: Duration = Duration::from_secs(3);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Minimum time between two warnings that the history cannot be written.
-const COMPLAINT_EVERY: Duration = Duration::from_mins(10);
+const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 type Request = Box<dyn FnOnce(&mut Journal) -> io::Result<()> + Send>;
 
@@ -53,13 +53,13 @@ impl History {
         _ = requests.try_send(Box::new(Journal::load));
         thread::Builder::new().name("allhands-history".into()).spawn(move || {
             let mut journal = Journal::new(dir.clone(), own, retention);
-            let mut complained: Option<Instant> = None;
+            let mut warned_at: Option<Instant> = None;
             while let Some(request) = received.blocking_recv() {
                 journal.advance(now_ms());
                 if let Err(error) = request(&mut journal)
-                    && complained.is_none_or(|at| at.elapsed() > COMPLAINT_EVERY)
+                    && warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL)
                 {
-                    complained = Some(Instant::now());
+                    warned_at = Some(Instant::now());
                     tracing::warn!(%error, dir = %dir.display(), "cannot write the job history; jobs are not affected");
                 }
             }
@@ -88,13 +88,13 @@ impl History {
     }
 
     /// The newest `count` finished jobs that are `wanted`.
-    pub async fn over(
+    pub async fn finished_jobs(
         &self,
         count: usize,
         wanted: impl Fn(&Summary) -> bool + Send + 'static,
     ) -> Summaries {
-        self.ask(move |journal| {
-            let mut all = journal.over().filter(|summary| wanted(summary));
+        self.with_journal(move |journal| {
+            let mut all = journal.finished_jobs().filter(|summary| wanted(summary));
             Summaries {
                 jobs: all.by_ref().take(count).cloned().collect(),
                 omitted: all.count() as u64,
@@ -104,8 +104,8 @@ impl History {
     }
 
     /// Locates all frames of a job.
-    pub async fn stored(&self, job: JobId) -> Stored {
-        self.ask(move |journal| Stored {
+    pub async fn locate_job(&self, job: JobId) -> StoredJob {
+        self.with_journal(move |journal| StoredJob {
             summary: journal.frames(job, SUMMARY).pop(),
             report: journal.report(job),
             details: journal.frames(job, DETAILS),
@@ -119,13 +119,13 @@ impl History {
         let has_error = move |job: &Summary| {
             job.first_error.iter().any(|one| one.task.batch.0.starts_with(&prefix))
         };
-        if let Some(failed) = self.over(1, has_error).await.jobs.pop() {
+        if let Some(failed) = self.finished_jobs(1, has_error).await.jobs.pop() {
             return Some((failed.job, failed.first_error?.task.batch));
         }
         let (mut job, begun) = (JobId(u64::MAX), Instant::now());
-        while begun.elapsed() < SEARCH {
-            job = self.ask(move |journal| journal.job_before(job)).await?;
-            let stored = self.stored(job).await;
+        while begun.elapsed() < SEARCH_TIMEOUT {
+            job = self.with_journal(move |journal| journal.job_before(job)).await?;
+            let stored = self.locate_job(job).await;
             if let Some(batch) = spawn_blocking(move || stored.find(&prefix)).await.ok()? {
                 return Some((job, batch));
             }
@@ -135,29 +135,29 @@ impl History {
 
     /// Reads what programs without a cluster have added to the files. Returns those that still run, with their sockets.
     pub(crate) async fn follow_programs(&self) -> Vec<(JobId, PathBuf)> {
-        self.ask(Journal::follow_programs).await
+        self.with_journal(Journal::follow_programs).await
     }
 
     /// The local files.
-    pub async fn list(&self) -> Vec<Listed> {
-        self.ask(|journal| journal.list()).await
+    pub async fn list(&self) -> Vec<FileInfo> {
+        self.with_journal(|journal| journal.list()).await
     }
 
     /// The first of another coordinator's files that is longer than the local copy, and the offset to copy from.
-    pub async fn missing(&self, theirs: Vec<Listed>) -> Option<(Listed, u64)> {
-        self.ask(|journal| theirs.into_iter().find_map(|one| Some((one, journal.missing(one)?))))
+    pub async fn next_to_copy(&self, theirs: Vec<FileInfo>) -> Option<(FileInfo, u64)> {
+        self.with_journal(|journal| theirs.into_iter().find_map(|one| Some((one, journal.copy_offset(one)?))))
             .await
     }
 
     /// The bytes of a file from `offset` on, up to a limit. Empty if the file is gone.
     pub async fn tail(&self, file: FileId, offset: u64) -> Vec<u8> {
-        self.ask(move |journal| journal.tail(file, offset)?.read().ok()).await.unwrap_or_default()
+        self.with_journal(move |journal| journal.tail(file, offset)?.read().ok()).await.unwrap_or_default()
     }
 
     /// Appends bytes from another coordinator's [`Self::tail`].
     pub async fn extend(
         &self,
-        theirs: Listed,
+        theirs: FileInfo,
         offset: u64,
         bytes: impl AsRef<[u8]> + Send + 'static,
     ) {
@@ -165,30 +165,30 @@ impl History {
         _ = self.requests.send(Box::new(extend)).await;
     }
 
-    async fn ask<T: Default + Send + 'static>(
+    async fn with_journal<T: Default + Send + 'static>(
         &self,
         query: impl FnOnce(&mut Journal) -> T + Send + 'static,
     ) -> T {
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let request = |journal: &mut Journal| {
             // The requester may have given up.
-            _ = tell.send(query(journal));
+            _ = sender.send(query(journal));
             Ok(())
         };
         _ = self.requests.send(Box::new(request)).await;
-        told.await.unwrap_or_default()
+        receiver.await.unwrap_or_default()
     }
 }
 
 /// The locations of a job's frames. Its methods read the disk, and skip frames that were removed meanwhile.
 #[derive(Debug, Default)]
-pub struct Stored {
+pub struct StoredJob {
     summary: Option<Extent>,
     report: Report,
     details: Vec<Extent>,
 }
 
-impl Stored {
+impl StoredJob {
     /// Builds the run. Returns `None` unless the job has a stored summary or is `live`.
     pub fn run(&self, live: Option<LiveJob>) -> Option<Run> {
         let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;

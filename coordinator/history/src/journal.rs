@@ -26,7 +26,7 @@ const JOB_BYTES_MAX: u64 = 32 << 20;
 const JOBS_MAX: usize = 100_000;
 
 /// The retention limits, in bytes and in time, are spread over this many files.
-const FILES: u64 = 32;
+const RETENTION_FILES: u64 = 32;
 
 /// Limit on a file's size: it is read whole at start.
 const FILE_BYTES_MAX: u64 = 32 << 20;
@@ -35,7 +35,7 @@ const FILE_BYTES_MAX: u64 = 32 << 20;
 const COPIED_BYTES_MAX: u64 = 2 << 20;
 
 /// Free disk space that is left to the replicated log.
-const DISK_BYTES_SPARED: u64 = 128 << 20;
+const RESERVED_DISK_BYTES: u64 = 128 << 20;
 
 /// How much history is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub struct FileId {
 
 /// How much of a file a coordinator has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
+pub struct FileInfo {
     pub file: FileId,
     pub bytes: u64,
     written_ms: u64,
@@ -82,7 +82,7 @@ impl Extent {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Indexed {
+struct FrameLocation {
     file: FileId,
     offset: u64,
     bytes: u32,
@@ -94,13 +94,13 @@ struct Job {
     brief: Option<Summary>,
     /// With the time at which it was written.
     report: Option<(u64, Report)>,
-    frames: Vec<Indexed>,
+    frames: Vec<FrameLocation>,
     bytes: u64,
 }
 
 impl Job {
     /// Keeps what lists show of a frame. The summary and the report have different writers, so they come in any order.
-    fn read(&mut self, frame: &Frame<'_>) {
+    fn apply_frame(&mut self, frame: &Frame<'_>) {
         match frame.kind {
             SUMMARY => self.brief = codec::decode(frame.payload).ok(),
             REPORT if self.report.as_ref().is_none_or(|(at_ms, _)| *at_ms <= frame.at_ms) => {
@@ -118,7 +118,7 @@ pub(crate) struct Journal {
     dir: PathBuf,
     own: CoordinatorId,
     retention: Retention,
-    files: BTreeMap<FileId, Listed>,
+    files: BTreeMap<FileId, FileInfo>,
     jobs: BTreeMap<JobId, Job>,
     /// The file that this process writes.
     writing: Option<FileId>,
@@ -178,7 +178,7 @@ impl Journal {
         let bytes = self.frames(id, INTERIM_SUMMARY).pop()?.read().ok()?;
         let job = self.jobs.get_mut(&id).filter(|job| job.brief.is_none())?;
         job.frames.iter_mut().rfind(|frame| frame.kind == INTERIM_SUMMARY)?.kind = SUMMARY;
-        job.read(&Frame { kind: SUMMARY, ..Frame::read(&bytes)? });
+        job.apply_frame(&Frame { kind: SUMMARY, ..Frame::read(&bytes)? });
         Some(())
     }
 
@@ -188,7 +188,7 @@ impl Journal {
         while let Some(&oldest) = self.files.values().min_by_key(|one| one.written_ms) {
             if self.files.values().map(|one| one.bytes).sum::<u64>() > self.retention.bytes {
                 self.evicted_ms = oldest.written_ms;
-            } else if self.is_kept(oldest.written_ms) {
+            } else if self.is_within_retention(oldest.written_ms) {
                 return;
             }
             // A file that cannot be removed is found again at the next start.
@@ -206,14 +206,14 @@ impl Journal {
     pub(crate) fn add_summary(&mut self, summary: &Summary) -> io::Result<()> {
         let previous = self.jobs.get(&summary.job).and_then(|job| job.brief.as_ref());
         let is_new = previous.is_none_or(|previous| previous.started_ms != summary.started_ms);
-        match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_kept(ended_ms)) {
+        match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_within_retention(ended_ms)) {
             true => self.add(SUMMARY, summary.job, summary),
             false => Ok(()),
         }
     }
 
     pub(crate) fn add_report(&mut self, job: JobId, report: &Report) -> io::Result<()> {
-        match self.is_kept(self.now_ms) {
+        match self.is_within_retention(self.now_ms) {
             true => self.add(REPORT, job, report),
             false => Ok(()),
         }
@@ -222,7 +222,7 @@ impl Journal {
     pub(crate) fn add_details(&mut self, mut details: Details) -> io::Result<()> {
         let (job, room) = (details.job, JOB_BYTES_MAX.min(self.retention.bytes / 4));
         let taken = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes);
-        if taken(self) >= room || !self.is_kept(self.now_ms) {
+        if taken(self) >= room || !self.is_within_retention(self.now_ms) {
             return Ok(());
         }
         // The second half of a job's room is reserved for attempts and errors.
@@ -243,7 +243,7 @@ impl Journal {
     }
 
     /// The finished jobs, newest first.
-    pub(crate) fn over(&self) -> impl Iterator<Item = &Summary> {
+    pub(crate) fn finished_jobs(&self) -> impl Iterator<Item = &Summary> {
         self.jobs
             .values()
             .rev()
@@ -276,15 +276,15 @@ impl Journal {
     }
 
     /// The files, the newest first.
-    pub(crate) fn list(&self) -> Vec<Listed> {
+    pub(crate) fn list(&self) -> Vec<FileInfo> {
         self.files.values().rev().copied().collect()
     }
 
     /// The offset from which to copy another coordinator's file; `None` if it has nothing new, or is not wanted.
-    pub(crate) fn missing(&self, theirs: Listed) -> Option<u64> {
+    pub(crate) fn copy_offset(&self, theirs: FileInfo) -> Option<u64> {
         let here = self.files.get(&theirs.file).map_or(0, |entry| entry.bytes);
-        let is_wanted = theirs.written_ms > self.evicted_ms && self.is_kept(theirs.written_ms);
-        (here < theirs.bytes && is_wanted && self.check_room().is_ok()).then_some(here)
+        let is_wanted = theirs.written_ms > self.evicted_ms && self.is_within_retention(theirs.written_ms);
+        (here < theirs.bytes && is_wanted && self.check_disk_space().is_ok()).then_some(here)
     }
 
     /// The next bytes of a file, for another coordinator.
@@ -295,8 +295,8 @@ impl Journal {
 
     /// Appends the complete frames in `bytes`, copied from `offset` of another coordinator's file, unless they are here
     /// already.
-    pub(crate) fn extend(&mut self, theirs: Listed, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if self.missing(theirs) == Some(offset) {
+    pub(crate) fn extend(&mut self, theirs: FileInfo, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.copy_offset(theirs) == Some(offset) {
             let whole = Frame::read_all(bytes).map(|frame| frame.bytes()).sum();
             let here = self.append(theirs.file, &bytes[..whole])?;
             here.written_ms = here.written_ms.max(theirs.written_ms);
@@ -305,11 +305,11 @@ impl Journal {
     }
 
     fn add(&mut self, kind: u32, job: JobId, value: &impl Serialize) -> io::Result<()> {
-        self.check_room()?;
+        self.check_disk_space()?;
         let open = self.writing.and_then(|file| self.files.get(&file)).filter(|open| {
             let age = Duration::from_millis(self.now_ms.saturating_sub(open.file.created_ms));
-            open.bytes < FILE_BYTES_MAX.min(self.retention.bytes / FILES)
-                && age < self.retention.time / FILES as u32
+            open.bytes < FILE_BYTES_MAX.min(self.retention.bytes / RETENTION_FILES)
+                && age < self.retention.time / RETENTION_FILES as u32
         });
         let file = open.map(|open| open.file).unwrap_or_else(|| {
             // Later than all other files, whatever the clock says, so that no name is used twice.
@@ -321,7 +321,7 @@ impl Journal {
         self.append(file, &frame).map(drop)
     }
 
-    fn append(&mut self, file: FileId, frames: &[u8]) -> io::Result<&mut Listed> {
+    fn append(&mut self, file: FileId, frames: &[u8]) -> io::Result<&mut FileInfo> {
         let offset = self.files.get(&file).map_or(0, |entry| entry.bytes);
         let open =
             File::options().write(true).create(true).truncate(false).open(self.path(file))?;
@@ -330,13 +330,13 @@ impl Journal {
     }
 
     /// Indexes frames that were appended to a file.
-    fn index(&mut self, file: FileId, frames: &[u8]) -> &mut Listed {
-        let listed = self.files.entry(file).or_insert(Listed { file, bytes: 0, written_ms: 0 });
+    fn index(&mut self, file: FileId, frames: &[u8]) -> &mut FileInfo {
+        let listed = self.files.entry(file).or_insert(FileInfo { file, bytes: 0, written_ms: 0 });
         for frame in Frame::read_all(frames) {
             let (job, bytes) = (self.jobs.entry(frame.job).or_default(), frame.bytes() as u32);
-            job.frames.push(Indexed { file, offset: listed.bytes, bytes, kind: frame.kind });
+            job.frames.push(FrameLocation { file, offset: listed.bytes, bytes, kind: frame.kind });
             job.bytes += u64::from(bytes);
-            job.read(&frame);
+            job.apply_frame(&frame);
             listed.bytes += u64::from(bytes);
             listed.written_ms = listed.written_ms.max(frame.at_ms);
             if self.jobs.len() > JOBS_MAX {
@@ -346,9 +346,9 @@ impl Journal {
         listed
     }
 
-    fn check_room(&self) -> io::Result<()> {
+    fn check_disk_space(&self) -> io::Result<()> {
         let disk = rustix::fs::statvfs(&self.dir)?;
-        match disk.f_bavail.saturating_mul(disk.f_frsize) > DISK_BYTES_SPARED {
+        match disk.f_bavail.saturating_mul(disk.f_frsize) > RESERVED_DISK_BYTES {
             true => Ok(()),
             false => Err(io::Error::other(
                 "the job history's disk is nearly full: free some space there",
@@ -357,10 +357,10 @@ impl Journal {
     }
 
     fn is_shown(&self, job: &Job) -> bool {
-        job.brief.as_ref().and_then(|brief| brief.ended_ms).is_none_or(|at| self.is_kept(at))
+        job.brief.as_ref().and_then(|brief| brief.ended_ms).is_none_or(|at| self.is_within_retention(at))
     }
 
-    fn is_kept(&self, at_ms: u64) -> bool {
+    fn is_within_retention(&self, at_ms: u64) -> bool {
         Duration::from_millis(self.now_ms.saturating_sub(at_ms)) < self.retention.time
     }
 

@@ -26,7 +26,7 @@ pub mod trace;
 pub mod tracks;
 pub mod formatting;
 
-pub use history::{History, Stored, now_ms};
-pub use journal::{FileId, Listed, Retention};
+pub use history::{History, StoredJob, now_ms};
+pub use journal::{FileId, FileInfo, Retention};
 pub use run::{ErrorGroup, Run, Worker};
 pub use state::State;

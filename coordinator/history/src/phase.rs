@@ -10,20 +10,20 @@ use crate::run::Run;
 /// The state of a span's tasks during an interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    Runs,
+    Running,
     /// They run, and most of them end with an error.
-    Fails,
+    Failing,
     /// They run, and their process dies or is ended.
     Killed,
     /// They run, and their worker is lost or they are cancelled.
     GivenUp,
     /// Their worker fetches data that they need.
-    Fetches,
+    Fetching,
     Queued(QueueReason),
     /// They are assigned to a worker, and wait there for a slot or for the program.
     Assigned,
     /// They have not begun, and wait for other tasks.
-    Waits,
+    Waiting,
     /// The task has begun, and waits for other tasks.
     Blocked,
     Delayed,
@@ -31,24 +31,24 @@ pub enum Phase {
 
 impl Phase {
     /// Whether it takes a slot.
-    pub const fn occupies(self) -> bool {
-        matches!(self, Self::Runs | Self::Fails | Self::Killed | Self::GivenUp | Self::Fetches)
+    pub const fn occupies_slot(self) -> bool {
+        matches!(self, Self::Running | Self::Failing | Self::Killed | Self::GivenUp | Self::Fetching)
     }
 
     pub const fn text(self) -> &'static str {
         match self {
-            Self::Runs => "runs",
-            Self::Fails => "fails",
+            Self::Running => "runs",
+            Self::Failing => "fails",
             Self::Killed => "killed",
             Self::GivenUp => "lost or cancelled",
-            Self::Fetches => "waits for data",
+            Self::Fetching => "waits for data",
             Self::Queued(QueueReason::Slot) => "queued for a slot",
             Self::Queued(QueueReason::Memory) => "queued for memory",
             Self::Queued(QueueReason::Resource) => "queued for a resource",
             Self::Queued(QueueReason::ConcurrencyLimit) => "held back by n_jobs",
             Self::Queued(QueueReason::Cache) => "cache lookup",
             Self::Assigned => "queued on a worker",
-            Self::Waits => "waits for other tasks",
+            Self::Waiting => "waits for other tasks",
             Self::Blocked => "blocked on other tasks",
             Self::Delayed => "delayed or awaiting a retry",
         }
@@ -70,7 +70,7 @@ impl Bar<'_> {
         let pause = stretch.pauses.iter().rfind(|pause| pause.since.0 <= self.during.start);
         let (verb, on, more) = match (self.phase, pause) {
             (Phase::Blocked, Some(pause)) => ("blocked on", pause.awaited.clone(), pause.omitted),
-            (Phase::Waits, _) => {
+            (Phase::Waiting, _) => {
                 let edges = stretch.edges.iter().filter(|edge| edge.need.waits());
                 ("waits for", edges.map(|edge| edge.on).collect(), stretch.omitted_edges)
             }
@@ -96,27 +96,27 @@ pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     };
     let depends = stretch.edges.iter().any(|edge| edge.need.waits());
     match (stretch.ready, depends) {
-        (Some(_), true) => until(Phase::Waits, stretch.ready),
+        (Some(_), true) => until(Phase::Waiting, stretch.ready),
         (Some(_), false) => until(Phase::Delayed, stretch.ready),
-        (None, true) if stretch.attempt.is_none() => until(Phase::Waits, None),
+        (None, true) if stretch.attempt.is_none() => until(Phase::Waiting, None),
         (None, _) => {}
     }
     until(Phase::Queued(span.queued_for), stretch.assigned);
     let runs = match stretch.end {
         Some(EndReason::Killed | EndReason::Bystander) => Phase::Killed,
         Some(EndReason::GivenUp | EndReason::Cancelled) => Phase::GivenUp,
-        _ if stretch.failed > stretch.range.len() / 2 => Phase::Fails,
-        _ => Phase::Runs,
+        _ if stretch.failed > stretch.range.len() / 2 => Phase::Failing,
+        _ => Phase::Running,
     };
     let has_begun = stretch.end == Some(EndReason::Killed) || !stretch.pauses.is_empty();
     let started = stretch.started.or_else(|| stretch.assigned.filter(|_| has_begun));
     // The tasks of a chain are assigned together, and wait for each other on their worker.
     let is_link =
         stretch.ready.is_none() && stretch.edges.iter().any(|edge| edge.on.batch == stretch.batch);
-    until(if depends && is_link { Phase::Waits } else { Phase::Assigned }, started);
+    until(if depends && is_link { Phase::Waiting } else { Phase::Assigned }, started);
     let fetches = stretch.attempt.and_then(|(attempt, _)| run.fetches.get(&attempt));
     let fetches = fetches.into_iter().flatten();
-    let fetches = fetches.map(|one| (Moment(one.start), Some(Moment(one.end)), Phase::Fetches));
+    let fetches = fetches.map(|one| (Moment(one.start), Some(Moment(one.end)), Phase::Fetching));
     let pauses = stretch.pauses.iter().map(|pause| (pause.since, pause.until, Phase::Blocked));
     let mut breaks: Vec<_> = fetches.chain(pauses).collect();
     breaks.sort_unstable();

@@ -25,9 +25,9 @@ const OWN_JOB: JobId = JobId(0);
 
 /// A handle on the history of programs.
 #[derive(Debug, Clone)]
-pub struct Programs(History);
+pub struct LocalPrograms(History);
 
-impl Programs {
+impl LocalPrograms {
     /// # Errors
     /// No thread can be started.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
@@ -66,9 +66,9 @@ impl Programs {
                 });
                 AdminResponse::Summaries(Summaries { jobs: jobs.collect(), omitted: 0 })
             }
-            AdminRequest::FinishedJobs => AdminResponse::Summaries(self.0.over(JOBS_SHOWN_MAX, |_| true).await),
+            AdminRequest::FinishedJobs => AdminResponse::Summaries(self.0.finished_jobs(JOBS_SHOWN_MAX, |_| true).await),
             AdminRequest::History { job, from } => {
-                AdminResponse::History(Box::new(self.0.stored(*job).await.excerpt(*from)))
+                AdminResponse::History(Box::new(self.0.locate_job(*job).await.excerpt(*from)))
             }
             AdminRequest::Job(job)
             | AdminRequest::Notes(job)
@@ -120,7 +120,7 @@ impl Programs {
             Some((_, socket)) => ask(job, socket, &AdminRequest::LiveJob(OWN_JOB)).await?.into_live(),
             None => None,
         };
-        self.0.stored(job).await.run(live)?.explain(task)
+        self.0.locate_job(job).await.run(live)?.explain(task)
     }
 }
 

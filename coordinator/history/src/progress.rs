@@ -4,12 +4,12 @@ use allhands_common::wire::history::Summary;
 use allhands_common::wire::report::Exit;
 
 /// Microseconds until a running job ends, at its pace so far. `None` without a total or a pace, or if a straggler belies it.
-pub fn left_us(job: &Summary, now_ms: u64) -> Option<u64> {
+pub fn remaining_us(job: &Summary, now_ms: u64) -> Option<u64> {
     let ended = job.counts.ended();
     let left = job.total()?.saturating_sub(ended);
     let us = (job.duration_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
-    let is_belied = us < job.report.straggler_ms as f64 * 1000.0;
-    (job.state() == "running" && ended > 0 && left > 0 && !is_belied).then_some(us as u64)
+    let is_implausible = us < job.report.straggler_ms as f64 * 1000.0;
+    (job.state() == "running" && ended > 0 && left > 0 && !is_implausible).then_some(us as u64)
 }
 
 /// What has become of a job's program, unless all is well. It may have several lines.
@@ -46,12 +46,12 @@ mod tests {
 
     #[test]
     fn time_left_is_estimated_only_with_a_known_task_count_and_a_connected_program() {
-        assert_eq!(left_us(&job(Some(5000), None), 1000), Some(49_000_000));
-        assert_eq!(left_us(&job(None, None), 1000), None);
-        assert_eq!(left_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);
+        assert_eq!(remaining_us(&job(Some(5000), None), 1000), Some(49_000_000));
+        assert_eq!(remaining_us(&job(None, None), 1000), None);
+        assert_eq!(remaining_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);
         let mut stuck = job(Some(101), None);
         stuck.report.straggler_ms = 3000;
-        assert_eq!(left_us(&stuck, 4000), None);
+        assert_eq!(remaining_us(&stuck, 4000), None);
     }
 
     #[test]

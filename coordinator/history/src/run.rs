@@ -11,7 +11,7 @@ use allhands_common::wire::history::{
 use allhands_common::wire::note::Line;
 use allhands_common::wire::record::{EndReason, Moment, Stretch};
 
-use crate::formatting::{count, duration, short};
+use crate::formatting::{count, duration, short_name};
 
 /// One job. All its moments are microseconds since it began, unless it is [in cluster time](Self::in_cluster_time).
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ pub struct Run {
     /// When attempts waited for data.
     pub fetches: BTreeMap<AttemptId, Vec<Range<u64>>>,
     /// Whether parts of the record are missing.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     calls: BTreeMap<TaskId, String>,
     /// In the order of their tasks: each span's place, and the highest end of the ranges of its batch up to it.
     index: Vec<(usize, u32)>,
@@ -84,7 +84,7 @@ impl Run {
         // Details can be lost without notice: with an expired file, a full disk or a lost leader.
         let Counts { done, failed, cached, .. } = run.summary.counts;
         let recorded: u64 = run.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();
-        run.is_cut |= recorded < (done + failed).saturating_sub(cached) * 9 / 10;
+        run.is_truncated |= recorded < (done + failed).saturating_sub(cached) * 9 / 10;
         run.end = run.end.max(1);
         run.leader_changes = terms.into_values().skip(1).collect();
         run.events.sort_by_key(|(at, _)| *at);
@@ -113,7 +113,7 @@ impl Run {
     }
 
     /// The spans in the order of their tasks.
-    pub fn by_task(&self) -> impl Iterator<Item = &Span> {
+    pub fn spans_by_task(&self) -> impl Iterator<Item = &Span> {
         self.index.iter().map(|(place, _)| &self.spans[*place])
     }
 
@@ -136,12 +136,12 @@ impl Run {
 
     /// The name of a span's function, without its path.
     pub fn function(&self, span: &Span) -> &str {
-        short(self.function_path(span))
+        short_name(self.function_path(span))
     }
 
     /// Function and arguments of a task, if they were kept.
     pub fn call(&self, task: TaskId) -> Option<&str> {
-        self.calls.get(&task).map(|call| short(call))
+        self.calls.get(&task).map(|call| short_name(call))
     }
 
     /// The display name of a span.
@@ -198,7 +198,7 @@ impl Run {
     }
 
     /// The workers that were lost, and when.
-    pub fn losses(&self) -> impl Iterator<Item = (u64, WorkerId)> {
+    pub fn worker_losses(&self) -> impl Iterator<Item = (u64, WorkerId)> {
         self.events.iter().filter_map(|(at, event)| match event {
             Event::WorkerLost { worker } => Some((at.0, *worker)),
             _ => None,
@@ -237,7 +237,7 @@ impl Run {
         };
         let Summary { job, name, .. } = &self.summary;
         let mut lines = vec![how];
-        if self.is_cut && (failed > 0 || end != Some(EndReason::Ran)) {
+        if self.is_truncated && (failed > 0 || end != Some(EndReason::Ran)) {
             lines.push(
                 "a later attempt of the task may be missing: the job is only partly recorded"
                     .into(),
@@ -277,7 +277,7 @@ impl Run {
         let shift =
             |moment: &mut Moment| moment.0 = moment.0.saturating_add(clock).saturating_sub(start);
         self.slots = self.slots.max(details.slots);
-        self.is_cut |= details.is_truncated;
+        self.is_truncated |= details.is_truncated;
         let workers = details.workers.into_iter();
         self.workers.extend(workers.map(|(id, name, slots)| (id, Worker { name, slots })));
         let place = |name: String| {

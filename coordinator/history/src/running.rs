@@ -13,7 +13,7 @@ use crate::formatting::duration;
 const STACKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stacks come with workers' heartbeats, and the leader tells nobody of them.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Stands for a stack that has not come.
 pub const NO_STACK: &str = "no stack trace: the task may have just started, be blocking the signal that requests the trace, or use an older allhands";
@@ -22,7 +22,7 @@ pub const NO_STACK: &str = "no stack trace: the task may have just started, be b
 ///
 /// # Errors
 /// Those of `ask`.
-pub async fn with_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
+pub async fn fetch_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
     job: JobId,
     ask: impl Fn(AdminRequest) -> F,
 ) -> Result<RunningTasks, E> {
@@ -41,12 +41,12 @@ pub async fn with_stacks<E, F: Future<Output = Result<AdminResponse, E>>>(
         if waited > STACKS_TIMEOUT || !running.tasks.iter().any(is_awaited) {
             return Ok(running);
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         request = AdminRequest::Tasks { job, capture_stacks: false };
     }
 }
 
 /// Why a task is marked, if it is.
-pub fn remark(task: &RunningView) -> Option<String> {
+pub fn straggler_note(task: &RunningView) -> Option<String> {
     Some(format!("others took {}", duration(task.peers_us?)))
 }

@@ -58,7 +58,7 @@ pub fn trace(run: &Run) -> Vec<u8> {
             Some(Event { kind: SLICE_END, track, ..Event::default() }),
         );
     }
-    for (at, track) in run.losses().filter_map(|(at, worker)| Some((at, *workers.get(&worker)?))) {
+    for (at, track) in run.worker_losses().filter_map(|(at, worker)| Some((at, *workers.get(&worker)?))) {
         let lost = Event { kind: INSTANT, track, name: "lost".into(), ..Event::default() };
         write(Some(at), None, Some(lost));
     }
@@ -67,7 +67,7 @@ pub fn trace(run: &Run) -> Vec<u8> {
 
 fn begin(run: &Run, track: u64, bar: &Bar<'_>) -> Event {
     let name = match bar.phase {
-        Phase::Runs => run.function(bar.span).into(),
+        Phase::Running => run.function(bar.span).into(),
         phase => format!("{}: {}", run.function(bar.span), phase.text()),
     };
     let annotations =

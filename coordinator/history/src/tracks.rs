@@ -10,7 +10,7 @@ use crate::phase::{Bar, Phase, bars};
 use crate::run::Run;
 
 /// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less ran one after the other.
-const LATE_US: u64 = (HEARTBEAT_MS + RANGE_MS) * 1000;
+const REPORT_DELAY_US: u64 = (HEARTBEAT_MS + RANGE_MS) * 1000;
 
 /// Limit on the tracks of one worker, which may run more threads than it has slots.
 const TRACKS_MAX: usize = 1024;
@@ -37,8 +37,8 @@ pub struct Tracks<'a> {
 impl<'a> Tracks<'a> {
     pub fn of(run: &'a Run) -> Self {
         let (mut all, mut workers) = (Self::default(), BTreeMap::<_, Vec<_>>::new());
-        for bar in run.by_task().flat_map(|span| bars(run, span)) {
-            match bar.span.stretch.attempt.filter(|_| bar.phase.occupies()) {
+        for bar in run.spans_by_task().flat_map(|span| bars(run, span)) {
+            match bar.span.stretch.attempt.filter(|_| bar.phase.occupies_slot()) {
                 Some((_, worker)) => workers.entry(worker).or_default().push(bar),
                 None => all.waits.entry(bar.phase).or_default().push(bar),
             }
@@ -72,7 +72,7 @@ fn assign_tracks(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
             });
             let Some((free, _, place)) = choices.min() else { break };
             // The start is exact only for tasks that ran to their end.
-            if free - start > LATE_US && stretch.end == Some(EndReason::Ran) && tracks.len() < TRACKS_MAX
+            if free - start > REPORT_DELAY_US && stretch.end == Some(EndReason::Ran) && tracks.len() < TRACKS_MAX
             {
                 tracks.push(vec![bar.clone()]);
             } else {

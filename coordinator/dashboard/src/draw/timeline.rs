@@ -10,7 +10,7 @@ use allhands_common::wire::history::QueueReason;
 use allhands_history::Run;
 use allhands_history::phase::{Bar, Phase};
 use allhands_history::tracks::Tracks;
-use allhands_history::formatting::{count, duration, short};
+use allhands_history::formatting::{count, duration, short_name};
 use maud::{Markup, html};
 
 use super::colour::Colour;
@@ -70,10 +70,10 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
     let narrow = width / ROW_SHAPES_MAX.min(SHAPES_MAX / rows.len()).max(1) as u64;
     let rows: Vec<_> = rows.iter().map(|row| (row, shapes(&row.bars, window, narrow))).collect();
     let all = || rows.iter().flat_map(|(_, shapes)| shapes);
-    let phases = all().map(|shape| shape.first.phase).filter(|phase| *phase != Phase::Runs);
+    let phases = all().map(|shape| shape.first.phase).filter(|phase| *phase != Phase::Running);
     let functions =
         all().filter_map(|shape| shape.function(run)).map(|name| (Colour::of(run, name), name));
-    let (ticks, losses) = (ticks(window), run.losses().collect::<Vec<_>>());
+    let (ticks, losses) = (ticks(window), run.worker_losses().collect::<Vec<_>>());
     html! {
         div.timeline data-zoom={ "/jobs/" (run.summary.job) "/timeline" } data-from=(window.start) data-to=(window.end) {
             svg.axis {
@@ -97,7 +97,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
             }
         }
         p.legend {
-            @for (colour, name) in functions.collect::<BTreeSet<_>>() { span { i.(colour.class()) {} (short(name)) } }
+            @for (colour, name) in functions.collect::<BTreeSet<_>>() { span { i.(colour.class()) {} (short_name(name)) } }
             @for phase in phases.collect::<BTreeSet<_>>() { span { i.(class(phase)) {} (phase.text()) @if phase == Phase::Blocked { " after starting" } } }
             span.quiet { "Drag to zoom." }
         }
@@ -109,7 +109,7 @@ impl Shape<'_, '_> {
     fn function<'n>(&self, run: &'n Run) -> Option<&'n str> {
         let (most, _) = self.functions.iter().max_by_key(|(_, us)| **us)?;
         let name = run.functions.get(*most as usize).map_or("?", String::as_str);
-        (self.first.phase == Phase::Runs).then_some(name)
+        (self.first.phase == Phase::Running).then_some(name)
     }
 
     fn draw(&self, run: &Run, x: &str, width: u64, is_track: bool) -> Markup {
@@ -128,7 +128,7 @@ impl Shape<'_, '_> {
         };
         let share = (us as f64 / width as f64).max(0.001);
         let is_sparse = is_track && self.busy < us / 2;
-        let partly_failed = *phase == Phase::Runs && self.failed > 0;
+        let partly_failed = *phase == Phase::Running && self.failed > 0;
         let colour =
             self.function(run).map_or_else(|| class(*phase), |name| Colour::of(run, name).class());
         html! {
@@ -139,7 +139,7 @@ impl Shape<'_, '_> {
                 @if share >= LABEL_SHARE_MIN {
                     svg x=(x) width=(percent(share)) {
                         text x="5" y="15" {
-                            @match (is_track, *phase == Phase::Runs) {
+                            @match (is_track, *phase == Phase::Running) {
                                 (true, true) => { (who) @if is_sparse { ", mostly idle" } },
                                 (true, false) => { (what) ": " (who) },
                                 (false, _) => { (what) ", " (duration(us)) },
@@ -210,13 +210,13 @@ fn ticks(window: &Range<u64>) -> Vec<(u64, String)> {
 
 const fn class(phase: Phase) -> &'static str {
     match phase {
-        Phase::Runs => "runs",
-        Phase::Fails | Phase::Killed => "fails",
+        Phase::Running => "runs",
+        Phase::Failing | Phase::Killed => "fails",
         Phase::GivenUp => "lost",
-        Phase::Fetches => "fetches",
+        Phase::Fetching => "fetches",
         Phase::Queued(QueueReason::Slot | QueueReason::Cache) | Phase::Assigned => "queued",
         Phase::Queued(QueueReason::Memory | QueueReason::Resource | QueueReason::ConcurrencyLimit) => "limited",
-        Phase::Waits => "waits",
+        Phase::Waiting => "waits",
         Phase::Blocked => "blocked",
         Phase::Delayed => "delayed",
     }

@@ -6,7 +6,7 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::wire::history::Span;
 use allhands_history::Run;
 use allhands_history::graph::{self, Edge};
-use allhands_history::formatting::{count, short};
+use allhands_history::formatting::{count, short_name};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +48,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
             let others: String =
                 others.map(|(number, what)| format!(", {} {what}", count(*number))).collect();
             Some(Node {
-                title: short(name).into(),
+                title: short_name(name).into(),
                 text: format!(
                     "{} task{}{others}",
                     count(counts.tasks),
@@ -72,7 +72,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let mut opened: Vec<&Span> = Vec::new();
     if let Some(open) = open {
         opened.extend(
-            run.by_task().filter(|span| span.stretch.is_try() && node_of(span) == Some(open)),
+            run.spans_by_task().filter(|span| span.stretch.is_try() && node_of(span) == Some(open)),
         );
         opened.sort_by_key(|span| span.stretch.submitted);
         let all = opened.len();

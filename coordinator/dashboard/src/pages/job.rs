@@ -69,7 +69,7 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
                 a href={ (path) (end) } data-key=(key) title={ "Key: " (key) } aria-current=[(name == tab).then_some("page")] { (name) }
             }
         }
-        @if run.is_cut { p.notice { "This job has more task attempts or log lines than are shown here. Its counts are complete." } }
+        @if run.is_truncated { p.notice { "This job has more task attempts or log lines than are shown here. Its counts are complete." } }
         (body)
     };
     let refresh = if is_settled(job) { Refresh::Never } else { Refresh::Always };

@@ -7,7 +7,7 @@ use allhands_common::net::host_port::{HISTORY_VARIABLE, history_directory};
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::history::Summary;
 use allhands_history::progress::exit_text;
-use allhands_history::formatting::{count, headline, short};
+use allhands_history::formatting::{count, headline, short_name};
 use axum::Extension;
 use axum::extract::{Query, State};
 use maud::{Markup, html};
@@ -69,7 +69,7 @@ pub(super) async fn page(
     };
     let q = params.q.clone();
     let wanted = move |job: &Summary| viewer.can_see(job) && params.matches(job);
-    let over = site.history().over(ROWS, wanted.clone()).await;
+    let over = site.history().finished_jobs(ROWS, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
     let before = over.jobs.last().filter(|_| over.omitted > 0).map(|last| last.job.0);
     jobs.extend(over.jobs);
@@ -102,7 +102,7 @@ fn row(job: &Summary) -> Markup {
                 a href={ "/jobs/" (job.job) } { span.quiet { (job.job) } " " (job.name) }
                 @if let Some(text) = exit_text(job) { small.bad { (headline(&text)) } }
                 @if let Some(error) = &job.first_error {
-                    small.(if job.state() == "done" { "quiet" } else { "bad" }) { (short(&error.call)) ": " (headline(&error.cause)) }
+                    small.(if job.state() == "done" { "quiet" } else { "bad" }) { (short_name(&error.call)) ": " (headline(&error.cause)) }
                 }
             }
             td { (badge(job.state())) }

@@ -7,9 +7,9 @@ use allhands_common::resources::MemorySize;
 use allhands_common::wire::usage::RunningTasks;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
-use allhands_history::concurrent_job::Neighbour;
+use allhands_history::concurrent_job::ConcurrentJob;
 use allhands_history::tracks::Tracks;
-use allhands_history::formatting::{count, duration, short};
+use allhands_history::formatting::{count, duration, short_name};
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
@@ -43,7 +43,7 @@ pub(super) async fn page(
     .await
 }
 
-fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
+fn body(run: &Run, neighbours: &[ConcurrentJob], running: &RunningTasks) -> Markup {
     let (job, tracks) = (&run.summary, Tracks::of(run));
     let rows = track_rows(run, &tracks);
     // Of calls that the program has not sent, only the number is known.
@@ -55,7 +55,7 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
     html! {
         @if let Some(error) = &job.first_error {
             h2 { "First error" }
-            pre.error { a href=(task_link(job.job, error.task)) { (short(&error.call)) } "\n" (error.cause) }
+            pre.error { a href=(task_link(job.job, error.task)) { (short_name(&error.call)) } "\n" (error.cause) }
         }
         (running::section(job.job, running))
         @if !run.spans.is_empty() {
@@ -76,7 +76,7 @@ fn body(run: &Run, neighbours: &[Neighbour], running: &RunningTasks) -> Markup {
         (wrapping_table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time", "#Processor", "#Peak memory"], html! {
             @for (name, counts) in &job.functions {
                 tr {
-                    td.wraps title=(name) { i.swatch.(Colour::of(run, name).class()) {} (short(name)) }
+                    td.wraps title=(name) { i.swatch.(Colour::of(run, name).class()) {} (short_name(name)) }
                     td { (progress(counts, total_of(counts.tasks))) }
                     td.number data-unit=(tasks_unit(total_of(counts.tasks))) {
                         @match total_of(counts.tasks) { Some(total) => (count(total)), None => { (count(counts.tasks)) @if job.ended_ms.is_none() { "+" } } }
@@ -110,10 +110,10 @@ fn mean_us(run: &Run, function: &str) -> Option<u64> {
 const fn class(cause: Cause) -> &'static str {
     match cause {
         Cause::Work => "runs",
-        Cause::Failures | Cause::Deaths => "fails",
+        Cause::Failures | Cause::Killed => "fails",
         Cause::Cancelled | Cause::LostWorker => "lost",
-        Cause::Data => "fetches",
-        Cause::Memory | Cause::Resource | Cause::Cap | Cause::OtherJobs => "limited",
+        Cause::FetchingData => "fetches",
+        Cause::Memory | Cause::Resource | Cause::ConcurrencyLimit | Cause::OtherJobs => "limited",
         Cause::Dependencies => "blocked",
         _ => "idle",
     }

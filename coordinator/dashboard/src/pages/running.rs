@@ -6,8 +6,8 @@ use allhands_common::id::JobId;
 use allhands_common::resources::MemorySize;
 use allhands_common::wire::admin::{AdminResponse, AdminRequest};
 use allhands_common::wire::usage::{RunningTasks, RunningView};
-use allhands_history::running::{NO_STACK, remark, with_stacks};
-use allhands_history::formatting::{duration, short};
+use allhands_history::running::{NO_STACK, straggler_note, fetch_stacks};
+use allhands_history::formatting::{duration, short_name};
 use axum::Extension;
 use axum::extract::{Path, State};
 use maud::{Markup, html};
@@ -45,7 +45,7 @@ pub(super) async fn stacks(
 ) -> Result<Page, Problem> {
     // Only who sees the job may disturb its tasks.
     site.with_run(viewer.clone(), job, |_, _| ()).await?;
-    let running = with_stacks(job, |request| site.ask(&viewer, request)).await?;
+    let running = fetch_stacks(job, |request| site.ask(&viewer, request)).await?;
     let body = html! {
         h2 { "Stacks" small { "innermost call first" @if running.is_truncated { "; only the oldest tasks are shown" } } }
         @if running.tasks.is_empty() { p { "No task is running." } } @else { (table(job, running.tasks.iter(), true)) }
@@ -63,9 +63,9 @@ fn table<'a>(job: JobId, tasks: impl Iterator<Item = &'a RunningView>, has_stack
                 @let running = &task.running;
                 tr {
                     td.wraps {
-                        a href=(task_link(job, running.task)) { (short(&running.call)) }
+                        a href=(task_link(job, running.task)) { (short_name(&running.call)) }
                         span.quiet { " task " (running.task.index) }
-                        @if let Some(remark) = remark(task) { " " (badge("slow")) " " span.quiet { (remark) } }
+                        @if let Some(remark) = straggler_note(task) { " " (badge("slow")) " " span.quiet { (remark) } }
                         @if has_stacks { pre { (running.stack.as_ref().map_or(NO_STACK, |(_, text)| text)) } }
                     }
                     td { (task.worker) }

@@ -117,7 +117,7 @@ struct Node<'a> {
 impl<'a> Tree<'a> {
     fn new(run: &'a Run, window: &'a Range<u64>) -> Self {
         let mut calls = BTreeMap::<_, Vec<&Span>>::new();
-        for span in run.by_task().filter(|span| span.stretch.is_try()) {
+        for span in run.spans_by_task().filter(|span| span.stretch.is_try()) {
             calls.entry(span.parent).or_default().push(span);
         }
         // Calls of an unrecorded task go to the top level.

@@ -21,14 +21,14 @@ fn summary(job: u64, ended_ms: u64) -> Summary {
 }
 
 fn over(journal: &Journal) -> Vec<u64> {
-    journal.over().map(|summary| summary.job.0).collect()
+    journal.finished_jobs().map(|summary| summary.job.0).collect()
 }
 
 /// How many bytes have travelled.
 fn copy(from: &Journal, to: &mut Journal) -> usize {
     let mut travelled = 0;
     for theirs in from.list() {
-        while let Some(offset) = to.missing(theirs) {
+        while let Some(offset) = to.copy_offset(theirs) {
             let bytes = from.tail(theirs.file, offset).unwrap().read().unwrap();
             to.extend(theirs, offset, &bytes).unwrap();
             to.advance(from.now_ms);
@@ -131,6 +131,6 @@ fn job_summary_shows_the_latest_exit_status_even_if_reports_arrive_out_of_order(
     copy(&one, &mut two);
     copy(&two, &mut one);
     for journal in [one, two, open(dir.path(), 1, 1 << 20)] {
-        assert_eq!(journal.over().map(Summary::state).collect::<Vec<_>>(), ["interrupted"]);
+        assert_eq!(journal.finished_jobs().map(Summary::state).collect::<Vec<_>>(), ["interrupted"]);
     }
 }
