@@ -52,7 +52,7 @@ pub enum Action {
     },
     /// Relay a blob, chunk by chunk, to a requester that cannot reach its holders, and name the relay to the requester
     /// (`ToWorker::Holders`, `ToClient::Holders`).
-    PassOn {
+    Relay {
         to: Requester,
         blob: BlobRef,
         /// Workers that hold the blob, and whether each has all of it.
@@ -61,18 +61,18 @@ pub enum Action {
         clients: Vec<(SessionId, Holder)>,
     },
     /// Send a message to a client.
-    Tell { session: SessionId, message: ToClient },
+    SendToClient { session: SessionId, message: ToClient },
     /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads the bytes. It fills in a
     /// `Run`'s `given` and an `Order::Give` in the same way.
-    Give { session: SessionId, of: Vec<Awaited> },
+    SendAwaited { session: SessionId, awaited: Vec<Awaited> },
     /// Look these tasks up in the result cache; their keys are stored beside their arguments. Propose a [`Command::CacheHit`] for the hits, and respond with `Event::CacheResponse`.
     LookUp { batch: BatchId, range: TaskRange },
     /// End tasks with the outcome of another task that has the same cache key ([`Command::CacheHit`]). If that outcome cannot be shared, respond with `Event::NotShared`.
-    Share {
+    ShareOutcome {
         /// The task that has ended.
-        of: TaskId,
+        source: TaskId,
         /// The tasks that get its outcome.
-        with: Vec<TaskId>,
+        recipients: Vec<TaskId>,
     },
     /// End a task with its first argument as its value ([`CacheStep`](allhands_common::options::CacheStep)).
     Echo {
@@ -94,7 +94,7 @@ pub enum Action {
     /// Ask a replica for resident values (`ToWorker::WantValues`).
     WantValues { worker: WorkerId, ids: Vec<ValueId> },
     /// Send a reader the value that is stored in `segment`, or the response that it is lost (`ToReader::Value`).
-    GiveValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
+    SendValue { to: Requester, id: ValueId, segment: Option<SegmentId> },
     /// Let a drained worker go (`ToWorker::MayLeave`).
     MayLeave { worker: WorkerId },
     /// Ask a worker for a whole heartbeat (`ToWorker::WantInventory`).

@@ -48,12 +48,12 @@ pub enum Command {
         /// Deduplicates the request within the session.
         request: RequestId,
         /// The client has the responses to all requests below this one.
-        low: RequestId,
+        low_water_mark: RequestId,
         program: Program,
         /// Shown to users.
         name: String,
         /// For a detached job: how long its outcomes stay, in milliseconds.
-        detached: Option<u64>,
+        detached_retention_ms: Option<u64>,
     },
     /// A client opens a batch.
     OpenBatch {
@@ -74,7 +74,7 @@ pub enum Command {
         /// Whether no more tasks follow.
         sealed: bool,
         /// Whether its outcomes stay until it is forgotten.
-        kept: bool,
+        keeps_outcomes: bool,
         /// The tasks that these tasks refer to.
         dependencies: Vec<Dependency>,
     },
@@ -97,13 +97,13 @@ pub enum Command {
     Stop {
         batch: BatchId,
         /// The failure of its unfinished tasks.
-        rest: Failed,
+        remaining_failure: Failed,
     },
     /// Stops every batch of a job.
     StopJob {
         job: JobId,
         /// The failure of its unfinished tasks.
-        rest: Failed,
+        remaining_failure: Failed,
     },
     /// Tasks ended, as a worker reported.
     Finish {
@@ -126,12 +126,12 @@ pub enum Command {
     /// The leader ends tasks without a value.
     Fail { batch: BatchId, range: TaskRange, failed: Failed },
     /// Counts a try of a task that will run again, so that a new leader knows the count.
-    Charge {
+    CountTry {
         batch: BatchId,
         index: u32,
         /// An attempt is counted once, however often it is reported.
         attempt: AttemptId,
-        charge: Charge,
+        reason: RerunReason,
         /// The earliest time of the next try.
         not_before: ClusterTime,
     },
@@ -180,11 +180,11 @@ pub enum Command {
         /// Whose results. `None` means everybody's, which an operator may ask for.
         owner: Option<String>,
         /// The results to remove.
-        which: CacheSelection,
+        selection: CacheSelection,
         /// How much of the selection may stay.
-        room: CacheLimits,
+        limits: CacheLimits,
         /// Identifies the request to the leader that proposed it.
-        asked: u64,
+        request_id: u64,
     },
     /// Ends tasks without running them, with outcomes from the cache or from a task with the same key.
     CacheHit {
@@ -209,7 +209,7 @@ pub enum Command {
     /// Changes who may join the cluster.
     Trust(TrustChange),
     /// All coordinators now speak this protocol version.
-    Raise { protocol: u16 },
+    RaiseProtocol { protocol: u16 },
     /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970. For display only.
     Clock { clock_ms: u64 },
     /// Stores a resident value that has lost a replica, or that a reader cannot reach.
@@ -220,19 +220,19 @@ pub enum Command {
 
 /// Why a task has to be tried again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Charge {
+pub enum RerunReason {
     /// The function panicked, timed out or returned `Err`, and the user allows another try.
     Failure,
     /// It killed its executor.
-    Death,
+    KilledExecutor,
     /// It was running on a worker that was lost.
-    Loss,
+    WorkerLost,
     /// It was one of several that were running when their executor died.
-    Suspicion,
+    SuspectedOfCrash,
     /// It came back unstarted: it was given out as a task that must not run twice, or some of its data is being recomputed.
-    Return,
+    ReturnedUnstarted,
     /// It ran a round and has no result yet.
-    Round,
+    NextRound,
 }
 
 impl HasBulk for Entry {
@@ -262,7 +262,7 @@ impl HasBulk for Command {
             | Self::Stop { .. }
             | Self::StopJob { .. }
             | Self::Fail { .. }
-            | Self::Charge { .. }
+            | Self::CountTry { .. }
             | Self::Start { .. }
             | Self::JoinWorker { .. }
             | Self::LeaveWorker { .. }
@@ -274,7 +274,7 @@ impl HasBulk for Command {
             | Self::Persist { .. }
             | Self::Lease { .. }
             | Self::Trust(_)
-            | Self::Raise { .. }
+            | Self::RaiseProtocol { .. }
             | Self::Clock { .. }
             | Self::CancelTasks { .. } => {}
         }

@@ -50,14 +50,14 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::AdminRequest;
 
-use self::values::Values;
-use crate::{Action, Command, Event, Exception, State};
+use self::values::LargeValues;
+use crate::{Action, Command, Event, TryCounts, State};
 use attempts::Attempts;
 use backlog::Backlog;
 use blobs::Blobs;
 use clients::Clients;
 use graph::Graph;
-use graph::failures::Failures;
+use graph::failures::RecentFailures;
 use health::Health;
 use place::affinity::Affinities;
 use place::balance::Balancing;
@@ -68,7 +68,7 @@ use view::record::Records;
 use view::usage::Usages;
 use workers::Workers;
 
-pub use view::explain::{Ending, Explanation};
+pub use view::explain::{TaskEnd, Explanation};
 
 /// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub struct Config {
     /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term used.
     pub first_attempt: u64,
     /// How long a worker may be silent.
-    pub worker_lost: Duration,
+    pub worker_timeout: Duration,
     /// How long a client may be silent.
     pub client_lease: Duration,
     /// How long to wait for the workers of the roster before new work is given out.
@@ -100,7 +100,7 @@ impl Config {
             leader,
             term,
             first_attempt: 0,
-            worker_lost: Duration::from_millis(limit::WORKER_LOST_MS),
+            worker_timeout: Duration::from_millis(limit::WORKER_LOST_MS),
             client_lease: Duration::from_millis(limit::CLIENT_LEASE_MS),
             resume_wait: Duration::from_millis(limit::WORKER_LOST_MS),
             unplaceable_grace: Duration::from_secs(5),
@@ -119,11 +119,11 @@ pub struct Dispatcher {
     backlog: Backlog,
     clients: Clients,
     blobs: Blobs,
-    values: Values,
+    values: LargeValues,
     graph: Graph,
     single_flight: SingleFlight,
     records: Records,
-    failures: Failures,
+    failures: RecentFailures,
     messages: TaskMessages,
     timers: Timers,
     balancing: Balancing,
@@ -139,16 +139,16 @@ impl Dispatcher {
         let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
-            workers: Workers::awaiting(state),
+            workers: Workers::awaiting_roster(state),
             attempts: Attempts::new(&config),
             backlog: Backlog::new(&config),
             clients: Clients::resume(&config, now, state, &mut timers),
             blobs: Blobs::default(),
-            values: Values::resume(state),
+            values: LargeValues::resume(state),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
             records: Records::default(),
-            failures: Failures::default(),
+            failures: RecentFailures::default(),
             messages: TaskMessages::default(),
             timers,
             balancing: Balancing::default(),
@@ -158,25 +158,25 @@ impl Dispatcher {
             config,
         };
         for worker in state.workers.keys() {
-            let lost = now + dispatcher.config.worker_lost;
+            let lost = now + dispatcher.config.worker_timeout;
             dispatcher.timers.set(lost, Timer::Worker(*worker));
         }
         for id in state.batches.keys() {
-            dispatcher.task_handler(state).watch_batch(*id, place::ANY);
+            dispatcher.task_handler(state).track_batch(*id, place::FULL_RANGE);
         }
         // Tasks that run again wait for a success of their function.
         for batch in state.batches.values() {
-            let mut exceptions = batch.progress().into_iter().flat_map(|it| it.exceptions.values());
-            if exceptions.any(Exception::has_failed) {
-                dispatcher.health.watch(batch);
+            let mut exceptions = batch.progress().into_iter().flat_map(|it| it.try_counts.values());
+            if exceptions.any(TryCounts::has_failed) {
+                dispatcher.health.track(batch);
             }
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
-            dispatcher.timers.watch_job(state, *job);
+            dispatcher.timers.schedule_job_expiry(state, *job);
         }
         if !crate::planted("new_leader_keeps_nothing") {
-            dispatcher.blob_handler().claim_for_all_jobs(state);
-            dispatcher.blob_handler().claim_for_all_calls(state);
+            dispatcher.blob_handler().restore_job_claims(state);
+            dispatcher.blob_handler().restore_call_claims(state);
         }
         dispatcher
     }
@@ -192,31 +192,31 @@ impl Dispatcher {
     ) {
         self.records.now = self.timers.moment(now);
         let before = out.len();
-        events.into_iter().for_each(|event| self.take(now, state, event, out));
+        events.into_iter().for_each(|event| self.handle_event(now, state, event, out));
         self.fire_timers(now, state, out);
         if self.workers.take_slots_changed() {
             self.task_handler(state).requeue_capped();
         }
-        self.graph.settle(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
+        self.graph.finish_step(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
         // A new leader first waits until it knows what is running.
         if !self.workers.is_resuming() {
-            self.single_flight.ask_cache(&mut self.timers, now, out);
-            self.values.tend(&self.workers, &mut self.timers, now, state, out);
-            self.pump(now, state, out);
+            self.single_flight.flush_lookups(&mut self.timers, now, out);
+            self.values.finish_step(&self.workers, &mut self.timers, now, state, out);
+            self.assign_work(now, state, out);
         }
-        self.tell_notices(state, out);
-        self.blob_handler().tell_placements(out);
+        self.flush_notices(state, out);
+        self.blob_handler().send_placements(out);
         self.workers.flush_orders(&mut self.timers, now, out);
         self.clients.flush_notices(&mut self.timers, now, state, out);
         self.records.note_proposals(state, &out[before..]);
     }
 
-    fn take(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
+    fn handle_event(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
         match event {
             Event::Tick => {}
             Event::Applied(effects) => {
-                effects.into_iter().for_each(|effect| self.learn(now, state, effect, out));
-                if state.has_loose_calls() {
+                effects.into_iter().for_each(|effect| self.handle_effect(now, state, effect, out));
+                if state.has_unpinned_calls() {
                     // Each command removes a few loose calls, and no other command may come.
                     out.push(Action::Propose(Command::Acknowledge(Vec::new())));
                 }
@@ -224,29 +224,29 @@ impl Dispatcher {
             Event::Client { session, owner, message } => {
                 self.handle_client(now, state, session, owner, message, out);
             }
-            Event::CacheResponse { batch, range, keys, found } => {
+            Event::CacheResponse { batch, range, keys, hits } => {
                 self.task_handler(state).on_lookup_response(
                     now,
-                    LookupResponse { batch, range, keys: &keys, found: &found },
+                    LookupResponse { batch, range, keys: &keys, hits: &hits },
                     out,
                 );
             }
-            Event::CacheNeeds { blobs, no_more } => {
-                self.blob_handler().cache_needs(blobs, &no_more)
+            Event::CacheBlobsChanged { blobs, released } => {
+                self.blob_handler().update_cache_claims(blobs, &released)
             }
-            Event::NotShared { tasks, its_own } => {
-                self.task_handler(state).not_shared(&tasks, its_own)
+            Event::NotShared { tasks, is_task_specific } => {
+                self.task_handler(state).on_sharing_failed(&tasks, is_task_specific)
             }
-            Event::ClientGone { session } => {
-                self.clients.gone(session);
-                self.blobs.client_gone(now, session);
+            Event::ClientDisconnected { session } => {
+                self.clients.mark_disconnected(session);
+                self.blobs.on_client_disconnected(now, session);
             }
             Event::Worker { worker, message } => {
                 self.handle_worker(now, state, worker, message, out)
             }
-            Event::WorkerGone { worker } => self.worker_gone(worker),
+            Event::WorkerDisconnected { worker } => self.on_worker_disconnected(worker),
             Event::Operator { name, request } => {
-                operator(state, &name, &request, out);
+                propose_operator_cancel(state, &name, &request, out);
                 if let AdminRequest::CancelJob(job) = request
                     && let Some(job) = state.jobs.get(&job)
                 {
@@ -258,7 +258,7 @@ impl Dispatcher {
 
     /// When [`Event::Tick`] must come at the latest.
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.timers.next()
+        self.timers.next_deadline()
     }
 
     /// The cluster's time, for the next entry.
@@ -277,8 +277,8 @@ impl Dispatcher {
     }
 
     /// Whether a worker takes tasks, and has no plan to leave.
-    pub fn stays(&self, worker: WorkerId) -> bool {
-        self.workers.stays(worker)
+    pub fn is_staying(&self, worker: WorkerId) -> bool {
+        self.workers.is_staying(worker)
     }
 
     /// Whether tasks of a batch are on workers, so that more outcomes will come.
@@ -292,31 +292,31 @@ impl Dispatcher {
     }
 
     /// Whether each blob is complete on some present worker.
-    pub fn has_all(&self, blobs: &[BlobId]) -> bool {
-        self.blobs.has_all(&self.workers, blobs)
+    pub fn has_all_blobs(&self, blobs: &[BlobId]) -> bool {
+        self.blobs.are_all_available(&self.workers, blobs)
     }
 }
 
 /// Turns an operator's cancel request into a proposal. Ignores all other requests.
-fn operator(state: &State, name: &str, request: &AdminRequest, out: &mut Vec<Action>) {
-    let rest = cancelled(alloc::format!("by {name}"));
+fn propose_operator_cancel(state: &State, name: &str, request: &AdminRequest, out: &mut Vec<Action>) {
+    let remaining_failure = cancelled(alloc::format!("by {name}"));
     match request {
         AdminRequest::CancelJob(job) if state.jobs.contains_key(job) => {
-            out.push(Action::Propose(Command::StopJob { job: *job, rest }));
+            out.push(Action::Propose(Command::StopJob { job: *job, remaining_failure }));
         }
         AdminRequest::CancelBatch(batch) if state.batches.contains_key(batch) => {
-            out.push(Action::Propose(Command::Stop { batch: *batch, rest }));
+            out.push(Action::Propose(Command::Stop { batch: *batch, remaining_failure }));
         }
         AdminRequest::CancelTask(TaskId { batch, index }) if state.batches.contains_key(batch) => {
-            let (batch, range, failed) = (*batch, TaskRange::new(*index, *index + 1), rest);
+            let (batch, range, failed) = (*batch, TaskRange::new(*index, *index + 1), remaining_failure);
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
         AdminRequest::CancelTasks(batch, range) if state.batches.contains_key(batch) => {
-            let (batch, range, failed) = (*batch, *range, rest);
+            let (batch, range, failed) = (*batch, *range, remaining_failure);
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
         AdminRequest::CancelGroup(job, group) => {
-            let (job, group, failed) = (*job, group.clone(), rest);
+            let (job, group, failed) = (*job, group.clone(), remaining_failure);
             out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
         }
         AdminRequest::CancelJob(_)

@@ -1,7 +1,7 @@
 //! Effects: what applying an entry changed. Every replica computes them and carries out those on storage, such as `Keep` and
 //! `Drop`. The others inform the leader's dispatcher.
 
-use crate::state::Place;
+use crate::state::ValueLocation;
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -22,11 +22,11 @@ use bytes::Bytes;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
     /// Store this segment: the state refers to it from now on.
-    Keep { segment: SegmentId, bytes: Bytes },
+    StoreSegment { segment: SegmentId, bytes: Bytes },
     /// Delete this segment: the state no longer refers to it.
-    Drop { segment: SegmentId },
+    DeleteSegment { segment: SegmentId },
     /// Tasks with caching have ended: add their values to the cache.
-    Publish {
+    PublishToCache {
         batch: BatchId,
         tasks: TaskRange,
         /// The segment that holds their keys, and the task of its first row.
@@ -42,11 +42,11 @@ pub enum Effect {
     ReduceCache {
         owner: Option<String>,
         /// The results to remove.
-        which: CacheSelection,
+        selection: CacheSelection,
         /// How much of the selection may stay.
-        room: CacheLimits,
+        limits: CacheLimits,
         /// Identifies the request to the leader that proposed it.
-        asked: u64,
+        request_id: u64,
         /// Calls made after this command have their arguments in this segment or later ones.
         since: SegmentId,
     },
@@ -59,7 +59,7 @@ pub enum Effect {
     /// A client is attached to a detached job. Repeated if the request is.
     JobAttached { session: SessionId, request: RequestId, job: JobId },
     /// A job has left the state: every coordinator writes this to its history.
-    JobOver(Box<Summary>),
+    JobEnded(Box<Summary>),
     /// A client's request or batch was refused.
     Refused {
         session: SessionId,
@@ -82,7 +82,7 @@ pub enum Effect {
     /// Tasks that attempts may hold were cancelled.
     TasksCancelled { batch: BatchId, range: TaskRange },
     /// An attempt's report on `range` is decided, whether it was accepted or not.
-    Settled { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
+    ReportCommitted { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
     /// A task was charged and waits to be tried again.
     Charged { batch: BatchId, index: u32 },
     /// A newer equal call was made while this deferred call was unfinished.
@@ -106,7 +106,7 @@ pub enum Effect {
         new: bool,
     },
     /// A task's call holds handles on arrays. Their holders must keep them until [`Effect::CallsEnded`].
-    CalledWith {
+    CalledWithArrays {
         /// The session that holds the arrays put by the job's program. `None` for a detached job.
         holder: Option<SessionId>,
         /// The caller's worker.
@@ -123,9 +123,9 @@ pub enum Effect {
         arrays: Vec<BlobId>,
     },
     /// All tasks of a batch have ended, or it was stopped.
-    BatchOver { batch: BatchId },
+    BatchEnded { batch: BatchId },
     /// A finished call of a task was shrunk: the state keeps only where its value is.
-    Shrunk {
+    CallShrunk {
         batch: BatchId,
         job: JobId,
         /// The batch's sequence number.
@@ -160,7 +160,7 @@ pub enum Effect {
         refused: Option<TrustError>,
     },
     /// The roster has changed.
-    Roster {
+    RosterChanged {
         worker: WorkerId,
         /// Whether the worker joined or left.
         present: bool,
@@ -168,5 +168,5 @@ pub enum Effect {
     /// A task has ended with a resident value.
     Resident(Resident),
     /// A large value is no longer needed at this place: it has no user left, or the coordinators have stored it.
-    ValueLeft { task: TaskId, place: Place },
+    ValueRemoved { task: TaskId, place: ValueLocation },
 }

@@ -35,27 +35,27 @@ pub enum Event {
         /// Their keys, for those that have one.
         keys: Vec<Option<CacheKey>>,
         /// The tasks whose results are in the cache. A command that ends them has been proposed.
-        found: RangeSet,
+        hits: RangeSet,
     },
     /// The blobs that cached results need have changed.
-    CacheNeeds {
+    CacheBlobsChanged {
         /// Blobs that workers must keep from now on.
         blobs: Vec<BlobRef>,
         /// Blobs that are no longer needed.
-        no_more: Vec<BlobId>,
+        released: Vec<BlobId>,
     },
-    /// These tasks cannot take the outcome that an `Action::Share` offered them.
+    /// These tasks cannot take the outcome that an `Action::ShareOutcome` offered them.
     NotShared {
         tasks: Vec<TaskId>,
         /// Whether the outcome concerned only that task, as a cancellation does. Otherwise its result is not shareable.
-        its_own: bool,
+        is_task_specific: bool,
     },
     /// A client's connection broke. Its lease runs on.
-    ClientGone { session: SessionId },
+    ClientDisconnected { session: SessionId },
     /// A message from a worker. It is a `Register`, or its connection has sent one to this leader before.
     Worker { worker: WorkerId, message: FromWorker },
     /// A worker's connection broke. It counts as lost when it does not come back in time.
-    WorkerGone { worker: WorkerId },
+    WorkerDisconnected { worker: WorkerId },
     /// An operator's command. Read-only requests do not come here.
     Operator {
         /// The name in the certificate.

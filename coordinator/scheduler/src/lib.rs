@@ -24,12 +24,12 @@ mod state;
 use allhands_common::planted::planted;
 
 pub use action::{Action, Requester};
-pub use command::{Charge, Command, Entry};
-pub use dispatch::{Config, Dispatcher, Ending, Explanation};
+pub use command::{RerunReason, Command, Entry};
+pub use dispatch::{Config, Dispatcher, TaskEnd, Explanation};
 pub use effect::Effect;
 pub use event::Event;
 pub use state::{
-    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, Exception, TaskStatus, Fault,
-    FaultKind, Job, JobBlob, JobBlobs, Links, Located, LargeValue, OutcomeSegment, Parent, Place,
-    Progress, Rare, Session, SnapshotError, Started, State, Stop, Trust, WorkerRecord,
+    ArgumentSegment, Batch, Batches, CallKey, Collection, Detached, TryCounts, TaskStatus, Fault,
+    FaultKind, Job, JobBlob, JobBlobs, Links, OutcomeLocation, LargeValue, OutcomeSegment, Parent, ValueLocation,
+    Progress, LazyBox, Session, SnapshotError, StartedRange, State, StopReason, Trust, WorkerRecord,
 };

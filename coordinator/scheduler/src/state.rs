@@ -43,27 +43,27 @@ use allhands_common::resources::Resources;
 use allhands_common::time::ClusterTime;
 use serde::{Deserialize, Serialize};
 
-pub use batch::{ArgumentSegment, Batch, Exception, OutcomeSegment, Progress, Started, Stop};
+pub use batch::{ArgumentSegment, Batch, TryCounts, OutcomeSegment, Progress, StartedRange, StopReason};
 pub use batches::Batches;
 pub use detached::Detached;
 pub use equal_calls::CallKey;
 pub use job_blobs::{JobBlob, JobBlobs};
 pub use links::{TaskStatus, Fault, FaultKind, Links, Parent};
-pub use locate::Located;
+pub use locate::OutcomeLocation;
 pub(crate) use locate::unknown_execution;
-pub use lazy_box::{Collection, Rare};
+pub use lazy_box::{Collection, LazyBox};
 pub use snapshot::SnapshotError;
-pub(crate) use summaries::error;
+pub(crate) use summaries::describe_error;
 pub use trust::Trust;
 pub(crate) use large_values::large_values;
-pub use large_values::{LargeValue, Place};
+pub use large_values::{LargeValue, ValueLocation};
 
-use self::large_values::Values;
+use self::large_values::ValueTable;
 use crate::{Command, Effect, Entry};
 use apply::{FirstTasks, NewBatch, NewJob};
 use result_cache::RunInfo;
 use ended_calls::EndedCalls;
-use links::Callees;
+use links::SurvivingChildren;
 use summaries::Summaries;
 
 /// The result of applying the log.
@@ -98,13 +98,13 @@ pub struct State {
     summaries: Summaries,
     /// `None` while the protocol is too old. It follows the other fields in a snapshot.
     #[serde(skip)]
-    values: Option<Values>,
+    values: Option<ValueTable>,
     /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
-    loose: Vec<BatchId>,
+    removal_candidates: Vec<BatchId>,
     /// Batches whose calling task has ended. Cancelled at the end of each command.
     #[serde(skip)]
-    unwanted: Vec<BatchId>,
+    orphaned: Vec<BatchId>,
 }
 
 /// A client's session.
@@ -133,7 +133,7 @@ pub struct Job {
     /// The last few specifications, so that equal ones are stored once.
     pub specs: Vec<Arc<BatchSpec>>,
     /// For each key of equal calls: the call that stands for all. That is the first for a memo, and the newest if deferred.
-    pub equals: BTreeMap<CallKey, TaskId>,
+    pub equal_calls: BTreeMap<CallKey, TaskId>,
     /// Set if the job outlives its client.
     pub detached: Option<Detached>,
     /// Set if the job was cancelled: the failure of its unfinished tasks, and of all later ones.
@@ -200,9 +200,9 @@ impl State {
                 .chain(outcomes.map(|outcome| outcome.segment))
                 .chain(progress.and_then(|progress| progress.context))
         });
-        let values = self.places().filter_map(|place| match place {
-            Place::Stored(_, segment) => Some(*segment),
-            Place::Resident(_) | Place::Blobs(_) => None,
+        let values = self.value_locations().filter_map(|place| match place {
+            ValueLocation::Stored(_, segment) => Some(*segment),
+            ValueLocation::Resident(_) | ValueLocation::Blobs(_) => None,
         });
         of_batches.chain(self.ended_calls.segments()).chain(values)
     }
@@ -222,7 +222,7 @@ impl State {
         job < self.next_job
     }
 
-    fn name_segment(&mut self) -> SegmentId {
+    fn new_segment_id(&mut self) -> SegmentId {
         let name = self.next_segment;
         self.next_segment.0 += 1;
         name
@@ -232,8 +232,8 @@ impl State {
         match command {
             Command::OpenSession { session, owner } => self.open_session(session, owner, out),
             Command::CloseSession { session } => self.close_session(session, out),
-            Command::OpenJob { session, request, low, program, name, detached } => {
-                self.open_job(session, request, low, NewJob { program, name, detached }, out);
+            Command::OpenJob { session, request, low_water_mark, program, name, detached_retention_ms } => {
+                self.open_job(session, request, low_water_mark, NewJob { program, name, detached: detached_retention_ms }, out);
             }
             Command::AttachJob { session, request, job } => {
                 self.attach_job(session, request, job, out);
@@ -250,16 +250,16 @@ impl State {
                 tasks,
                 segment,
                 sealed,
-                kept,
+                keeps_outcomes,
                 dependencies,
             } => {
-                let new = NewBatch { sequence, call, job, spec, kept, context: context.bytes };
+                let new = NewBatch { sequence, call, job, spec, kept: keeps_outcomes, context: context.bytes };
                 let first =
                     FirstTasks { tasks, bytes: segment.bytes, sealed, dependencies: &dependencies };
                 if self.open_batch(session, batch, new, out) {
-                    self.begin_batch(batch, first, out);
+                    self.add_first_tasks(batch, first, out);
                 } else {
-                    self.open_again(session, batch, first, out);
+                    self.handle_repeated_open(session, batch, first, out);
                 }
             }
             Command::Append { batch, first, tasks, segment, dependencies } => {
@@ -271,8 +271,8 @@ impl State {
                     self.acknowledge(batch, segments, out);
                 }
             }
-            Command::Stop { batch, rest } => self.stop_and_follow(batch, rest, out),
-            Command::StopJob { job, rest } => self.stop_job(job, &rest, out),
+            Command::Stop { batch, remaining_failure } => self.stop_with_forwards(batch, remaining_failure, out),
+            Command::StopJob { job, remaining_failure } => self.stop_job(job, &remaining_failure, out),
             Command::Finish {
                 batch,
                 attempt,
@@ -286,26 +286,26 @@ impl State {
             } => {
                 if is_held {
                     let run = RunInfo { attempt, task_us, at_ms };
-                    self.publish(batch, range, &segment.bytes, &dependencies, run, out);
+                    self.publish_to_cache(batch, range, &segment.bytes, &dependencies, run, out);
                 }
-                let by = Callees::Of(attempt);
-                self.finish(batch, range, segment.bytes, &dependencies, by, out);
-                self.settle(batch, attempt, worker, range, out);
+                let by = SurvivingChildren::FromAttempt(attempt);
+                self.accept_outcomes(batch, range, segment.bytes, &dependencies, by, out);
+                self.confirm_report(batch, attempt, worker, range, out);
             }
             Command::Fail { batch, range, failed } => self.fail(batch, range, &failed, out),
-            Command::Charge { batch, index, attempt, charge, not_before } => {
-                self.charge(batch, index, attempt, charge, not_before, out);
+            Command::CountTry { batch, index, attempt, reason, not_before } => {
+                self.charge(batch, index, attempt, reason, not_before, out);
             }
             Command::Start { batch, attempt, worker, range } => {
-                self.start(batch, Started { attempt, worker, range }, out);
+                self.record_start(batch, StartedRange { attempt, worker, range }, out);
             }
             Command::JoinWorker { worker, boot, name, resources } => {
                 self.workers.insert(worker, WorkerRecord { boot, name, resources });
-                out.push(Effect::Roster { worker, present: true });
+                out.push(Effect::RosterChanged { worker, present: true });
             }
             Command::LeaveWorker { worker } => {
                 if self.workers.remove(&worker).is_some() {
-                    out.push(Effect::Roster { worker, present: false });
+                    out.push(Effect::RosterChanged { worker, present: false });
                 }
             }
             Command::CancelTasks { batch, range, failed } => {
@@ -315,16 +315,16 @@ impl State {
                 self.cancel_group(job, &group, &failed, out);
             }
             Command::CacheHit { batch, range, segment } => {
-                self.count_cached(batch, |state| {
-                    state.finish(batch, range, segment.bytes, &[], Callees::All, out);
+                self.count_cache_hits(batch, |state| {
+                    state.accept_outcomes(batch, range, segment.bytes, &[], SurvivingChildren::All, out);
                 });
             }
-            Command::ReduceCache { owner, which, room, asked } => {
-                if room == CacheLimits::NONE {
-                    self.exclude_from_cache(owner.as_deref(), &which);
+            Command::ReduceCache { owner, selection, limits, request_id } => {
+                if limits == CacheLimits::NONE {
+                    self.exclude_from_cache(owner.as_deref(), &selection);
                 }
                 let since = self.next_segment;
-                out.push(Effect::ReduceCache { owner, which, room, asked, since });
+                out.push(Effect::ReduceCache { owner, selection, limits, request_id, since });
             }
             Command::Lease { session, ms } => {
                 if self.sessions.contains_key(&session) {
@@ -332,9 +332,9 @@ impl State {
                 }
             }
             Command::Trust(change) => self.change_trust(change, out),
-            Command::Raise { protocol } => {
+            Command::RaiseProtocol { protocol } => {
                 if self.protocol < RESIDENT_VERSION && protocol >= RESIDENT_VERSION {
-                    self.begin_values();
+                    self.start_tracking_values();
                 }
                 self.protocol = self.protocol.max(protocol);
             }
@@ -343,7 +343,7 @@ impl State {
             Command::Clock { clock_ms } => self.set_clock(clock_ms),
             Command::Persist { session, job, blobs } => self.persist(session, job, blobs, out),
             Command::Forward { task } => self.forward(task, out),
-            Command::Call { worker, child } => self.call(worker, child, out),
+            Command::Call { worker, child } => self.open_child_batch(worker, child, out),
         }
     }
 }

@@ -207,7 +207,7 @@ impl Shell {
         config.unread_bytes_max = config.unread_bytes_max.min(unread_bytes_max);
         let dispatcher = self.dispatcher.insert(Dispatcher::resume(config, now, &self.state));
         if self.recording.recorder.is_some() {
-            dispatcher.observe();
+            dispatcher.enable_history();
         }
     }
 
@@ -561,9 +561,9 @@ impl Shell {
         }
         for effect in &effects {
             match effect {
-                Effect::Keep { segment, bytes } => self.keep(*segment, bytes, extent_of(bytes))?,
-                Effect::Drop { segment } => self.segments.discard(*segment),
-                Effect::Publish { batch, tasks, arguments, outcomes, task_us, at_ms } => {
+                Effect::StoreSegment { segment, bytes } => self.keep(*segment, bytes, extent_of(bytes))?,
+                Effect::DeleteSegment { segment } => self.segments.discard(*segment),
+                Effect::PublishToCache { batch, tasks, arguments, outcomes, task_us, at_ms } => {
                     self.publish(FinishedTasks {
                         batch: *batch,
                         tasks: *tasks,
@@ -574,13 +574,13 @@ impl Shell {
                         at_ms: *at_ms,
                     });
                 }
-                Effect::ReduceCache { owner, which, room, asked, since } => {
-                    self.reduce_cache(owner.clone(), which.clone(), *room, *asked, *since);
+                Effect::ReduceCache { owner, selection, limits, request_id, since } => {
+                    self.reduce_cache(owner.clone(), selection.clone(), *limits, *request_id, *since);
                     if let Some(catch_up) = &mut self.catch_up {
                         catch_up.removed(index);
                     }
                 }
-                Effect::JobOver(summary) => {
+                Effect::JobEnded(summary) => {
                     self.record_end(summary);
                     let workers = self.links.registered.keys().copied();
                     self.links.send_jobs(workers, self.state.jobs.keys());
@@ -589,7 +589,7 @@ impl Shell {
                     self.retry_programs();
                     self.recording.reports.forget_session(*session);
                 }
-                Effect::BatchOver { batch } => self.cache.end_spool(*batch),
+                Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
                 Effect::Trust { change, refused } => self.trust_changed(change, refused.as_ref()),
                 _ => {}

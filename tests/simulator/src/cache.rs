@@ -120,7 +120,7 @@ impl World {
             let segment = SegmentBuilder::repeated(1, DONE, &[&value], 1).into();
             self.propose_soon(term, Command::CacheHit { batch, range: one, segment });
         }
-        self.lead(term, Event::CacheResponse { batch, range, keys, found: there })?;
+        self.lead(term, Event::CacheResponse { batch, range, keys, hits: there })?;
         if !rest.is_empty() {
             self.look_up(term, batch, rest);
         }

@@ -37,7 +37,7 @@ const WHOLE_CALLS: u32 = 2;
 impl Replica {
     pub(crate) fn new() -> Self {
         let mut replica = Self::default();
-        replica.state.keep_whole(WHOLE_CALLS);
+        replica.state.set_unshrunk_max(WHOLE_CALLS);
         replica
     }
 }
@@ -102,17 +102,17 @@ impl World {
         replica.state.apply(LogIndex(at as u64 + 1), entry, &mut effects);
         for effect in &effects {
             match effect {
-                Effect::Keep { segment, bytes } if bytes.len() > ENTRY_BYTES_MAX => {
+                Effect::StoreSegment { segment, bytes } if bytes.len() > ENTRY_BYTES_MAX => {
                     let what = format!("segment {segment} has {} bytes", bytes.len());
                     return Err(Violation { rule: "what is kept can be stored", what });
                 }
-                Effect::Keep { segment, bytes } => {
+                Effect::StoreSegment { segment, bytes } => {
                     replica.segments.insert(*segment, bytes.clone());
                 }
-                Effect::Publish { batch, tasks, arguments, outcomes, .. } => {
+                Effect::PublishToCache { batch, tasks, arguments, outcomes, .. } => {
                     replica.publish(*batch, *tasks, *arguments, outcomes)?;
                 }
-                Effect::Drop { segment } if replica.segments.remove(segment).is_none() => {
+                Effect::DeleteSegment { segment } if replica.segments.remove(segment).is_none() => {
                     let what = format!("segment {segment} at index {}", at + 1);
                     return Err(Violation { rule: "bytes are dropped once", what });
                 }
@@ -125,7 +125,7 @@ impl World {
                 what: format!("{} at index {}", violation.what, at + 1),
             })?;
             self.oracle.learn(self.now, &effects, &replica.state, self.climate.is_calm())?;
-            let shrunk = effects.iter().filter(|effect| matches!(effect, Effect::Shrunk { .. }));
+            let shrunk = effects.iter().filter(|effect| matches!(effect, Effect::CallShrunk { .. }));
             self.stats.add("ended calls of which only the value stayed", shrunk.count() as u64);
         }
         if (at as u64 + 1).is_multiple_of(DIGEST_EVERY) {
@@ -191,7 +191,7 @@ impl World {
         let at = self.log.last().map(|entry| entry.at).unwrap_or_default();
         // Replica 0 proposes neither of these, like the first release.
         let commands =
-            [Command::Clock { clock_ms: 0 }, Command::Raise { protocol: PROTOCOL_VERSION }];
+            [Command::Clock { clock_ms: 0 }, Command::RaiseProtocol { protocol: PROTOCOL_VERSION }];
         let commands = commands.into_iter().filter(|_| replica > 0).collect();
         self.log.push(Entry { at, commands });
         self.catch_up(replica)?;
@@ -205,7 +205,7 @@ impl World {
         }
         let now = Instant(clock);
         let mut dispatcher = Dispatcher::resume(config, now, &self.replicas[replica].state);
-        dispatcher.observe();
+        dispatcher.enable_history();
         self.leaders.push(Leader::new(term, replica, dispatcher, self.now, clock));
         self.trace.say(self.now, format_args!("coordinator {replica} leads term {term}"));
         for worker in 0..self.workers.len() {

@@ -13,7 +13,7 @@ use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::resident::{FromReader, ToReader, Value};
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
 use allhands_scheduler::Requester;
-use allhands_scheduler::{Action, Command, Dispatcher, Entry, Event, Located};
+use allhands_scheduler::{Action, Command, Dispatcher, Entry, Event, OutcomeLocation};
 use bytes::Bytes;
 
 use super::Violation;
@@ -131,21 +131,21 @@ impl World {
             Action::Holders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
             }
-            Action::PassOn { .. } | Action::SourceChanged { .. } => {
+            Action::Relay { .. } | Action::SourceChanged { .. } => {
                 unreachable!("nobody in here wants a blob")
             }
-            Action::Give { session, of } => {
+            Action::SendAwaited { session, awaited } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
-                let given = of.into_iter().map(|of| respond(replica, of));
+                let given = awaited.into_iter().map(|of| respond(replica, of));
                 let given = given.collect::<Result<_, Violation>>()?;
                 self.send_client(term, session, ToClient::AwaitedOutcomes(given));
             }
-            Action::Tell { session, message } => self.send_client(term, session, message),
+            Action::SendToClient { session, message } => self.send_client(term, session, message),
             Action::WantValues { worker, ids } => {
                 self.stats.add("values that the log is to store", ids.len() as u64);
                 self.send_worker(term, worker, ToWorker::WantValues(ids));
             }
-            Action::GiveValue { to, id, segment } => {
+            Action::SendValue { to, id, segment } => {
                 self.stats.count("values passed on by the leader");
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
                 let bytes = segment.and_then(|segment| replica.segments.get(&segment).cloned());
@@ -156,7 +156,7 @@ impl World {
                 self.send_worker(term, worker, ToWorker::WantInventory)
             }
             Action::LookUp { batch, range } => self.look_up(term, batch, range),
-            Action::Share { of, with } => self.share(term, of, with),
+            Action::ShareOutcome { source, recipients } => self.share(term, source, recipients),
             Action::Echo { .. } => unreachable!("no simulated caller computes its cached calls"),
             Action::Deliver { session, batch, sequence, outcome, last } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
@@ -329,14 +329,14 @@ impl World {
                 let worker = self.workers[number].id;
                 if self.leader(term).workers.get(&worker) == Some(&id) {
                     self.leader(term).workers.remove(&worker);
-                    return self.lead(term, Event::WorkerGone { worker });
+                    return self.lead(term, Event::WorkerDisconnected { worker });
                 }
             }
             Peer::Client(_) => {
                 let Some(session) = self.connections[id.0].session else { return Ok(()) };
                 if self.leader(term).clients.get(&session) == Some(&id) {
                     self.leader(term).clients.remove(&session);
-                    return self.lead(term, Event::ClientGone { session });
+                    return self.lead(term, Event::ClientDisconnected { session });
                 }
             }
         }
@@ -369,11 +369,11 @@ fn respond(replica: &Replica, awaited: Awaited) -> Result<OutcomeReply, Violatio
         slice.map_err(|error| lost(error.to_string()))
     };
     match replica.state.locate(awaited, None) {
-        Located::Row { segment, row } => {
+        OutcomeLocation::Row { segment, row } => {
             Ok(given(awaited.task.index, read(segment, TaskRange::new(row, row + 1))?))
         }
-        Located::Rows { segment, rows, first } => Ok(given(first, read(segment, rows)?)),
-        Located::Failed(failed) => {
+        OutcomeLocation::Rows { segment, rows, first } => Ok(given(first, read(segment, rows)?)),
+        OutcomeLocation::Failed(failed) => {
             let mut text = Vec::new();
             let encoded = codec::encode(&failed, &mut text);
             encoded.map_err(|error| Violation {

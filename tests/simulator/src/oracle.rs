@@ -205,8 +205,8 @@ impl Oracle {
             let outcomes = kept.take();
             self.learn_of_jobs(now, effect, state)?;
             match effect {
-                Effect::Keep { bytes, .. } => kept = Some(bytes),
-                Effect::Resident(_) | Effect::ValueLeft { .. } | Effect::Drop { .. } => {
+                Effect::StoreSegment { bytes, .. } => kept = Some(bytes),
+                Effect::Resident(_) | Effect::ValueRemoved { .. } | Effect::DeleteSegment { .. } => {
                     kept = outcomes
                 }
                 Effect::Ended { batch, range } => {
@@ -226,7 +226,7 @@ impl Oracle {
                     (model.committed, model.committed_at) = (model.plan.tasks(), now);
                     (model.opened, model.sealed) = (true, true);
                 }
-                Effect::BatchOver { batch } => {
+                Effect::BatchEnded { batch } => {
                     let Some(model) = self.batches.get_mut(batch) else { continue };
                     model.over = true;
                     let mut tasks =

@@ -9,7 +9,7 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::resident::{FromReplica, ToReplica, ToReader};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Requester;
-use allhands_scheduler::{TaskStatus, Place};
+use allhands_scheduler::{TaskStatus, ValueLocation};
 use bytes::Bytes;
 
 use crate::Violation;
@@ -94,7 +94,7 @@ impl World {
         let jobs = &self.replicas[leader.replica].state.jobs;
         let is_attached = jobs.get(&job).is_some_and(|job| job.detached.is_none());
         let others = self.workers[number + 1..].iter().chain(&self.workers[..number]);
-        let partner = others.map(|it| it.id).find(|id| is_attached && leader.dispatcher.stays(*id));
+        let partner = others.map(|it| it.id).find(|id| is_attached && leader.dispatcher.is_staying(*id));
         self.send_worker(term, self.workers[number].id, ToWorker::Partner(job, partner));
     }
 
@@ -189,7 +189,7 @@ impl World {
         };
         self.oracle.copied.0.iter().any(|(id, (_, replicas))| {
             let is_resident =
-                matches!(state.large_value(id.task).map(|it| it.place), Some(Place::Resident(_)));
+                matches!(state.large_value(id.task).map(|it| it.place), Some(ValueLocation::Resident(_)));
             replicas.contains(&own)
                 && replicas.iter().any(goes)
                 && (is_resident || state.task_status(id.task) == TaskStatus::Unfinished)
@@ -198,8 +198,8 @@ impl World {
 
     /// Checks that no value is left with a single replica.
     pub(crate) fn check_replicas(&mut self) -> Result<(), Violation> {
-        let is_single = |place: &&Place| matches!(place, Place::Resident(it) if !it.replicas.iter().all(|it| self.is_alive(*it)));
-        let single = self.newest().state.places().find(is_single).copied();
+        let is_single = |place: &&ValueLocation| matches!(place, ValueLocation::Resident(it) if !it.replicas.iter().all(|it| self.is_alive(*it)));
+        let single = self.newest().state.value_locations().find(is_single).copied();
         let since = self.single_since.unwrap_or(self.now).max(self.climate.faults_end);
         self.single_since = single.map(|_| since);
         match single.filter(|_| self.now > since + STORED_WITHIN) {

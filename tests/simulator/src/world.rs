@@ -235,7 +235,7 @@ impl World {
     fn is_done(&self) -> bool {
         self.clients.iter().all(|client| client.left) && {
             let jobs = self.newest().state.jobs.values();
-            jobs.filter_map(|job| job.detached.as_ref()).all(|detached| detached.open == 0)
+            jobs.filter_map(|job| job.detached.as_ref()).all(|detached| detached.open_batches == 0)
         }
     }
 
@@ -287,8 +287,8 @@ impl World {
             }
             Happening::LeaderTick(term) => self.leader_tick(term),
             Happening::CacheSays(term, says) => self.cache_says(term, *says),
-            Happening::NotShared { term, tasks, its_own } => {
-                self.lead(term, Event::NotShared { tasks, its_own })
+            Happening::NotShared { term, tasks, its_own: is_task_specific } => {
+                self.lead(term, Event::NotShared { tasks, is_task_specific })
             }
             Happening::WorkerTick(worker) => self.worker_tick(worker),
             Happening::WorkerSeeks(worker) => self.worker_seeks(worker),
@@ -376,7 +376,7 @@ impl World {
         self.stats.add("values compared", values);
         let state = &self.newest().state;
         if !state.sessions.is_empty() || !state.jobs.is_empty() || !state.batches.is_empty() {
-            let open = state.batches.iter().filter(|(_, batch)| !batch.over()).map(|(id, _)| id);
+            let open = state.batches.iter().filter(|(_, batch)| !batch.is_over()).map(|(id, _)| id);
             let what = format!(
                 "{} sessions, {} jobs, {} batches, open {:?}, {:?}",
                 state.sessions.len(),

@@ -131,19 +131,19 @@ impl<W: World> Leader<W> {
                 Action::Order { worker, number, orders } => {
                     self.world.send(worker, ToWorker::Orders { term: TERM, number, orders });
                 }
-                Action::Tell { message: ToClient::Ended { .. }, .. } => self.over = true,
+                Action::SendToClient { message: ToClient::Ended { .. }, .. } => self.over = true,
                 Action::Deliver { last, .. } => self.over |= last,
-                Action::Tell { .. }
-                | Action::Give { .. }
+                Action::SendToClient { .. }
+                | Action::SendAwaited { .. }
                 | Action::WantValues { .. }
-                | Action::GiveValue { .. }
+                | Action::SendValue { .. }
                 | Action::MayLeave { .. }
                 | Action::WantInventory { .. }
                 | Action::Holders { .. }
                 | Action::SourceChanged { .. }
-                | Action::PassOn { .. }
+                | Action::Relay { .. }
                 | Action::LookUp { .. }
-                | Action::Share { .. }
+                | Action::ShareOutcome { .. }
                 | Action::Echo { .. } => {}
             }
         }

@@ -22,7 +22,7 @@ use allhands_common::wire::worker::Order;
 use super::Config;
 use super::backlog::{ActiveBatch, Backlog};
 use super::handlers::AttemptHandler;
-use super::place::shares::is_shared;
+use super::place::shares::has_several_owners;
 use super::workers::classes::ClassId;
 use super::workers::{Worker, Workers};
 
@@ -35,13 +35,13 @@ pub(super) struct Attempts {
     /// Boxed, because the oldest is removed first, which moves the others of its node.
     by_id: BTreeMap<AttemptId, Box<Attempt>>,
     /// The id of the next one.
-    next: AttemptId,
+    next_id: AttemptId,
 }
 
 impl Attempts {
     pub(super) const fn new(config: &Config) -> Self {
-        let next = AttemptId { term: config.term, number: config.first_attempt };
-        Self { by_id: BTreeMap::new(), next }
+        let next_id = AttemptId { term: config.term, number: config.first_attempt };
+        Self { by_id: BTreeMap::new(), next_id }
     }
 
     pub(super) fn get(&self, id: &AttemptId) -> Option<&Attempt> {
@@ -54,16 +54,16 @@ impl Attempts {
     }
 
     pub(super) const fn next_number(&self) -> u64 {
-        self.next.number
+        self.next_id.number
     }
 
     pub(super) const fn next_id(&self) -> AttemptId {
-        self.next
+        self.next_id
     }
 
     fn new_id(&mut self) -> AttemptId {
-        let id = self.next;
-        self.next.number += 1;
+        let id = self.next_id;
+        self.next_id.number += 1;
         if crate::planted("attempts_reused") { AttemptId { term: Term(0), ..id } } else { id }
     }
 
@@ -76,45 +76,45 @@ impl Attempts {
         tasks: u32,
     ) {
         let Some(attempt) = self.by_id.get_mut(&id) else { return };
-        attempt.retract_sent = Some(now);
+        attempt.retract_sent_at = Some(now);
         workers.order(attempt.worker, Order::Retract { attempt: id, tasks });
     }
 
     /// See [`Attempt::move_deferred`].
-    pub(super) fn move_deferred(
+    pub(super) fn move_deferred_since_mut(
         &mut self,
         id: AttemptId,
     ) -> Option<(BatchId, &mut Option<Instant>)> {
-        self.by_id.get_mut(&id).map(|attempt| (attempt.batch, &mut attempt.move_deferred))
+        self.by_id.get_mut(&id).map(|attempt| (attempt.batch, &mut attempt.move_deferred_since))
     }
 
     /// Counts whatever was sent in a worker's earlier registration as sent in message 0 of its new one.
-    pub(super) fn registered(&mut self, worker: &Worker) {
+    pub(super) fn on_worker_registered(&mut self, worker: &Worker) {
         for id in &worker.attempts {
-            if let Some(attempt) = self.by_id.get_mut(id).filter(|attempt| attempt.sent != UNSENT) {
-                attempt.sent = 0;
-                attempt.retract_sent = None;
+            if let Some(attempt) = self.by_id.get_mut(id).filter(|attempt| attempt.sent_in_message != UNSENT) {
+                attempt.sent_in_message = 0;
+                attempt.retract_sent_at = None;
             }
         }
     }
 
     /// The worker and thread count of each range of a batch that occupies slots.
-    pub(super) fn lanes(&self, active: &ActiveBatch) -> impl Iterator<Item = (WorkerId, u32)> {
+    pub(super) fn threads_in_use(&self, active: &ActiveBatch) -> impl Iterator<Item = (WorkerId, u32)> {
         let attempts = active.attempts.iter().filter_map(|attempt| self.get(attempt));
         attempts
-            .filter(|attempt| attempt.occupies())
+            .filter(|attempt| attempt.occupies_slots())
             .map(|attempt| (attempt.worker, attempt.threads.into()))
     }
 
     /// Whether a task is blocked on this worker.
-    pub(super) fn holds(&self, backlog: &Backlog, worker: WorkerId, task: TaskId) -> bool {
+    pub(super) fn is_blocked_on_worker(&self, backlog: &Backlog, worker: WorkerId, task: TaskId) -> bool {
         let attempts = backlog.get(&task.batch).into_iter().flat_map(|active| &active.attempts);
         let mut live = attempts.filter_map(|id| self.get(id));
         live.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
     }
 
     /// The blocked tasks of an attempt.
-    pub(super) fn blocked_in(&self, id: AttemptId) -> impl Iterator<Item = TaskId> + '_ {
+    pub(super) fn blocked_tasks(&self, id: AttemptId) -> impl Iterator<Item = TaskId> + '_ {
         self.get(&id).into_iter().flat_map(|attempt| {
             let indices = attempt.blocked.iter().flat_map(|range| range.start..range.end);
             indices.map(|index| TaskId { batch: attempt.batch, index })
@@ -122,7 +122,7 @@ impl Attempts {
     }
 
     /// Checks that attempts and workers refer to each other, and that no attempt is empty.
-    pub(super) fn check(&self, workers: &Workers) -> Result<(), Violation> {
+    pub(super) fn check_invariants(&self, workers: &Workers) -> Result<(), Violation> {
         for (id, attempt) in self.all() {
             let worker_state = workers.get(&attempt.worker);
             let listed = worker_state.is_some_and(|worker| worker.attempts.contains(id));
@@ -134,7 +134,7 @@ impl Attempts {
                     format!("attempt {id}"),
                 );
             }
-            if attempt.is_over() {
+            if attempt.is_finished() {
                 return violated(
                     "the leader must forget an attempt once all its tasks have finished",
                     format!("attempt {id}"),
@@ -168,25 +168,25 @@ pub(super) struct Attempt {
     /// Tasks that still run here, but have been given up for a copy elsewhere (`speculation`). They keep their slot.
     pub(super) copied: RangeSet,
     /// The resources that the attempt currently holds on its worker.
-    pub(super) hold: Hold,
+    pub(super) hold: ResourceHold,
     /// Tasks that the worker has finished, and whose outcomes have not arrived yet.
     pub(super) unreported: RangeSet,
     /// Tasks whose outcomes have arrived and are being committed.
-    pub(super) settling: RangeSet,
+    pub(super) committing: RangeSet,
     /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is committed.
-    pub(super) sent: u64,
+    pub(super) sent_in_message: u64,
     /// Whether the worker said that it runs.
     pub(super) running: bool,
     /// When the unanswered `Order::Retract` was sent, if there is one.
-    pub(super) retract_sent: Option<Instant>,
+    pub(super) retract_sent_at: Option<Instant>,
     /// Since when balancing has left the tasks here because moving their data would take longer than waiting.
-    pub(super) move_deferred: Option<Instant>,
+    pub(super) move_deferred_since: Option<Instant>,
     /// Whether some of its tasks were cancelled and may still be on the worker.
     pub(super) has_cancelled_tasks: bool,
     /// When it was assigned.
-    pub(super) since: Instant,
+    pub(super) assigned_at: Instant,
     /// Whether it was expected to finish within a message's round trip.
-    pub(super) short: bool,
+    pub(super) is_short: bool,
     /// Whether its tasks are a chain (`chains`).
     pub(super) chained: bool,
     /// Number of threads that share its tasks.
@@ -199,7 +199,7 @@ pub(super) struct Attempt {
 
 /// How much of its need an attempt holds on its worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hold {
+pub(super) enum ResourceHold {
     /// Everything.
     All,
     /// Everything but slots, because all open tasks are blocked.
@@ -213,59 +213,59 @@ const RETRACT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Attempt {
     /// When the next `Order::Retract` may be sent. Counts from `now` if none is unanswered.
-    fn next_retract(&self, now: Instant) -> Instant {
-        self.retract_sent.unwrap_or(now) + RETRACT_TIMEOUT
+    fn next_retract_at(&self, now: Instant) -> Instant {
+        self.retract_sent_at.unwrap_or(now) + RETRACT_TIMEOUT
     }
 
     pub(super) fn may_retract(&self, now: Instant) -> bool {
-        self.retract_sent.is_none() || self.next_retract(now) <= now
+        self.retract_sent_at.is_none() || self.next_retract_at(now) <= now
     }
 
     /// The value that `hold` should have, given the open and blocked tasks.
-    pub(super) fn due(&self) -> Hold {
+    pub(super) fn expected_hold(&self) -> ResourceHold {
         match self.open.len() + self.copied.len() {
-            0 => Hold::Nothing,
-            open if open > self.blocked.len() => Hold::All,
-            _ => Hold::AllButSlots,
+            0 => ResourceHold::Nothing,
+            open if open > self.blocked.len() => ResourceHold::All,
+            _ => ResourceHold::AllButSlots,
         }
     }
 
     /// The tasks that are queued or running on its worker.
-    fn on_worker(&self) -> impl Iterator<Item = TaskRange> {
+    fn tasks_on_worker(&self) -> impl Iterator<Item = TaskRange> {
         self.open.iter().chain(self.copied.iter())
     }
 
     /// As how many long ranges it counts.
-    pub(super) const fn long(&self) -> u32 {
-        if self.short { 0 } else { self.width }
+    pub(super) const fn long_range_count(&self) -> u32 {
+        if self.is_short { 0 } else { self.width }
     }
 
     /// Whether it occupies slots.
-    pub(super) fn occupies(&self) -> bool {
-        self.hold == Hold::All
+    pub(super) fn occupies_slots(&self) -> bool {
+        self.hold == ResourceHold::All
     }
 
     /// The part of `need` that is currently held.
-    pub(super) fn held(&self) -> Resources {
+    pub(super) fn held_resources(&self) -> Resources {
         match self.hold {
-            Hold::All => self.need.clone(),
-            Hold::AllButSlots => self.need.kept(),
-            Hold::Nothing => Resources::cpus(0),
+            ResourceHold::All => self.need.clone(),
+            ResourceHold::AllButSlots => self.need.kept(),
+            ResourceHold::Nothing => Resources::cpus(0),
         }
     }
 
-    fn is_over(&self) -> bool {
-        [&self.open, &self.copied, &self.unreported, &self.settling].iter().all(|set| set.is_empty())
+    fn is_finished(&self) -> bool {
+        [&self.open, &self.copied, &self.unreported, &self.committing].iter().all(|set| set.is_empty())
     }
 }
 
 impl AttemptHandler<'_> {
     /// Updates what an attempt holds on its worker. It holds slots while some open task is not blocked, and its other
     /// resources while any task is open.
-    fn occupy(&mut self, id: AttemptId) {
+    fn update_hold(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
-        let hold = match attempt.due() {
-            Hold::AllButSlots if crate::planted("blocked_keeps_its_slot") => Hold::All,
+        let hold = match attempt.expected_hold() {
+            ResourceHold::AllButSlots if crate::planted("blocked_keeps_its_slot") => ResourceHold::All,
             hold => hold,
         };
         let left = (attempt.open.len() - attempt.blocked.len()).clamp(1, attempt.width);
@@ -273,17 +273,17 @@ impl AttemptHandler<'_> {
         if attempt.hold == hold && attempt.need.cpus == slots {
             return;
         }
-        let (did, before) = (attempt.occupies(), attempt.held());
+        let (occupied_before, before) = (attempt.occupies_slots(), attempt.held_resources());
         (attempt.hold, attempt.need.cpus) = (hold, slots);
-        let (does, after) = (attempt.occupies(), attempt.held());
+        let (occupies_now, after) = (attempt.occupies_slots(), attempt.held_resources());
         let Attempt { batch, job, worker, width, .. } = **attempt;
-        let long = attempt.long().cast_signed() * (i32::from(does) - i32::from(did));
-        self.workers.rehold(worker, &before, &after, long);
-        if did && !does && is_shared(self.state) {
-            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.since) * width);
+        let long_ranges_delta = attempt.long_range_count().cast_signed() * (i32::from(occupies_now) - i32::from(occupied_before));
+        self.workers.update_held(worker, &before, &after, long_ranges_delta);
+        if occupied_before && !occupies_now && has_several_owners(self.state) {
+            self.backlog.sharing.charge(self.state, job, self.now.since(attempt.assigned_at) * width);
         }
-        if did != does {
-            self.task_handler().count_range(job, batch, width, does);
+        if occupied_before != occupies_now {
+            self.task_handler().adjust_range_count(job, batch, width, occupies_now);
         }
     }
 }

@@ -19,20 +19,20 @@ use allhands_common::sorted::SortedMap;
 use allhands_common::time::{ClusterTime, Instant};
 
 use super::attempts::Attempts;
-use super::blobs::unfetched::Unfetched;
+use super::blobs::unfetched::UnfetchedResults;
 use super::handlers::TaskHandler;
-use super::place::ANY;
-use super::place::limits::{could_start, passed};
+use super::place::FULL_RANGE;
+use super::place::limits::{earliest_start, deadline_after};
 use super::place::memory::MemoryNeed;
-use super::place::retries::Tries;
-use super::place::shares::Sharing;
+use super::place::retries::TriedTasks;
+use super::place::shares::FairShare;
 use super::place::size::Cost;
 use super::workers::Workers;
 use super::workers::classes::ClassId;
 use super::{Config, Timer};
 use crate::State;
 use crate::state::{Batch, Job};
-use cap::{CallId, Capped};
+use cap::{CallId, CappedCall};
 use queue::{QueuePosition, Queues};
 
 /// The batches that have tasks to run. Their queue entries follow their state through [`TaskHandler::requeue`].
@@ -41,9 +41,9 @@ pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.
     active: HashMap<BatchId, Box<ActiveBatch>>,
     queues: Queues,
-    pub(super) sharing: Sharing,
+    pub(super) sharing: FairShare,
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
-    capped: SortedMap<CallId, Capped>,
+    capped_calls: SortedMap<CallId, CappedCall>,
     /// Measured run time of one task, per function. Kept while a job runs the program.
     costs: SortedMap<(ProgramId, FunctionName), Cost>,
     /// See [`Config::unread_bytes_max`].
@@ -58,114 +58,114 @@ pub(super) struct ActiveBatch {
     /// Unassigned tasks that use large values. They run first, so that those values can be freed before new ones are made.
     pub(super) consumers: RangeSet,
     /// Since when tasks have waited for a worker with their data, although another worker could take them.
-    pub(super) waits_since: Option<Instant>,
+    pub(super) locality_wait_since: Option<Instant>,
     /// Tasks that belong to an attempt.
-    pub(super) held: RangeSet,
+    pub(super) assigned: RangeSet,
     /// Tasks that wait for a delay or a retry, with the time at which they are due.
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
     /// Tasks that wait for dependencies, with the number of unmet ones and the log entry after which they were counted.
     waiting: BTreeMap<u32, (u32, LogIndex)>,
     /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue timeout, which counts
     /// from then.
-    pub(super) ready: BTreeMap<u32, ClusterTime>,
+    pub(super) ready_at: BTreeMap<u32, ClusterTime>,
     /// Whether any of its tasks has ever blocked on another task after starting.
     pub(super) has_blocked: bool,
     /// Whether any of its tasks has ever run in two attempts at once.
     pub(super) has_copies: bool,
     /// Tasks that wait until a log entry about them is applied.
-    pub(super) deciding: RangeSet,
+    pub(super) awaiting_commit: RangeSet,
     /// Tasks that wait for a cache lookup, or for another task with the same key.
     pub(super) awaiting_cache: RangeSet,
     /// Number of attempts that occupy slots.
-    ranges: u32,
+    running_ranges: u32,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
     pub(super) memory: MemoryNeed,
-    pub(super) tries: Tries,
+    pub(super) tries: TriedTasks,
     /// Its position in the queue, while it is queued.
     position: Option<QueuePosition>,
     /// The batch's large results that are still on workers.
-    pub(super) unfetched: Unfetched,
+    pub(super) unfetched: UnfetchedResults,
 }
 
 impl ActiveBatch {
-    fn of(batch: &Batch) -> Self {
+    fn from_batch(batch: &Batch) -> Self {
         let mut active = Self {
             pending: batch.unfinished(TaskRange::new(0, batch.tasks)),
             consumers: RangeSet::new(),
-            waits_since: None,
-            held: RangeSet::new(),
+            locality_wait_since: None,
+            assigned: RangeSet::new(),
             delayed: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            ready: BTreeMap::new(),
+            ready_at: BTreeMap::new(),
             has_blocked: false,
             has_copies: false,
-            deciding: RangeSet::new(),
+            awaiting_commit: RangeSet::new(),
             awaiting_cache: RangeSet::new(),
-            ranges: 0,
+            running_ranges: 0,
             attempts: BTreeSet::new(),
             cost: Cost::default(),
             memory: MemoryNeed::default(),
-            tries: Tries::default(),
+            tries: TriedTasks::default(),
             position: None,
-            unfetched: Unfetched::default(),
+            unfetched: UnfetchedResults::default(),
         };
         if let Some(progress) = batch.progress() {
-            for (index, exception) in &progress.exceptions {
+            for (index, exception) in &progress.try_counts {
                 active.delay(*index, exception.not_before);
                 if exception.has_failed() && !batch.has_ended(*index) {
-                    active.tries.note(*index);
+                    active.tries.mark_tried(*index);
                 }
             }
             for started in &progress.started {
-                active.hold(started.range);
-                active.held.remove(started.range);
-                active.deciding.insert(started.range);
+                active.mark_assigned(started.range);
+                active.assigned.remove(started.range);
+                active.awaiting_commit.insert(started.range);
             }
         }
         active
     }
 
     /// Marks tasks as belonging to an attempt, whatever their state was.
-    pub(super) fn hold(&mut self, range: TaskRange) {
+    pub(super) fn mark_assigned(&mut self, range: TaskRange) {
         self.consumers.remove(range);
         self.pending.remove(range);
-        self.deciding.remove(range);
+        self.awaiting_commit.remove(range);
         self.awaiting_cache.remove(range);
         self.delayed.retain(|index, _| !range.contains(*index));
-        self.wait_no_more(range);
-        self.held.insert(range);
+        self.forget_dependencies(range);
+        self.assigned.insert(range);
     }
 
     /// Makes a pending task wait for `others` dependencies; 0 means that it is about to be failed. Returns whether the task
     /// was pending.
-    pub(super) fn hold_back(&mut self, index: u32, others: u32, applied: LogIndex) -> bool {
+    pub(super) fn wait_for_dependencies(&mut self, index: u32, unmet: u32, applied: LogIndex) -> bool {
         let waits = self.pending.contains(index);
         if waits {
             self.pending.remove(TaskRange::new(index, index + 1));
-            self.waiting.insert(index, (others, applied));
+            self.waiting.insert(index, (unmet, applied));
         }
         waits
     }
 
     /// Whether a task waits for dependencies.
-    pub(super) fn waits(&self, index: u32) -> bool {
+    pub(super) fn has_unmet_dependencies(&self, index: u32) -> bool {
         self.waiting.contains_key(&index)
     }
 
     /// Whether a task has exactly one unmet dependency.
-    pub(super) fn waits_for_one(&self, index: u32) -> bool {
+    pub(super) fn has_one_unmet_dependency(&self, index: u32) -> bool {
         matches!(self.waiting.get(&index), Some((1, _)))
     }
 
     /// Tasks that wait for dependencies, with the number of unmet ones.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
-        self.waiting.iter().map(|(index, (others, _))| (*index, *others))
+        self.waiting.iter().map(|(index, (unmet, _))| (*index, *unmet))
     }
 
     /// The tasks of `range` that neither belong to an attempt nor wait for a log entry.
-    pub(super) fn idle(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
+    pub(super) fn unassigned(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
         let waiting = self.waiting.range(range.start..range.end).map(|(index, _)| *index);
         let delayed = self.delayed.range(range.start..range.end).map(|(index, _)| *index);
         let single = waiting.chain(delayed).map(|index| TaskRange::new(index, index + 1));
@@ -175,13 +175,13 @@ impl ActiveBatch {
 
     /// Counts one dependency of a task as met. Returns whether it was the last.
     pub(super) fn dependency_met(&mut self, index: u32, applied: LogIndex) -> bool {
-        let Some((others, counted)) = self.waiting.get_mut(&index) else { return false };
+        let Some((unmet, counted)) = self.waiting.get_mut(&index) else { return false };
         // The count has left this dependency out. Its watcher is from an earlier wait of the task.
         if *counted == applied {
             return false;
         }
-        *others = others.saturating_sub(1);
-        let last = *others == 0;
+        *unmet = unmet.saturating_sub(1);
+        let last = *unmet == 0;
         if last {
             self.waiting.remove(&index);
             self.pending.insert(TaskRange::new(index, index + 1));
@@ -190,13 +190,13 @@ impl ActiveBatch {
     }
 
     /// Marks a task whose dependency cannot be met as waiting for its failure to be committed.
-    pub(super) fn give_up(&mut self, index: u32) {
+    pub(super) fn mark_failing(&mut self, index: u32) {
         self.waiting.remove(&index);
-        self.deciding.insert(TaskRange::new(index, index + 1));
+        self.awaiting_commit.insert(TaskRange::new(index, index + 1));
     }
 
     /// Moves a pending, delayed or waiting task to `deciding`. Returns whether it was in one of those states.
-    pub(super) fn take_unbegun(&mut self, index: u32) -> bool {
+    pub(super) fn take_unstarted(&mut self, index: u32) -> bool {
         let one = TaskRange::new(index, index + 1);
         let here = self.pending.contains(index)
             || self.delayed.contains_key(&index)
@@ -205,13 +205,13 @@ impl ActiveBatch {
             self.pending.remove(one);
             self.delayed.remove(&index);
             self.waiting.remove(&index);
-            self.deciding.insert(one);
+            self.awaiting_commit.insert(one);
         }
         here
     }
 
     /// Forgets the dependencies of tasks, such as those that have ended or were assigned.
-    pub(super) fn wait_no_more(&mut self, range: TaskRange) {
+    pub(super) fn forget_dependencies(&mut self, range: TaskRange) {
         self.waiting.extract_if(range.start..range.end, |_, _| true).for_each(drop);
     }
 
@@ -225,20 +225,20 @@ impl ActiveBatch {
     }
 
     /// Stops tracking tasks that have an outcome or will never run. Those that belong to attempts stay there.
-    pub(super) fn end(&mut self, range: TaskRange) {
+    pub(super) fn remove_ended(&mut self, range: TaskRange) {
         self.consumers.remove(range);
         self.pending.remove(range);
         self.awaiting_cache.remove(range);
-        self.wait_no_more(range);
-        self.memory.end(range);
-        self.tries.end(range);
-        for times in [&mut self.delayed, &mut self.ready] {
+        self.forget_dependencies(range);
+        self.memory.remove(range);
+        self.tries.remove(range);
+        for times in [&mut self.delayed, &mut self.ready_at] {
             times.extract_if(range.start..range.end, |_, _| true).for_each(drop);
         }
     }
 
     pub(super) const fn is_running(&self) -> bool {
-        self.ranges > 0
+        self.running_ranges > 0
     }
 
     pub(super) fn is_backed_up(&self) -> bool {
@@ -270,8 +270,8 @@ impl Backlog {
     }
 
     /// Whether a task waits for dependencies.
-    pub(super) fn waits(&self, task: TaskId) -> bool {
-        self.get(&task.batch).is_some_and(|active| active.waits(task.index))
+    pub(super) fn has_unmet_dependencies(&self, task: TaskId) -> bool {
+        self.get(&task.batch).is_some_and(|active| active.has_unmet_dependencies(task.index))
     }
 
     /// Whether a task waits for a cache lookup, or for another task with the same key.
@@ -282,7 +282,7 @@ impl Backlog {
     /// The run time of a batch's tasks, as measured in it or else in others.
     pub(super) fn cost(&self, state: &State, id: BatchId, batch: &Batch) -> Cost {
         let own = self.get(&id).map(|active| active.cost).unwrap_or_default();
-        own.or(self.learned(state, batch))
+        own.or(self.learned_cost(state, batch))
     }
 
     /// Forgets the run times of programs that no job runs any more.
@@ -295,11 +295,11 @@ impl Backlog {
     }
 
     /// Removes a batch from the queue.
-    fn unqueue(&mut self, id: BatchId) {
+    fn dequeue(&mut self, id: BatchId) {
         if let Some(active) = self.get_mut(&id)
-            && let Some(place) = active.position.take()
+            && let Some(position) = active.position.take()
         {
-            self.queues.remove(place, id);
+            self.queues.remove(position, id);
         }
     }
 
@@ -312,10 +312,10 @@ impl Backlog {
     ) -> Option<&mut ActiveBatch> {
         let batch = state.batches.get(&id)?;
         if !self.active.contains_key(&id) {
-            let mut active = ActiveBatch::of(batch);
+            let mut active = ActiveBatch::from_batch(batch);
             if let Some(job) = state.job_of(batch) {
-                let place = untouched(batch, workers.class_of(job, &batch.spec.policy));
-                active.position = self.queues.contains(place, id).then_some(place);
+                let position = initial_position(batch, workers.class_of(job, &batch.spec.policy));
+                active.position = self.queues.contains(position, id).then_some(position);
             }
             self.active.insert(id, Box::new(active));
         }
@@ -327,16 +327,16 @@ impl Backlog {
         let Some(active) = self.get(&id) else { return };
         if active.attempts.is_empty()
             && active.unfetched.is_empty()
-            && state.batches.get(&id).is_some_and(Batch::over)
+            && state.batches.get(&id).is_some_and(Batch::is_over)
             // The state is ahead of the effects of its last entry, which still have to record these tasks.
-            && active.idle(ANY).next().is_none()
+            && active.unassigned(FULL_RANGE).next().is_none()
         {
             self.active.remove(&id);
         }
     }
 
     /// The run time measured across batches for this batch's function, if it has only one.
-    pub(super) fn learned(&self, state: &State, batch: &Batch) -> Cost {
+    pub(super) fn learned_cost(&self, state: &State, batch: &Batch) -> Cost {
         let key = state.job_of(batch).and_then(|job| cost_key(job, batch));
         key.and_then(|key| self.costs.get(&key)).copied().unwrap_or_default()
     }
@@ -351,8 +351,8 @@ impl Backlog {
         bytes: usize,
     ) {
         let learn = |cost: &mut Cost| {
-            cost.measure(tasks, run_us);
-            cost.weigh(tasks, bytes);
+            cost.record_run_time(tasks, run_us);
+            cost.record_outcome_bytes(tasks, bytes);
         };
         if let Some(active) = self.get_mut(&id) {
             learn(&mut active.cost);
@@ -375,7 +375,7 @@ impl Backlog {
             Some(active) => (active.cost, active.pending.len()),
             None => (Cost::default(), batch.tasks),
         };
-        cost.or(self.learned(state, batch)).is_short(pending)
+        cost.or(self.learned_cost(state, batch)).is_short(pending)
     }
 
     /// Whether a task waits only for a worker. For a segment, whether any task of the batch does.
@@ -385,14 +385,14 @@ impl Backlog {
             (Some(active), Some(_)) => !active.pending.is_empty(),
             (Some(active), None) => active.pending.contains(task.index),
             // No task was ever assigned.
-            (None, Some(_)) => !batch.over(),
+            (None, Some(_)) => !batch.is_over(),
             (None, None) => task.index < batch.tasks && !batch.has_ended(task.index),
         }
     }
 
     /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies, its batch may be paused,
     /// or it may come later by priority and position in its batch.
-    pub(super) fn is_held_up(&self, state: &State, task: TaskId, other: TaskId) -> bool {
+    pub(super) fn starts_after(&self, state: &State, task: TaskId, other: TaskId) -> bool {
         let Some(active) = self.get(&task.batch) else { return false };
         let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
         let before = |task: TaskId| {
@@ -405,7 +405,7 @@ impl Backlog {
             Ordering::Greater => false,
         };
         let is_pending = active.pending.contains(task.index);
-        active.waits(task.index) || is_pending && (active.position.is_none() || later())
+        active.has_unmet_dependencies(task.index) || is_pending && (active.position.is_none() || later())
     }
 
     /// The queue position of a batch. `None` if it has no range to assign, or may not have more attempts now.
@@ -420,11 +420,11 @@ impl Backlog {
         let policy = &batch.spec.policy;
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         let is_full = self.get(&id).is_some_and(|active| active.unfetched.is_full());
-        if batch.over() || unread > self.unread_bytes_max || is_full {
+        if batch.is_over() || unread > self.unread_bytes_max || is_full {
             return None;
         }
         let fixed = policy.batch_size;
-        let place = untouched(batch, class);
+        let position = initial_position(batch, class);
         // With threads the cap depends on the worker, so `assignment` checks it.
         if policy.prefer == Prefer::Processes && self.is_at_cap(attempts, batch, workers.slots()) {
             return None;
@@ -432,15 +432,15 @@ impl Backlog {
         let Some(active) = self.get(&id) else {
             // No task was ever assigned, so all are pending.
             let all = RangeSet::of(TaskRange::new(0, batch.tasks));
-            return enough(&all, fixed, batch).then_some(place);
+            return can_cut_range(&all, fixed, batch).then_some(position);
         };
         // Batches called by a task keep their order, because the task may wait for the first one.
-        let running = if batch.depth() == 0 { active.ranges } else { 0 };
-        let consumes = Reverse(!active.consumers.is_empty());
-        enough(&active.pending, fixed, batch).then_some(QueuePosition {
+        let running = if batch.depth() == 0 { active.running_ranges } else { 0 };
+        let has_consumers = Reverse(!active.consumers.is_empty());
+        can_cut_range(&active.pending, fixed, batch).then_some(QueuePosition {
             running,
-            consumes,
-            ..place
+            has_consumers,
+            ..position
         })
     }
 }
@@ -448,63 +448,63 @@ impl Backlog {
 impl TaskHandler<'_> {
     /// Inserts, moves or removes a batch's queue entry to match its current state.
     pub(super) fn requeue(&mut self, id: BatchId) {
-        let Some(batch) = self.state.batches.get(&id) else { return self.backlog.unqueue(id) };
+        let Some(batch) = self.state.batches.get(&id) else { return self.backlog.dequeue(id) };
         let Some(job) = self.state.job_of(batch) else { return };
         let old = self.backlog.get(&id).and_then(|active| active.position);
         let class =
             old.map_or_else(|| self.workers.class_of(job, &batch.spec.policy), |old| old.class);
-        let place = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
-        if old.is_some() && place == old {
+        let position = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
+        if old.is_some() && position == old {
             return;
         }
         let Some(active) = self.backlog.get_mut(&id) else {
-            match place {
-                Some(place) => self.backlog.queues.insert(place, id),
-                None => self.backlog.queues.remove(untouched(batch, class), id),
+            match position {
+                Some(position) => self.backlog.queues.insert(position, id),
+                None => self.backlog.queues.remove(initial_position(batch, class), id),
             }
             return;
         };
-        active.position = place;
+        active.position = position;
         // Insert first, so that the job's line is not freed and allocated again.
-        if let Some(place) = place {
-            self.backlog.queues.insert(place, id);
+        if let Some(position) = position {
+            self.backlog.queues.insert(position, id);
         }
         if let Some(old) = old {
             self.backlog.queues.remove(old, id);
-            if place.is_none() && batch.spec.policy.caching.is_some() {
-                self.hand_over_stuck(id);
+            if position.is_none() && batch.spec.policy.caching.is_some() {
+                self.hand_over_from_paused(id);
             }
         }
     }
 
     /// Starts tracking a batch that is new to this leader, with its tasks `among`. The state may have more already, whose
     /// effects follow.
-    pub(super) fn watch_batch(&mut self, id: BatchId, among: TaskRange) {
+    pub(super) fn track_batch(&mut self, id: BatchId, among: TaskRange) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         if batch.stopped().is_some() {
             return;
         }
-        self.backlog.cap(id, batch);
+        self.backlog.register_cap(id, batch);
         let policy = &batch.spec.policy;
         let limits = [policy.deadline_ms, policy.queue_timeout_ms, policy.task_deadline_ms];
         let waits = limits.into_iter().flatten().min();
         if let Some(wait) = waits {
-            self.timers.set_at(passed(batch.opened, wait), Timer::Batch(id));
+            self.timers.set_at_cluster_time(deadline_after(batch.opened_at, wait), Timer::Batch(id));
         }
         let all = TaskRange::new(0, batch.tasks).intersection(among);
-        let is_cached = self.ask_first(id, all);
+        let is_cached = self.queue_cache_lookup(id, all);
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
             self.backlog.activate(self.workers, self.state, id);
             if !is_cached {
                 if !crate::planted("new_leader_forgets_dependants") || !self.workers.is_resuming() {
-                    self.depend(id, all);
+                    self.register_dependencies(id, all);
                 }
                 self.apply_delay(id, all);
             }
             let delayed =
                 self.backlog.get(&id).map(|active| active.delayed.values().min().copied());
             if let Some(Some(until)) = delayed {
-                self.timers.set_at(until, Timer::Batch(id));
+                self.timers.set_at_cluster_time(until, Timer::Batch(id));
             }
         }
         self.requeue(id);
@@ -523,13 +523,13 @@ impl TaskHandler<'_> {
         let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
         let mut first = None;
         for argument in batch.arguments_of(range) {
-            let until = could_start(batch, argument);
+            let until = earliest_start(batch, argument);
             let tasks = argument.tasks.intersection(range);
             (tasks.start..tasks.end).for_each(|index| active.delay(index, until));
             first = first.min(Some(until)).or(Some(until));
         }
         if let Some(until) = first {
-            self.timers.set_at(until, Timer::Batch(id));
+            self.timers.set_at_cluster_time(until, Timer::Batch(id));
         }
     }
 
@@ -537,13 +537,13 @@ impl TaskHandler<'_> {
     pub(super) fn postpone(&mut self, id: BatchId, range: TaskRange, until: ClusterTime) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         (range.start..range.end).for_each(|index| active.delay(index, until));
-        self.timers.set_at(until, Timer::Batch(id));
+        self.timers.set_at_cluster_time(until, Timer::Batch(id));
         self.requeue(id);
     }
 
     /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its delay ends. The log does not
     /// say when the wait ended, so it also starts now under a new leader.
-    pub(super) fn note_ready(&mut self, id: BatchId, index: u32) {
+    pub(super) fn start_queue_timeout(&mut self, id: BatchId, index: u32) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
         if policy.queue_timeout_ms.is_none() {
@@ -551,40 +551,40 @@ impl TaskHandler<'_> {
         }
         let one = TaskRange::new(index, index + 1);
         let Some(argument) = batch.arguments_of(one).next() else { return };
-        let due = could_start(batch, argument);
+        let due = earliest_start(batch, argument);
         if let Some(active) = self.backlog.activate(self.workers, self.state, id) {
-            active.ready.insert(index, due.max(self.state.at));
+            active.ready_at.insert(index, due.max(self.state.at));
             self.timers.check_queue_timeout(batch, id);
         }
     }
 
     /// Makes the unfinished tasks of `range` pending again after their attempt has dropped them.
-    pub(super) fn put_back(&mut self, id: BatchId, range: TaskRange) {
+    pub(super) fn return_to_pending(&mut self, id: BatchId, range: TaskRange) {
         let Some(batch) = self.state.batches.get(&id) else { return };
         let Some(active) = self.backlog.get_mut(&id) else { return };
-        active.held.remove(range);
+        active.assigned.remove(range);
         if batch.stopped().is_none() {
             for part in batch.unfinished(range).iter() {
                 active.pending.insert(part);
-                self.records.became_ready(id, part, self.records.now);
+                self.records.note_ready(id, part, self.records.now);
             }
             // All tasks of a chain but the first had an unmet dependency when they were assigned.
-            self.depend(id, range);
+            self.register_dependencies(id, range);
             self.timers.check_queue_timeout(batch, id);
         }
         self.requeue(id);
     }
 
     /// Removes a batch from the backlog.
-    pub(super) fn leave_backlog(&mut self, id: BatchId, job: JobId, sequence: u32, call: u32) {
+    pub(super) fn remove_from_backlog(&mut self, id: BatchId, job: JobId, sequence: u32, call: u32) {
         let Some(active) = self.backlog.active.remove(&id) else {
-            self.uncap(id, (job, call), 0);
-            return self.backlog.queues.forget_untouched(job, sequence, id);
+            self.unregister_cap(id, (job, call), 0);
+            return self.backlog.queues.remove_never_assigned(job, sequence, id);
         };
-        if let Some(place) = active.position {
-            self.backlog.queues.remove(place, id);
+        if let Some(position) = active.position {
+            self.backlog.queues.remove(position, id);
         }
-        self.uncap(id, (job, call), active.ranges);
+        self.unregister_cap(id, (job, call), active.running_ranges);
     }
 
     /// Starts tracking tasks that were appended to a batch.
@@ -592,8 +592,8 @@ impl TaskHandler<'_> {
         if let Some(active) = self.backlog.get_mut(&id) {
             active.pending.insert(range);
         }
-        if !self.ask_first(id, range) {
-            self.depend(id, range);
+        if !self.queue_cache_lookup(id, range) {
+            self.register_dependencies(id, range);
             self.apply_delay(id, range);
         }
         if let Some(batch) = self.state.batches.get(&id)
@@ -601,12 +601,12 @@ impl TaskHandler<'_> {
         {
             let policy = &batch.spec.policy;
             let late =
-                policy.queue_timeout_ms.map(|limit| could_start(batch, argument).after(limit));
+                policy.queue_timeout_ms.map(|limit| earliest_start(batch, argument).after(limit));
             let after_ms = u64::from(argument.after_ms);
             let deadline = policy.task_deadline_ms.map(|limit| after_ms.saturating_add(limit));
-            let deadline = deadline.map(|limit| passed(batch.opened, limit));
+            let deadline = deadline.map(|limit| deadline_after(batch.opened_at, limit));
             for moment in late.into_iter().chain(deadline) {
-                self.timers.set_at(moment, Timer::Batch(id));
+                self.timers.set_at_cluster_time(moment, Timer::Batch(id));
             }
         }
         self.requeue(id);
@@ -622,7 +622,7 @@ fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
 }
 
 /// The queue position of a batch without attempts.
-fn untouched(batch: &Batch, class: ClassId) -> QueuePosition {
+fn initial_position(batch: &Batch, class: ClassId) -> QueuePosition {
     let (priority, sequence) = (batch.spec.policy.priority, batch.sequence);
     let depth = Reverse(batch.depth());
     QueuePosition {
@@ -630,14 +630,14 @@ fn untouched(batch: &Batch, class: ClassId) -> QueuePosition {
         class,
         job: batch.job,
         depth,
-        consumes: Reverse(false),
+        has_consumers: Reverse(false),
         running: 0,
         sequence,
     }
 }
 
 /// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch sealed.
-fn enough(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
+fn can_cut_range(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
     match (pending.first(), fixed) {
         (None, _) => false,
         (Some(_), None) => true,

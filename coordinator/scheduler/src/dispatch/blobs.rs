@@ -39,19 +39,19 @@ use super::handlers::BlobHandler;
 use crate::{Action, Requester};
 use replication::ClaimedBlob;
 use locations::ChunkLocations;
-use needs::Needs;
+use needs::ChunkNeeds;
 
 /// Maximum number of complete holders in one answer.
-const WHOLE_NAMED_MAX: usize = HOLDERS_LISTED_MAX / 2;
+const COMPLETE_HOLDERS_MAX: usize = HOLDERS_LISTED_MAX / 2;
 
 /// If fewer workers than this have the complete blob, clients that offer it are named too.
-const WHOLE_ENOUGH: usize = 2;
+const ENOUGH_COMPLETE_HOLDERS: usize = 2;
 
 /// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory or disk may be bad.
 const CORRUPTION_REPORTS_MAX: usize = 2;
 
 /// Maximum number of clients in one answer. Each of them dials the worker.
-const CLIENTS_NAMED_MAX: usize = 2;
+const CLIENT_HOLDERS_MAX: usize = 2;
 
 /// The directory.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ pub(super) struct Blobs {
     /// Blobs that workers must keep for some owner.
     claimed: SortedMap<BlobId, ClaimedBlob>,
     /// Number of blobs that the result cache claims.
-    cached: usize,
+    cache_claim_count: usize,
     /// The blobs that each session claims, and whether it has confirmed the claim since it last attached.
     session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
     /// The blobs that each worker was told to keep.
@@ -84,9 +84,9 @@ pub(super) struct Blobs {
     last_loss: Option<Instant>,
     /// Which chunks went to which worker with its tasks.
     locations: ChunkLocations,
-    pub(super) needs: Needs,
+    pub(super) needs: ChunkNeeds,
     /// Blobs that tasks have just missed, and that a session can have recomputed.
-    missed: SortedSet<BlobId>,
+    missed_by_tasks: SortedSet<BlobId>,
 }
 
 /// What a session offers.
@@ -103,32 +103,32 @@ struct BlobEntry {
     /// The length, as reported by the first node that named the blob.
     bytes: u64,
     /// Workers that hold all of it.
-    whole: SortedSet<WorkerId>,
+    complete_holders: SortedSet<WorkerId>,
     /// Workers that hold some of it.
-    part: SortedSet<WorkerId>,
+    partial_holders: SortedSet<WorkerId>,
     /// Holders that have sent corrupt bytes. They are named only if there is no other holder.
     distrusted: SortedSet<WorkerId>,
     /// Sessions that offer it.
-    offered: SortedSet<SessionId>,
+    offered_by: SortedSet<SessionId>,
     /// Sessions whose in-place file for the blob has changed, with the file's path.
-    changed: SortedMap<SessionId, String>,
+    changed_files: SortedMap<SessionId, String>,
     /// Workers that want it, with the last response for each.
-    wanting: SortedMap<WorkerId, Availability>,
+    wanting_workers: SortedMap<WorkerId, Availability>,
     /// Sessions that want it, and whether a holder was named to them.
     wanting_sessions: SortedMap<SessionId, bool>,
     /// Rotation cursors: the last named complete holder, partial holder and wanting worker.
-    named: [Option<WorkerId>; 3],
+    rotation_cursors: [Option<WorkerId>; 3],
 }
 
 /// What a response says about a blob's holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Availability {
     /// Nobody has it.
-    Nobody,
+    NoHolder,
     /// There are only partial holders. A disconnected client may bring the rest back.
     Partial,
     /// A complete holder was named, or no better holder can be expected.
-    All,
+    Complete,
 }
 
 /// A worker's store.
@@ -141,7 +141,7 @@ struct WorkerStore {
 
 impl Blobs {
     /// Returns the entry of a blob, creating it if needed.
-    fn know(&mut self, blob: BlobRef) -> &mut BlobEntry {
+    fn get_or_insert(&mut self, blob: BlobRef) -> &mut BlobEntry {
         self.directory
             .entry(blob.id)
             .or_insert_with(|| BlobEntry { bytes: blob.bytes, ..BlobEntry::default() })
@@ -154,16 +154,16 @@ impl Blobs {
             return false;
         }
         store.blobs.insert(blob);
-        let entry = self.know(reference);
+        let entry = self.get_or_insert(reference);
         let is_distrusted = entry.distrusted.contains(&worker);
         entry.remove_holder(worker);
         if is_distrusted {
             entry.distrusted.insert(worker);
         }
         if !whole {
-            return entry.part.insert(worker);
+            return entry.partial_holders.insert(worker);
         }
-        let is_new = entry.whole.insert(worker);
+        let is_new = entry.complete_holders.insert(worker);
         self.locations.forget(worker, blob);
         is_new
     }
@@ -185,16 +185,16 @@ impl Blobs {
             store.blobs.remove(&blob);
         }
         self.locations.forget(worker, blob);
-        self.change(blob, |entry| entry.remove_holder(worker));
+        self.update_entry(blob, |entry| entry.remove_holder(worker));
     }
 
     /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
-    pub(super) fn has(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> u32 {
+    pub(super) fn estimate_chunks_held(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> u32 {
         let entry = self.directory.get(blob);
-        if entry.is_some_and(|entry| entry.whole.contains(&worker)) {
+        if entry.is_some_and(|entry| entry.complete_holders.contains(&worker)) {
             return chunks.len();
         }
-        let half = || match entry.is_some_and(|entry| entry.part.contains(&worker)) {
+        let half = || match entry.is_some_and(|entry| entry.partial_holders.contains(&worker)) {
             true => chunks.len().div_ceil(2),
             false => 0,
         };
@@ -208,23 +208,23 @@ impl Blobs {
         blob: BlobId,
         chunks: ChunkRange,
     ) -> impl Iterator<Item = WorkerId> + '_ {
-        const OF_EACH_MAX: usize = 2;
+        const HOLDERS_PER_KIND_MAX: usize = 2;
         let entry = self.directory.get(&blob);
-        let whole = entry.into_iter().flat_map(|entry| entry.whole.iter().take(OF_EACH_MAX));
-        let part = entry.into_iter().flat_map(|entry| entry.part.iter().take(OF_EACH_MAX));
-        let last = self.locations.last_of(blob, chunks).take(OF_EACH_MAX);
+        let whole = entry.into_iter().flat_map(|entry| entry.complete_holders.iter().take(HOLDERS_PER_KIND_MAX));
+        let part = entry.into_iter().flat_map(|entry| entry.partial_holders.iter().take(HOLDERS_PER_KIND_MAX));
+        let last = self.locations.last_assignees(blob, chunks).take(HOLDERS_PER_KIND_MAX);
         last.chain(whole.chain(part).copied())
     }
 
     /// Notes that `node` sent corrupt bytes of a blob. The reporter may be the faulty one, so the node remains a last
     /// resort. That is safe because receivers hash every chunk.
-    pub(super) fn distrust(&mut self, by: WorkerId, node: Node, blob: BlobId) {
+    pub(super) fn distrust(&mut self, reporter: WorkerId, node: Node, blob: BlobId) {
         let is_it = |store: &WorkerStore| store.holder.node == node;
         if self.stores.values().any(is_it) {
-            self.corruption_reports.entry(node.name.clone()).or_default().insert(by);
+            self.corruption_reports.entry(node.name.clone()).or_default().insert(reporter);
         }
         let Some(entry) = self.directory.get_mut(&blob) else { return };
-        let holders = entry.whole.iter().chain(&entry.part);
+        let holders = entry.complete_holders.iter().chain(&entry.partial_holders);
         let wrong = holders.copied().find(|worker| self.stores.get(worker).is_some_and(is_it));
         entry.distrusted.extend(wrong);
     }
@@ -237,31 +237,31 @@ impl Blobs {
             || corruption_reports.is_some_and(|by| by.len() >= CORRUPTION_REPORTS_MAX)
     }
 
-    fn add_want(&mut self, worker: WorkerId, reference: BlobRef, told: Availability) {
+    fn add_want(&mut self, worker: WorkerId, reference: BlobRef, availability: Availability) {
         let blob = reference.id;
         let Some(store) = self.stores.get_mut(&worker) else { return };
         if !store.wants.contains(&blob) && store.wants.len() >= WORKER_WANTS_MAX {
             return;
         }
         store.wants.insert(blob);
-        self.know(reference).wanting.insert(worker, told);
+        self.get_or_insert(reference).wanting_workers.insert(worker, availability);
     }
 
     fn remove_want(&mut self, worker: WorkerId, blob: BlobId) {
         if let Some(store) = self.stores.get_mut(&worker) {
             store.wants.remove(&blob);
         }
-        self.change(blob, |entry| _ = entry.wanting.remove(&worker));
+        self.update_entry(blob, |entry| _ = entry.wanting_workers.remove(&worker));
     }
 
     /// Removes a worker with everything that it held and wanted.
     fn remove_worker(&mut self, worker: WorkerId) {
         let Some(store) = self.stores.remove(&worker) else { return };
         for blob in store.blobs {
-            self.change(blob, |entry| entry.remove_holder(worker));
+            self.update_entry(blob, |entry| entry.remove_holder(worker));
         }
         for blob in store.wants {
-            self.change(blob, |entry| _ = entry.wanting.remove(&worker));
+            self.update_entry(blob, |entry| _ = entry.wanting_workers.remove(&worker));
         }
     }
 
@@ -270,12 +270,12 @@ impl Blobs {
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };
         for blob in offers.blobs {
-            self.change(blob, |entry| entry.remove_offer(session));
+            self.update_entry(blob, |entry| entry.remove_offer(session));
         }
     }
 
     /// Changes the entry of a blob, and removes it if it becomes empty.
-    fn change(&mut self, blob: BlobId, change: impl FnOnce(&mut BlobEntry)) {
+    fn update_entry(&mut self, blob: BlobId, change: impl FnOnce(&mut BlobEntry)) {
         let Some(entry) = self.directory.get_mut(&blob) else { return };
         change(entry);
         if entry.is_empty() {
@@ -299,7 +299,7 @@ impl Blobs {
     }
 
     /// The addresses of workers, each with whether it has the complete blob.
-    fn holders_of(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
+    fn holder_addresses(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
         let holders = workers.iter().filter_map(|(worker, whole)| {
             let store = self.stores.get(worker)?;
             Some((store.holder.clone(), *whole))
@@ -308,19 +308,19 @@ impl Blobs {
     }
 
     /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
-    fn may_come_back(&self, clients: &Clients, blob: BlobId) -> bool {
-        clients.away().any(|(session, was_attached)| {
+    fn may_be_offered_again(&self, clients: &Clients, blob: BlobId) -> bool {
+        clients.disconnected().any(|(session, was_attached)| {
             let offers = self.offers.get(session);
             offers.map_or(!was_attached, |offers| offers.blobs.contains(&blob))
         })
     }
 
     /// Classifies a response that names these holders.
-    fn told(&self, clients: &Clients, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
-        let Some(named) = named else { return Availability::Nobody };
+    fn availability(&self, clients: &Clients, blob: BlobId, named: Option<&ChosenHolders>) -> Availability {
+        let Some(named) = named else { return Availability::NoHolder };
         let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
-        if has_all || !self.may_come_back(clients, blob) {
-            Availability::All
+        if has_all || !self.may_be_offered_again(clients, blob) {
+            Availability::Complete
         } else {
             Availability::Partial
         }
@@ -329,28 +329,28 @@ impl Blobs {
 
 impl BlobEntry {
     fn is_empty(&self) -> bool {
-        self.whole.is_empty()
-            && self.part.is_empty()
-            && self.offered.is_empty()
-            && self.changed.is_empty()
-            && self.wanting.is_empty()
+        self.complete_holders.is_empty()
+            && self.partial_holders.is_empty()
+            && self.offered_by.is_empty()
+            && self.changed_files.is_empty()
+            && self.wanting_workers.is_empty()
             && self.wanting_sessions.is_empty()
     }
 
     fn remove_holder(&mut self, worker: WorkerId) {
-        self.whole.remove(&worker);
-        self.part.remove(&worker);
+        self.complete_holders.remove(&worker);
+        self.partial_holders.remove(&worker);
         self.distrusted.remove(&worker);
     }
 
     fn remove_offer(&mut self, session: SessionId) {
-        self.offered.remove(&session);
-        self.changed.remove(&session);
+        self.offered_by.remove(&session);
+        self.changed_files.remove(&session);
     }
 }
 
 /// Iterates over a sorted collection in rotation, starting after `last`.
-fn after<'a, I: Iterator<Item = &'a WorkerId>>(
+fn rotate_after<'a, I: Iterator<Item = &'a WorkerId>>(
     last: Option<WorkerId>,
     from: impl Fn((Bound<WorkerId>, Bound<WorkerId>)) -> I,
 ) -> impl Iterator<Item = WorkerId> {
@@ -364,7 +364,7 @@ fn after<'a, I: Iterator<Item = &'a WorkerId>>(
 
 /// The holders in one answer. Each worker comes with whether it has the complete blob.
 #[derive(Debug, Default)]
-struct NamedHolders {
+struct ChosenHolders {
     workers: Vec<(WorkerId, bool)>,
     clients: Vec<SessionId>,
 }
@@ -386,12 +386,12 @@ impl BlobHandler<'_> {
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
         for (blob, whole) in blobs.into_iter().take(WORKER_BLOBS_MAX) {
             self.blobs.add_holder(worker, blob, whole);
-            self.serve_waiting(blob.id, out);
+            self.notify_waiting(blob.id, out);
         }
         if is_all {
             self.blobs.recheck_replica(worker);
         }
-        self.resend_keeps(worker);
+        self.resend_keep_orders(worker);
         // Earlier observations remain valid for the blobs that it still has.
         let Blobs { stores, locations, .. } = &mut self.blobs;
         let there = stores.get(&worker).map(|store| &store.blobs);
@@ -399,29 +399,29 @@ impl BlobHandler<'_> {
     }
 
     /// Restores a worker that was given up and has reappeared on its old connection.
-    pub(super) fn store_is_back(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
-        self.resend_keeps(worker);
+    pub(super) fn reinstate_store(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
+        self.resend_keep_orders(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
         let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wants).copied().collect();
-        both.into_iter().for_each(|blob| self.serve_waiting(blob, out));
+        both.into_iter().for_each(|blob| self.notify_waiting(blob, out));
     }
 
-    pub(super) fn blobs_changed(
+    pub(super) fn on_blobs_changed(
         &mut self,
         worker: WorkerId,
-        come: &[(BlobRef, bool)],
-        gone: &[BlobId],
+        added: &[(BlobRef, bool)],
+        removed: &[BlobId],
         out: &mut Vec<Action>,
     ) {
-        for blob in gone {
+        for blob in removed {
             self.blobs.remove_holder(worker, *blob);
             self.blobs.remove_want(worker, *blob);
         }
-        for (blob, whole) in come {
+        for (blob, whole) in added {
             // The worker has the blob or is receiving it, so it no longer waits for a holder.
             self.blobs.remove_want(worker, blob.id);
             if self.blobs.add_holder(worker, *blob, *whole) {
-                self.serve_waiting(blob.id, out);
+                self.notify_waiting(blob.id, out);
             }
             if *whole {
                 self.on_blob_complete(worker, blob.id);
@@ -430,20 +430,20 @@ impl BlobHandler<'_> {
     }
 
     /// Handles a worker's request for the holders of a blob.
-    pub(super) fn want_blob(&mut self, worker: WorkerId, blob: BlobRef, out: &mut Vec<Action>) {
+    pub(super) fn on_blob_wanted(&mut self, worker: WorkerId, blob: BlobRef, out: &mut Vec<Action>) {
         if !self.blobs.stores.contains_key(&worker) {
             return;
         }
         let entry = self.blobs.directory.get(&blob.id);
-        let before = entry.and_then(|entry| entry.wanting.get(&worker).copied());
-        let named = self.name_holders(Some(worker), blob.id);
-        let told = self.blobs.told(self.clients, blob.id, named.as_ref());
-        self.blobs.add_want(worker, blob, told);
+        let before = entry.and_then(|entry| entry.wanting_workers.get(&worker).copied());
+        let named = self.choose_holders(Some(worker), blob.id);
+        let availability = self.blobs.availability(self.clients, blob.id, named.as_ref());
+        self.blobs.add_want(worker, blob, availability);
         // Without a response the worker asks again. By then the offering client may be back, or gone for good.
-        let should_respond = match told {
-            Availability::All => true,
-            Availability::Partial => before.is_none_or(|before| before == Availability::Nobody),
-            Availability::Nobody => !self.blobs.may_come_back(self.clients, blob.id),
+        let should_respond = match availability {
+            Availability::Complete => true,
+            Availability::Partial => before.is_none_or(|before| before == Availability::NoHolder),
+            Availability::NoHolder => !self.blobs.may_be_offered_again(self.clients, blob.id),
         };
         if should_respond {
             self.send_holders(worker, blob.id, named.unwrap_or_default(), out);
@@ -451,30 +451,30 @@ impl BlobHandler<'_> {
     }
 
     /// Notifies the nodes that wait for a blob after a holder has appeared.
-    fn serve_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
+    fn notify_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(entry) = self.blobs.directory.get(&blob) else { return };
         let there = |id: &WorkerId| self.workers.is_present(*id);
         let waiting =
-            entry.wanting.iter().filter(|(id, told)| **told != Availability::All && there(id));
+            entry.wanting_workers.iter().filter(|(id, availability)| **availability != Availability::Complete && there(id));
         let waiting: Vec<(WorkerId, Availability)> =
-            waiting.map(|(id, told)| (*id, *told)).collect();
+            waiting.map(|(id, availability)| (*id, *availability)).collect();
         let reference = BlobRef { id: blob, bytes: entry.bytes };
         for (worker, before) in waiting {
-            let Some(named) = self.name_holders(Some(worker), blob) else { continue };
-            let told = self.blobs.told(self.clients, blob, Some(&named));
-            if told != before {
-                self.blobs.add_want(worker, reference, told);
+            let Some(named) = self.choose_holders(Some(worker), blob) else { continue };
+            let availability = self.blobs.availability(self.clients, blob, Some(&named));
+            if availability != before {
+                self.blobs.add_want(worker, reference, availability);
                 self.send_holders(worker, blob, named, out);
             }
         }
-        self.serve_sessions(blob, out);
+        self.notify_waiting_sessions(blob, out);
     }
 
     fn send_holders(
         &mut self,
         worker: WorkerId,
         blob: BlobId,
-        named: NamedHolders,
+        named: ChosenHolders,
         out: &mut Vec<Action>,
     ) {
         let clients = named.clients.iter().filter_map(|session| {
@@ -482,7 +482,7 @@ impl BlobHandler<'_> {
             let node = Node { role: Role::Client, name };
             Some((Holder { node, addresses: Vec::new() }, true))
         });
-        let mut holders = self.blobs.holders_of(&named.workers);
+        let mut holders = self.blobs.holder_addresses(&named.workers);
         holders.extend(clients);
         // Two clients with the same name are one node to the worker.
         holders.dedup();
@@ -490,24 +490,24 @@ impl BlobHandler<'_> {
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
         for session in named.clients {
             if let Some(by) = by.clone() {
-                self.clients.tell(session, ToClient::BlobWanted { blob, by }, out);
+                self.clients.send(session, ToClient::BlobWanted { blob, by }, out);
             }
         }
     }
 
     /// Chooses holders that `worker` can reach, or that a client can if `worker` is `None`. Returns `None` if there are
     /// none.
-    fn name_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<NamedHolders> {
-        let trusted = self.name_some(worker, blob, true);
-        trusted.or_else(|| self.name_some(worker, blob, false))
+    fn choose_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<ChosenHolders> {
+        let trusted = self.choose_holders_by_trust(worker, blob, true);
+        trusted.or_else(|| self.choose_holders_by_trust(worker, blob, false))
     }
 
-    fn name_some(
+    fn choose_holders_by_trust(
         &mut self,
         worker: Option<WorkerId>,
         blob: BlobId,
         only_trusted: bool,
-    ) -> Option<NamedHolders> {
+    ) -> Option<ChosenHolders> {
         let nobody = BlobEntry::default();
         let entry = self.blobs.directory.get(&blob).unwrap_or(&nobody);
         let can_be_dialled = |id: &WorkerId| {
@@ -519,14 +519,14 @@ impl BlobHandler<'_> {
                 && can_be_dialled(id)
                 && self.workers.is_present(*id)
         };
-        let [last_whole, last_part, last_wanting] = entry.named;
+        let [last_whole, last_part, last_wanting] = entry.rotation_cursors;
         let replicas: SortedSet<WorkerId> =
             self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
         // A confirmed replica has the blob, even if its own list of blobs omits it.
         let kept = replicas.iter().copied().filter(usable);
-        let whole = after(last_whole, |range| entry.whole.range(range)).filter(usable);
+        let whole = rotate_after(last_whole, |range| entry.complete_holders.range(range)).filter(usable);
         let whole = whole.filter(|id| !replicas.contains(id)).chain(kept);
-        let mut whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
+        let mut whole: Vec<WorkerId> = whole.take(COMPLETE_HOLDERS_MAX).collect();
         // What a hanging disk has in memory can still be read, so it is the last resort.
         if !whole.iter().all(|id| self.workers.disk_hangs(*id)) {
             whole.retain(|id| !self.workers.disk_hangs(*id));
@@ -535,28 +535,28 @@ impl BlobHandler<'_> {
         // Clients cannot be dialled, so they are named only to workers that they can dial.
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let mut clients: Vec<SessionId> = Vec::new();
-        if whole.len() < WHOLE_ENOUGH && worker.as_ref().is_some_and(can_be_dialled) {
-            clients.extend(entry.offered.iter().filter(attached).take(CLIENTS_NAMED_MAX));
+        if whole.len() < ENOUGH_COMPLETE_HOLDERS && worker.as_ref().is_some_and(can_be_dialled) {
+            clients.extend(entry.offered_by.iter().filter(attached).take(CLIENT_HOLDERS_MAX));
         }
         let left = HOLDERS_LISTED_MAX - whole.len() - clients.len();
-        let part = after(last_part, |range| entry.part.range(range)).filter(usable);
+        let part = rotate_after(last_part, |range| entry.partial_holders.range(range)).filter(usable);
         let part = part.filter(|id| !replicas.contains(id));
         let part: Vec<WorkerId> = part.take(left).collect();
         if whole.is_empty() && part.is_empty() && clients.is_empty() {
             return None;
         }
         let holds = |id: &WorkerId| {
-            entry.whole.contains(id) || entry.part.contains(id) || replicas.contains(id)
+            entry.complete_holders.contains(id) || entry.partial_holders.contains(id) || replicas.contains(id)
         };
-        let soon = after(last_wanting, |range| entry.wanting.range(range).map(|(id, _)| id));
+        let soon = rotate_after(last_wanting, |range| entry.wanting_workers.range(range).map(|(id, _)| id));
         let soon = soon.filter(|id| usable(id) && !holds(id)).take(left - part.len());
         let soon: Vec<WorkerId> = soon.collect();
         let last = [whole.last(), part.last(), soon.last()].map(Option::<&_>::copied);
         if let Some(entry) = self.blobs.directory.get_mut(&blob) {
-            entry.named = [0, 1, 2].map(|list| last[list].or(entry.named[list]));
+            entry.rotation_cursors = [0, 1, 2].map(|list| last[list].or(entry.rotation_cursors[list]));
         }
         let whole = whole.into_iter().map(|id| (id, true));
         let partly = part.into_iter().chain(soon).map(|id| (id, false));
-        Some(NamedHolders { workers: whole.chain(partly).collect(), clients })
+        Some(ChosenHolders { workers: whole.chain(partly).collect(), clients })
     }
 }

@@ -18,7 +18,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::{CommittedTasks, FromClient, ToClient};
 use allhands_common::wire::resident::FromReader;
 
-use super::timers::{Silence, Timers};
+use super::timers::{SilenceCheck, Timers};
 use super::view::messages::MessageBudget;
 use super::{Config, Dispatcher, Timer, cancelled};
 use crate::state::Batch;
@@ -36,7 +36,7 @@ pub(super) struct Clients {
     /// Clients with unsent [`Notices`].
     with_notices: SortedSet<SessionId>,
     /// Clients that get another message in this step, which their notices can travel with.
-    messaged: SortedSet<SessionId>,
+    messaged_this_step: SortedSet<SessionId>,
     /// The latest sessions whose job an operator has cancelled, with that operator's name.
     cancelled: VecDeque<(SessionId, String)>,
 }
@@ -48,19 +48,19 @@ struct ClientEntry {
     attached: bool,
     /// Whether it has ever attached to this leader. If so, its offers are known.
     was_attached: bool,
-    last_heard: Instant,
+    last_seen: Instant,
     /// The batches that it named when attaching, with the number of outcome segments received. Kept until it is welcomed.
     batches: Vec<(BatchId, u32)>,
     /// Requests below this id are known to be answered.
-    low: RequestId,
-    notices: Notices,
+    lowest_open_request: RequestId,
+    notices: CommitNotices,
     /// Rate limit for forwarding its tasks' messages.
     message_budget: MessageBudget,
 }
 
 /// Batches whose commit progress a client has not been told yet. Sent with the next message to it, or after a short delay.
 #[derive(Debug, Default)]
-struct Notices {
+struct CommitNotices {
     batches: SortedSet<BatchId>,
     /// Bytes of arguments that were committed.
     bytes: u64,
@@ -71,24 +71,24 @@ struct Notices {
 const NOTICE_DELAY: Duration = Duration::from_millis(5);
 
 /// Worker names per message. With at most 64 bytes each, that is about 400 KiB of a head that may have 6 MiB.
-const NAMES_MAX: usize = 4096;
+const WORKER_NAMES_PER_MESSAGE: usize = 4096;
 
 /// From this many committed bytes on, a notice is sent at once, because the client may run out of credit.
-const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
+const NOTICE_FLUSH_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
 /// Cancelled jobs that a leader remembers for programs that are asleep. People cancel them one by one.
-const CANCELLED_MAX: usize = 1024;
+const CANCELLED_JOBS_MAX: usize = 1024;
 
 impl ClientEntry {
     /// A client that has not attached to this leader yet.
-    fn absent(now: Instant) -> Self {
+    fn unattached(now: Instant) -> Self {
         Self {
             attached: false,
             was_attached: false,
-            last_heard: now,
+            last_seen: now,
             batches: Vec::new(),
-            low: RequestId(0),
-            notices: Notices::default(),
+            lowest_open_request: RequestId(0),
+            notices: CommitNotices::default(),
             message_budget: MessageBudget::default(),
         }
     }
@@ -108,17 +108,17 @@ impl Clients {
             by_session: SortedMap::new(),
             deliveries: SortedMap::new(),
             with_notices: SortedSet::new(),
-            messaged: SortedSet::new(),
+            messaged_this_step: SortedSet::new(),
             cancelled: VecDeque::new(),
         };
         for session in state.sessions.keys() {
             timers.set(now + clients.lease_of(state, session), Timer::Session(*session));
-            clients.by_session.insert(*session, ClientEntry::absent(now));
+            clients.by_session.insert(*session, ClientEntry::unattached(now));
         }
         clients
     }
 
-    pub(super) fn knows(&self, session: &SessionId) -> bool {
+    pub(super) fn contains(&self, session: &SessionId) -> bool {
         self.by_session.contains_key(session)
     }
 
@@ -127,13 +127,13 @@ impl Clients {
     }
 
     /// The clients without a connection, each with whether it has ever attached to this leader.
-    pub(super) fn away(&self) -> impl Iterator<Item = (&SessionId, bool)> {
+    pub(super) fn disconnected(&self) -> impl Iterator<Item = (&SessionId, bool)> {
         let away = self.by_session.iter().filter(|(_, client)| !client.attached);
         away.map(|(session, client)| (session, client.was_attached))
     }
 
     /// Notes that a client has lost its connection.
-    pub(super) fn gone(&mut self, session: SessionId) {
+    pub(super) fn mark_disconnected(&mut self, session: SessionId) {
         if let Some(client) = self.by_session.get_mut(&session) {
             client.attached = false;
         }
@@ -141,26 +141,26 @@ impl Clients {
 
     /// Tells a client that its session is closed, and forgets it.
     pub(super) fn close(&mut self, session: SessionId, out: &mut Vec<Action>) {
-        self.tell(session, ToClient::SessionExpired, out);
+        self.send(session, ToClient::SessionExpired, out);
         self.by_session.remove(&session);
     }
 
     /// Notes that an operator has cancelled the job of a session.
     pub(super) fn note_cancelled(&mut self, session: SessionId, operator: String) {
-        self.cancelled.truncate(CANCELLED_MAX - 1);
+        self.cancelled.truncate(CANCELLED_JOBS_MAX - 1);
         self.cancelled.push_front((session, operator));
     }
 
     /// Tells a client that its session was closed while it was disconnected. The client then submits its calls again, unless it has received a refusal first.
-    fn tell_expired(&self, session: SessionId, out: &mut Vec<Action>) {
+    fn send_session_expired(&self, session: SessionId, out: &mut Vec<Action>) {
         if let Some((_, operator)) = self.cancelled.iter().find(|(id, _)| *id == session) {
             let reason = format!(
                 "{operator} cancelled this program's job while the program was disconnected"
             );
             let message = ToClient::Refused { batch: None, request: None, reason };
-            out.push(Action::Tell { session, message });
+            out.push(Action::SendToClient { session, message });
         }
-        out.push(Action::Tell { session, message: ToClient::SessionExpired });
+        out.push(Action::SendToClient { session, message: ToClient::SessionExpired });
     }
 
     pub(super) fn message_budget(&mut self, session: SessionId) -> Option<&mut MessageBudget> {
@@ -168,25 +168,25 @@ impl Clients {
     }
 
     /// Sends a client outcomes that it awaits.
-    pub(super) fn give(&mut self, session: SessionId, of: Vec<Awaited>, out: &mut Vec<Action>) {
-        self.messaged.insert(session);
-        out.push(Action::Give { session, of });
+    pub(super) fn send_outcomes(&mut self, session: SessionId, awaited: Vec<Awaited>, out: &mut Vec<Action>) {
+        self.messaged_this_step.insert(session);
+        out.push(Action::SendAwaited { session, awaited });
     }
 
     /// Tells clients the number of slots, for their progress displays and `n_jobs`.
     pub(super) fn announce_slots(&self, slots: u32, out: &mut Vec<Action>) {
         let clients = self.by_session.iter().filter(|(_, client)| client.attached);
-        out.extend(clients.map(|(session, _)| Action::Tell {
+        out.extend(clients.map(|(session, _)| Action::SendToClient {
             session: *session,
             message: ToClient::Slots { slots },
         }));
     }
 
     /// Sends a message to a client if it is attached.
-    pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
+    pub(super) fn send(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
         if self.is_attached(&session) {
-            self.messaged.insert(session);
-            out.push(Action::Tell { session, message });
+            self.messaged_this_step.insert(session);
+            out.push(Action::SendToClient { session, message });
         }
     }
 
@@ -208,9 +208,9 @@ impl Clients {
     ) {
         let Some(client) = self.by_session.get(&session) else { return };
         let lease = self.lease_of(state, &session);
-        let next = match Silence::of(client.last_heard + lease, at, now, lease) {
-            Silence::Until(then) => then,
-            Silence::TimedOut => {
+        let next = match SilenceCheck::evaluate(client.last_seen + lease, at, now, lease) {
+            SilenceCheck::RecheckAt(then) => then,
+            SilenceCheck::TimedOut => {
                 out.push(Action::Propose(Command::CloseSession { session }));
                 now + lease
             }
@@ -219,7 +219,7 @@ impl Clients {
     }
 
     /// Welcomes the client of a session that is now in the state.
-    pub(super) fn session_opened(
+    pub(super) fn on_session_opened(
         &mut self,
         slots: u32,
         state: &State,
@@ -227,29 +227,29 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let message = ToClient::Attached { term: self.term, batches: Vec::new(), slots };
-        self.tell(session, message, out);
-        self.name_workers(state, session, out);
+        self.send(session, message, out);
+        self.send_worker_names(state, session, out);
     }
 
     /// Sends a client the names of all workers.
-    fn name_workers(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
+    fn send_worker_names(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
         let mut roster = state.workers.iter().map(|(id, record)| (*id, record.short_name()));
         loop {
-            let names: Vec<_> = roster.by_ref().take(NAMES_MAX).collect();
+            let names: Vec<_> = roster.by_ref().take(WORKER_NAMES_PER_MESSAGE).collect();
             if names.is_empty() {
                 return;
             }
-            self.tell(session, ToClient::Workers(names), out);
+            self.send(session, ToClient::Workers(names), out);
         }
     }
 
     /// Sends all clients the name of a worker that has joined.
-    pub(super) fn name_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
+    pub(super) fn announce_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
         let Some(record) = state.workers.get(&worker) else { return };
         let sessions: Vec<SessionId> = self.by_session.keys().copied().collect();
         for session in sessions {
             let names = vec![(worker, record.short_name())];
-            self.tell(session, ToClient::Workers(names), out);
+            self.send(session, ToClient::Workers(names), out);
         }
     }
 
@@ -269,18 +269,18 @@ impl Clients {
         let batches: Vec<(BatchId, u32)> =
             named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
         let message = ToClient::Attached { term: self.term, batches, slots };
-        self.tell(session, message, out);
-        self.name_workers(state, session, out);
+        self.send(session, message, out);
+        self.send_worker_names(state, session, out);
         // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
         // with a batch says so explicitly, on each connection.
         for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
             self.redeliver(state, *id, *received, out);
-            self.tell_appended(state, *id, 0);
+            self.queue_commit_notice(state, *id, 0);
         }
     }
 
     /// Queues a notice of a batch's commit progress. `bytes` of arguments were newly committed.
-    pub(super) fn tell_appended(&mut self, state: &State, batch: BatchId, bytes: u64) {
+    pub(super) fn queue_commit_notice(&mut self, state: &State, batch: BatchId, bytes: u64) {
         let batch_state = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
         let Some(job) = batch_state.and_then(|batch| state.job_of(batch)) else {
             return;
@@ -301,24 +301,24 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let mut waiting = SortedSet::new();
-        let company = core::mem::take(&mut self.messaged);
+        let messaged = core::mem::take(&mut self.messaged_this_step);
         for session in core::mem::take(&mut self.with_notices) {
             let Some(client) = self.by_session.get_mut(&session) else { continue };
             let notices = &mut client.notices;
             let due = *notices.due.get_or_insert(now + NOTICE_DELAY);
-            if !company.contains(&session) && notices.bytes < NOTICE_BYTES && now < due {
-                timers.set(due, Timer::Send);
+            if !messaged.contains(&session) && notices.bytes < NOTICE_FLUSH_BYTES && now < due {
+                timers.set(due, Timer::Wake);
                 waiting.insert(session);
                 continue;
             }
             let batches = core::mem::take(notices).batches.into_iter();
-            let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.end_is_told());
+            let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.is_end_sent());
             let appended: Vec<CommittedTasks> = batches
                 .filter(|id| !told(id))
-                .filter_map(|id| state.batches.get(&id).map(|batch| appended(id, batch)))
+                .filter_map(|id| state.batches.get(&id).map(|batch| commit_progress(id, batch)))
                 .collect();
             if !appended.is_empty() && client.attached {
-                out.push(Action::Tell { session, message: ToClient::Appended(appended) });
+                out.push(Action::SendToClient { session, message: ToClient::Appended(appended) });
             }
         }
         self.with_notices = waiting;
@@ -340,18 +340,18 @@ impl Dispatcher {
                 attached: true,
                 was_attached: true,
                 batches,
-                low: low_water_mark,
-                ..ClientEntry::absent(now)
+                lowest_open_request: low_water_mark,
+                ..ClientEntry::unattached(now)
             };
             return self.attach(state, session, owner, client, out);
         }
         let Some(client) = self.clients.by_session.get_mut(&session) else {
-            return self.clients.tell_expired(session, out);
+            return self.clients.send_session_expired(session, out);
         };
         if !client.attached {
             return;
         }
-        client.last_heard = now;
+        client.last_seen = now;
         let mine = |batch: &BatchId| {
             let its_job = state.batches.get(batch).and_then(|batch| state.job_of(batch));
             its_job.is_none_or(|job| job.session == session)
@@ -370,17 +370,17 @@ impl Dispatcher {
             | FromClient::OfferCompression { .. }
             | FromClient::ProgramPiece { .. } => return,
             FromClient::OpenJob { request, program, name, detached_retention_ms } => {
-                let low = client.low;
-                Command::OpenJob { session, request, low, program, name, detached: detached_retention_ms }
+                let low_water_mark = client.lowest_open_request;
+                Command::OpenJob { session, request, low_water_mark, program, name, detached_retention_ms }
             }
             FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
-            FromClient::Read(batches) => return self.clients.read(state, session, batches, out),
+            FromClient::Read(batches) => return self.clients.start_delivery(state, session, batches, out),
             FromClient::PollJob(job) => return self.send_job_summary(state, session, job, out),
             FromClient::CancelJob { job, reason } => {
                 if state.jobs.get(&job).is_none_or(|job_state| job_state.session != session) {
                     return;
                 }
-                Command::StopJob { job, rest: cancelled(reason) }
+                Command::StopJob { job, remaining_failure: cancelled(reason) }
             }
             FromClient::CancelGroup { group } => {
                 let jobs = state.jobs.iter().filter(|(_, job_state)| job_state.session == session);
@@ -404,10 +404,10 @@ impl Dispatcher {
                 keeps_outcomes,
                 dependencies,
             } => {
-                if let Some(reason) = refusal(&spec) {
+                if let Some(reason) = refusal_reason(&spec) {
                     self.blobs.needs.forget(batch);
                     let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
-                    return self.clients.tell(session, refused, out);
+                    return self.clients.send(session, refused, out);
                 }
                 Command::OpenBatch {
                     session,
@@ -420,7 +420,7 @@ impl Dispatcher {
                     tasks,
                     segment,
                     sealed,
-                    kept: keeps_outcomes,
+                    keeps_outcomes,
                     dependencies,
                 }
             }
@@ -431,7 +431,7 @@ impl Dispatcher {
             FromClient::Acknowledge(mut batches) => {
                 batches.retain(|(batch, _)| mine(batch));
                 for (batch, segments) in &batches {
-                    self.clients.consumed(state, *batch, *segments, out);
+                    self.clients.on_consumed(state, *batch, *segments, out);
                 }
                 if batches.is_empty() {
                     return;
@@ -439,10 +439,10 @@ impl Dispatcher {
                 Command::Acknowledge(batches)
             }
             FromClient::Cancel { batch, reason } if mine(&batch) => {
-                Command::Stop { batch, rest: cancelled(reason) }
+                Command::Stop { batch, remaining_failure: cancelled(reason) }
             }
             FromClient::Fetched { batch, tasks } if mine(&batch) => {
-                return self.fetched(state, batch, tasks);
+                return self.on_results_fetched(state, batch, tasks);
             }
             FromClient::CancelTasks { batch, range } if mine(&batch) => {
                 let failed = cancelled("the caller no longer needs the result".into());
@@ -452,7 +452,7 @@ impl Dispatcher {
                 Command::DropValues { batch, tasks }
             }
             FromClient::Reader(FromReader::Want(ids)) => {
-                return self.values.want(state, (Requester::Session(session), Some(&owner)), ids, out);
+                return self.values.on_values_requested(state, (Requester::Session(session), Some(&owner)), ids, out);
             }
             FromClient::Append { .. }
             | FromClient::Dropped { .. }
@@ -461,27 +461,27 @@ impl Dispatcher {
             | FromClient::CancelTasks { .. }
             | FromClient::Fetched { .. } => return,
             FromClient::Offer { blobs } => {
-                return self.blob_handler().offered(session, &owner, &blobs, out);
+                return self.blob_handler().on_offers(session, &owner, &blobs, out);
             }
             FromClient::Withdraw { blobs } => {
-                return self.blob_handler().withdrawn(session, &blobs);
+                return self.blob_handler().on_offers_withdrawn(session, &blobs);
             }
             // The shell handles this request.
             FromClient::QueryCache { .. } => return,
             FromClient::WantBlob { blob, use_relay } => {
                 if !self.blob_handler().try_relay(now, Requester::Session(session), blob, use_relay, out)
                 {
-                    self.blob_handler().session_wants(session, blob, out);
+                    self.blob_handler().on_session_wants_blob(session, blob, out);
                 }
                 return;
             }
             FromClient::UnwantBlob { blob } => {
                 return self.blobs.remove_session_want(session, blob);
             }
-            FromClient::Await(of) => return self.graph.client_awaits(state, session, of),
-            FromClient::Unawait(of) => return self.graph.client_unawaits(state, session, &of),
+            FromClient::Await(of) => return self.graph.add_client_waits(state, session, of),
+            FromClient::Unawait(of) => return self.graph.remove_client_waits(state, session, &of),
             FromClient::Keep { blobs, is_complete } => {
-                return self.blob_handler().keep(session, blobs, is_complete);
+                return self.blob_handler().add_session_claims(session, blobs, is_complete);
             }
             FromClient::Release { blobs } => return self.blob_handler().release_session_claims(session, &blobs),
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
@@ -505,53 +505,53 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let session_state = state.sessions.get(&session);
-        if session_state.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
-            return self.clients.tell_expired(session, out);
+        if session_state.is_none() && (!client.batches.is_empty() || client.lowest_open_request > RequestId(0)) {
+            return self.clients.send_session_expired(session, out);
         }
         if session_state.is_some_and(|session_state| session_state.owner != owner) {
             let reason = "this session belongs to another identity".to_string();
             let message = ToClient::Refused { batch: None, request: None, reason };
-            out.push(Action::Tell { session, message });
+            out.push(Action::SendToClient { session, message });
             return;
         }
         let lease = self.clients.lease_of(state, &session);
-        self.timers.set(client.last_heard + lease, Timer::Session(session));
+        self.timers.set(client.last_seen + lease, Timer::Session(session));
         self.clients.by_session.insert(session, client);
         // The client will repeat its offers, wants, awaits and claims.
         self.blobs.remove_session(session);
-        self.graph.forget_awaited(session);
+        self.graph.clear_client_waits(session);
         self.blobs.unconfirm_claims(session);
         if session_state.is_none() {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
         }
-        self.repeat_findings(state, session, out);
+        self.resend_findings(state, session, out);
         self.clients.welcome_client(self.workers.slots(), state, session, out);
     }
 
     /// Handles a client's report that it has fetched the results of `tasks`.
-    fn fetched(&mut self, state: &State, batch: BatchId, tasks: Vec<TaskRange>) {
+    fn on_results_fetched(&mut self, state: &State, batch: BatchId, tasks: Vec<TaskRange>) {
         if !state.batches.contains_key(&batch) {
             // Its workers were told to forget it.
             return;
         }
         if let Some(active) = self.backlog.get_mut(&batch) {
-            active.unfetched.fetched(&tasks);
+            active.unfetched.remove_fetched(&tasks);
         }
-        self.workers.tell_fetched(batch, &tasks);
+        self.workers.notify_fetched(batch, &tasks);
         self.task_handler(state).requeue(batch);
     }
 }
 
 /// The commit progress of a batch. A stopped batch counts as fully committed, so that its client drops what it would append.
-fn appended(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
+fn commit_progress(batch: BatchId, batch_state: &Batch) -> CommittedTasks {
     let stopped = batch_state.stopped().is_some();
     let tasks = if stopped { u32::MAX } else { batch_state.tasks };
     CommittedTasks { batch, tasks, sealed: batch_state.sealed || stopped }
 }
 
 /// The reason why a batch with this specification is refused, if it is.
-pub(super) fn refusal(spec: &allhands_common::policy::BatchSpec) -> Option<String> {
+pub(super) fn refusal_reason(spec: &allhands_common::policy::BatchSpec) -> Option<String> {
     let policy = &spec.policy;
     if policy.n_jobs == 0 {
         return Some(

@@ -12,13 +12,13 @@ use allhands_common::wire::record::EndReason;
 use allhands_common::wire::worker::Order;
 
 use super::Dispatcher;
-use super::attempts::report::Origin;
-use super::named_runs::run_of;
-use super::place::ANY;
+use super::attempts::report::ReportOrigin;
+use super::named_runs::named_run_of;
+use super::place::FULL_RANGE;
 use crate::{Action, Effect, State};
 
 impl Dispatcher {
-    pub(super) fn learn(
+    pub(super) fn handle_effect(
         &mut self,
         now: Instant,
         state: &State,
@@ -26,37 +26,37 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         match effect {
-            Effect::Keep { .. }
-            | Effect::Drop { .. }
-            | Effect::Publish { .. }
+            Effect::StoreSegment { .. }
+            | Effect::DeleteSegment { .. }
+            | Effect::PublishToCache { .. }
             | Effect::Trust { .. } => {}
             Effect::Resident(resident) => self.values.add(&resident),
-            Effect::ValueLeft { task, place } => {
-                self.values.left(&mut self.workers, state, task, place)
+            Effect::ValueRemoved { task, place } => {
+                self.values.on_value_removed(&mut self.workers, state, task, place)
             }
-            Effect::JobOver(summary) => {
+            Effect::JobEnded(summary) => {
                 self.affinities.forget(summary.job);
                 self.health.forget_job(summary.job);
                 self.workers.forget_job(summary.job);
                 self.usages.forget_job(now, summary.job);
             }
-            Effect::ReduceCache { which, room, .. } => {
-                if room == CacheLimits::NONE {
-                    self.single_flight.close_computations(state, &which);
+            Effect::ReduceCache { selection, limits, .. } => {
+                if limits == CacheLimits::NONE {
+                    self.single_flight.close_computations(state, &selection);
                 }
             }
             Effect::SessionOpened { session } => {
-                self.clients.session_opened(self.workers.slots(), state, session, out)
+                self.clients.on_session_opened(self.workers.slots(), state, session, out)
             }
             Effect::SessionClosed { session } => {
                 self.clients.close(session, out);
-                self.graph.forget_awaited(session);
-                self.timers.watch_jobs_of(state, session);
+                self.graph.clear_client_waits(session);
+                self.timers.schedule_job_expiries(state, session);
                 if state.jobs.values().any(|job| job.session == session) {
                     self.replace_runs(state, out);
                 }
                 self.blobs.remove_session(session);
-                self.blob_handler().end_all_keeps(session);
+                self.blob_handler().release_all_session_claims(session);
                 self.blobs.needs.forget_session(session);
                 let used = |id: &_| state.jobs.values().any(|job| job.program.id == *id);
                 self.workers.retain_programs(used);
@@ -66,147 +66,147 @@ impl Dispatcher {
                 if let Some(opened) = state.jobs.get(&job) {
                     self.workers.forget_refusals_of(opened.program.id);
                 }
-                self.clients.tell(session, ToClient::JobOpened { request, job }, out);
+                self.clients.send(session, ToClient::JobOpened { request, job }, out);
             }
             Effect::JobAttached { session, request, job } => {
-                self.clients.job_attached(state, session, request, job, out);
-                self.repeat_findings(state, session, out);
+                self.clients.on_job_attached(state, session, request, job, out);
+                self.resend_findings(state, session, out);
             }
             Effect::Refused { session, batch, request, reason } => {
                 if let Some(batch) = batch.filter(|batch| !state.batches.contains_key(batch)) {
                     self.blobs.needs.forget(batch);
                 }
-                self.clients.tell(session, ToClient::Refused { batch, request, reason }, out);
+                self.clients.send(session, ToClient::Refused { batch, request, reason }, out);
             }
             Effect::BatchOpened { batch, tasks } => {
-                self.batch_opened(state, batch, TaskRange::new(0, tasks), out)
+                self.on_batch_opened(state, batch, TaskRange::new(0, tasks), out)
             }
-            Effect::Appended { batch, range } => self.appended(state, batch, range),
+            Effect::Appended { batch, range } => self.on_tasks_appended(state, batch, range),
             Effect::Sealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
                 let tasks = state.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
-                self.task_handler(state).release(batch, TaskRange::new(tasks, u32::MAX));
-                self.clients.tell_appended(state, batch, 0);
+                self.task_handler(state).wake_waiters(batch, TaskRange::new(tasks, u32::MAX));
+                self.clients.queue_commit_notice(state, batch, 0);
                 self.task_handler(state).requeue(batch);
                 self.clients.deliver(state, batch, out);
             }
-            Effect::Repeated { batch } => self.clients.tell_appended(state, batch, 0),
+            Effect::Repeated { batch } => self.clients.queue_commit_notice(state, batch, 0),
             Effect::Ended { batch, range } => {
                 if self.backlog.get(&batch).is_some_and(|active| active.has_copies) {
                     self.attempt_handler(now, state).on_tasks_cancelled(batch, range);
                 }
-                self.ended(state, batch, range, out);
+                self.on_tasks_ended(state, batch, range, out);
             }
             Effect::TasksCancelled { batch, range } => {
                 self.attempt_handler(now, state).on_tasks_cancelled(batch, range)
             }
-            Effect::Settled { worker, attempt, batch, range } => {
-                self.attempt_handler(now, state).settled(Origin { batch, attempt, worker }, range);
+            Effect::ReportCommitted { worker, attempt, batch, range } => {
+                self.attempt_handler(now, state).on_outcomes_committed(ReportOrigin { batch, attempt, worker }, range);
             }
             Effect::Superseded { task } => self.attempt_handler(now, state).supersede(task, out),
-            Effect::NotForwarded { task } => self.task_handler(state).not_forwarded(task),
+            Effect::NotForwarded { task } => self.task_handler(state).on_forward_failed(task),
             Effect::Charged { batch, index } => {
-                self.attempt_handler(now, state).charge_applied(batch, index)
+                self.attempt_handler(now, state).on_charge_applied(batch, index)
             }
             Effect::Started { batch, attempt, worker, range } => {
-                self.attempt_handler(now, state).started(
-                    Origin { batch, attempt, worker },
+                self.attempt_handler(now, state).on_start_committed(
+                    ReportOrigin { batch, attempt, worker },
                     range,
                     out,
                 );
             }
             Effect::Called { batch, attempt, worker, new } => {
                 if new {
-                    self.task_handler(state).watch_batch(batch, ANY);
+                    self.task_handler(state).track_batch(batch, FULL_RANGE);
                 }
                 self.workers.order(worker, Order::SubmitAcknowledged { batch, attempt });
             }
-            Effect::CalledWith { holder, worker, arrays, new } => {
-                self.blob_handler().called_with(holder, worker, &arrays, new, out);
+            Effect::CalledWithArrays { holder, worker, arrays, new } => {
+                self.blob_handler().on_call_with_arrays(holder, worker, &arrays, new, out);
             }
             Effect::CallsEnded { holder, arrays } => {
-                self.blob_handler().calls_ended(holder, &arrays, out)
+                self.blob_handler().release_call_claims(holder, &arrays, out)
             }
-            Effect::BatchOver { batch } => self.batch_over(now, state, batch, out),
-            Effect::Shrunk { batch, job, sequence, call } => {
+            Effect::BatchEnded { batch } => self.on_batch_ended(now, state, batch, out),
+            Effect::CallShrunk { batch, job, sequence, call } => {
                 // The job may have ended with the same entry.
-                self.timers.watch_job(state, job);
-                self.unwatch_batch(now, state, batch, job, sequence, call);
+                self.timers.schedule_job_expiry(state, job);
+                self.untrack_batch(now, state, batch, job, sequence, call);
             }
             Effect::Acknowledged { batch } => {
                 self.task_handler(state).requeue(batch);
                 self.clients.deliver_more(state, batch, out);
             }
             Effect::BatchForgotten { batch, job, sequence, call } => {
-                self.batch_forgotten(now, state, batch, job, sequence, call);
+                self.on_batch_forgotten(now, state, batch, job, sequence, call);
             }
             Effect::JobBlobs { job, blobs } => {
-                self.blob_handler().claim_for_job(state, job, &blobs)
+                self.blob_handler().update_job_claims(state, job, &blobs)
             }
             Effect::Persisted { session, job, blobs } => {
-                self.blob_handler().persisted(state, session, job, &blobs, out);
+                self.blob_handler().on_persist_committed(state, session, job, &blobs, out);
             }
-            Effect::Roster { worker, present } => {
-                self.roster_changed(now, worker, present, out);
-                self.clients.name_worker(state, worker, out);
+            Effect::RosterChanged { worker, present } => {
+                self.on_roster_changed(now, worker, present, out);
+                self.clients.announce_worker(state, worker, out);
             }
         }
     }
 
-    fn batch_opened(
+    fn on_batch_opened(
         &mut self,
         state: &State,
         id: BatchId,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        self.task_handler(state).watch_batch(id, range);
-        if state.batches.get(&id).and_then(|batch| run_of(state, batch)).is_some() {
+        self.task_handler(state).track_batch(id, range);
+        if state.batches.get(&id).and_then(|batch| named_run_of(state, batch)).is_some() {
             self.replace_runs(state, out);
         }
-        self.clients.tell_appended(state, id, argument_bytes(state, id, range));
+        self.clients.queue_commit_notice(state, id, argument_bytes(state, id, range));
     }
 
-    fn appended(&mut self, state: &State, id: BatchId, range: TaskRange) {
+    fn on_tasks_appended(&mut self, state: &State, id: BatchId, range: TaskRange) {
         self.task_handler(state).add_tasks(id, range);
-        self.clients.tell_appended(state, id, argument_bytes(state, id, range));
+        self.clients.queue_commit_notice(state, id, argument_bytes(state, id, range));
     }
 
     /// Handles tasks that now have an outcome: stops tracking them, and notifies their waiters.
-    fn ended(&mut self, state: &State, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
+    fn on_tasks_ended(&mut self, state: &State, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
         if let Some(active) = self.backlog.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
-                active.idle(range).for_each(|idle| {
-                    let is_asked = active.awaiting_cache.contains(idle.start);
-                    let queued_for = if is_asked { QueueReason::Cache } else { QueueReason::Slot };
-                    self.records.not_run(id, batch, idle, EndReason::NotRun, queued_for);
+                active.unassigned(range).for_each(|idle| {
+                    let awaits_cache = active.awaiting_cache.contains(idle.start);
+                    let queued_for = if awaits_cache { QueueReason::Cache } else { QueueReason::Slot };
+                    self.records.note_not_run(id, batch, idle, EndReason::NotRun, queued_for);
                 });
             }
-            active.end(range);
-            active.deciding.remove(range);
+            active.remove_ended(range);
+            active.awaiting_commit.remove(range);
         }
-        self.failures.note(state, id, range);
+        self.failures.record(state, id, range);
         self.single_flight.share_outcomes(&self.backlog, id, range, out);
-        self.task_handler(state).release(id, range);
-        self.blobs.needs.ended(id, range);
+        self.task_handler(state).wake_waiters(id, range);
+        self.blobs.needs.remove_tasks(id, range);
         self.task_handler(state).requeue(id);
         self.clients.deliver(state, id, out);
     }
 
     /// Handles the end of a batch: cancels its attempts if it was stopped, and tells its client.
-    fn batch_over(&mut self, now: Instant, state: &State, id: BatchId, out: &mut Vec<Action>) {
+    fn on_batch_ended(&mut self, now: Instant, state: &State, id: BatchId, out: &mut Vec<Action>) {
         if state.batches.get(&id).is_some_and(|batch| batch.stopped().is_some()) {
-            self.attempt_handler(now, state).call_back(id);
-            self.note_not_run(state, id);
+            self.attempt_handler(now, state).cancel_batch_attempts(id);
+            self.record_not_run(state, id);
             if let Some(active) = self.backlog.get_mut(&id) {
-                active.end(ANY);
+                active.remove_ended(FULL_RANGE);
             }
-            self.single_flight.abandon_computations(&self.backlog, id, ANY);
-            self.task_handler(state).release(id, ANY);
+            self.single_flight.abandon_computations(&self.backlog, id, FULL_RANGE);
+            self.task_handler(state).wake_waiters(id, FULL_RANGE);
             self.blobs.needs.forget(id);
         }
         if let Some(job) = state.batches.get(&id).map(|batch| batch.job) {
-            self.timers.watch_job(state, job);
+            self.timers.schedule_job_expiry(state, job);
         }
         self.task_handler(state).requeue(id);
         self.backlog.deactivate(state, id);
@@ -214,19 +214,19 @@ impl Dispatcher {
     }
 
     /// Records the unassigned tasks of a stopped batch as not run.
-    fn note_not_run(&mut self, state: &State, id: BatchId) {
+    fn record_not_run(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return };
         let whole = TaskRange::new(0, batch.tasks);
         let idle: Vec<TaskRange> = match self.backlog.get(&id) {
-            Some(active) => active.idle(whole).collect(),
+            Some(active) => active.unassigned(whole).collect(),
             None => batch.unfinished(whole).iter().collect(),
         };
         for range in idle {
-            self.records.not_run(id, batch, range, EndReason::NotRun, QueueReason::Slot);
+            self.records.note_not_run(id, batch, range, EndReason::NotRun, QueueReason::Slot);
         }
     }
 
-    fn batch_forgotten(
+    fn on_batch_forgotten(
         &mut self,
         now: Instant,
         state: &State,
@@ -237,21 +237,21 @@ impl Dispatcher {
     ) {
         // A batch called by a task may be the job's last to end, and is forgotten at once.
         if !crate::planted("last_call_not_watched") {
-            self.timers.watch_job(state, job);
+            self.timers.schedule_job_expiry(state, job);
         }
         if !state.jobs.contains_key(&job) {
             self.backlog.forget_job(job);
             self.health.forget_job(job);
             self.workers.forget_job(job);
         }
-        self.task_handler(state).release(id, ANY);
-        self.graph.forget(id);
+        self.task_handler(state).wake_waiters(id, FULL_RANGE);
+        self.graph.forget_forwards(id);
         self.records.forget_batch(id);
-        self.unwatch_batch(now, state, id, job, sequence, call);
+        self.untrack_batch(now, state, id, job, sequence, call);
     }
 
     /// Stops tracking a batch: cancels its attempts, and tells workers to drop what they hold of it.
-    fn unwatch_batch(
+    fn untrack_batch(
         &mut self,
         now: Instant,
         state: &State,
@@ -260,12 +260,12 @@ impl Dispatcher {
         sequence: u32,
         call: u32,
     ) {
-        self.attempt_handler(now, state).call_back(id);
+        self.attempt_handler(now, state).cancel_batch_attempts(id);
         self.clients.end_delivery(id);
-        self.single_flight.abandon_computations(&self.backlog, id, ANY);
+        self.single_flight.abandon_computations(&self.backlog, id, FULL_RANGE);
         self.blobs.needs.forget(id);
         self.workers.forget_batch(id);
-        self.task_handler(state).leave_backlog(id, job, sequence, call);
+        self.task_handler(state).remove_from_backlog(id, job, sequence, call);
     }
 }
 

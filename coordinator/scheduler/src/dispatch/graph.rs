@@ -37,10 +37,10 @@ use super::workers::Workers;
 use crate::state::{Batch, TaskStatus, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
-use unknown_tasks::Unheard;
+use unknown_tasks::UnknownTaskWaits;
 
 /// Weighted size of an `Order::Give` without its outcome.
-const GIVE_BYTES: usize = 4 * 80;
+const OUTCOME_ORDER_BYTES: usize = 4 * 80;
 
 /// A waiter for an outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,39 +63,39 @@ enum Watcher {
 pub(super) struct Graph {
     watchers: BTreeMap<TaskId, SortedSet<Watcher>>,
     /// Tasks that have started and wait for outcomes.
-    blocked: BTreeMap<TaskId, Waits>,
+    blocked: BTreeMap<TaskId, BlockedTask>,
     /// Outcomes that clients get at the end of this step.
-    given: SortedMap<SessionId, Vec<Awaited>>,
+    outcomes_to_send: SortedMap<SessionId, Vec<Awaited>>,
     /// Number of outcomes that each client awaits.
-    awaited: SortedMap<SessionId, usize>,
+    awaited_counts: SortedMap<SessionId, usize>,
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
-    hopeless: Vec<(TaskId, Cause)>,
-    unheard: Unheard,
+    failed_dependants: Vec<(TaskId, Cause)>,
+    unknown_task_waits: UnknownTaskWaits,
     /// How far each forwarded task has been followed, so that each forward is walked once for all waiters.
-    ends: BTreeMap<TaskId, TaskId>,
+    forward_targets: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
 }
 
 impl Graph {
     /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its status.
     fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, TaskStatus<'a>) {
-        let so_far = self.so_far(task);
-        let (end, status) = state.follow(so_far);
-        if end != so_far {
-            self.ends.insert(task, end);
+        let last_known = self.last_known_target(task);
+        let (end, status) = state.follow(last_known);
+        if end != last_known {
+            self.forward_targets.insert(task, end);
         }
         (end, status)
     }
 
     /// Follows the forwards of an awaited task, if the waiter wants that.
-    fn advance(&mut self, state: &State, awaited: Awaited) {
+    fn follow_if_requested(&mut self, state: &State, awaited: Awaited) {
         if awaited.follow {
             self.follow(state, awaited.task);
         }
     }
 
     /// Removes the watchers for which `gone` holds.
-    fn unwatch(&mut self, gone: impl Fn(&Watcher) -> bool) {
+    fn remove_watchers(&mut self, gone: impl Fn(&Watcher) -> bool) {
         self.watchers.retain(|_, watchers| {
             watchers.retain(|by| !gone(by));
             !watchers.is_empty()
@@ -103,26 +103,26 @@ impl Graph {
     }
 
     /// The last known task in a chain of forwards.
-    fn so_far(&self, task: TaskId) -> TaskId {
-        self.ends.get(&task).copied().unwrap_or(task)
+    fn last_known_target(&self, task: TaskId) -> TaskId {
+        self.forward_targets.get(&task).copied().unwrap_or(task)
     }
 
     /// Forgets the forwards of a batch whose tasks can no longer be named.
-    pub(super) fn forget(&mut self, batch: BatchId) {
+    pub(super) fn forget_forwards(&mut self, batch: BatchId) {
         let at = |index| TaskId { batch, index };
-        self.ends.extract_if(at(0)..=at(u32::MAX), |_, _| true).for_each(drop);
+        self.forward_targets.extract_if(at(0)..=at(u32::MAX), |_, _| true).for_each(drop);
     }
 
     /// The task at which a waiter for `awaited` is registered.
-    fn end_of(&self, state: &State, awaited: Awaited) -> TaskId {
+    fn resolve(&self, state: &State, awaited: Awaited) -> TaskId {
         match awaited.follow {
-            true => state.follow(self.so_far(awaited.task)).0,
-            false => state.same_as(awaited.task),
+            true => state.follow(self.last_known_target(awaited.task)).0,
+            false => state.merged_into(awaited.task),
         }
     }
 
     /// The task to wait at, and whether it is unknown. `None` if the waiter can be answered now.
-    fn wait_at(
+    fn pending_target(
         &self,
         state: &State,
         owner: Option<&str>,
@@ -131,7 +131,7 @@ impl Graph {
         if owner.is_some() && !may_read(state, owner, awaited.task) {
             return None;
         }
-        let end = self.end_of(state, awaited);
+        let end = self.resolve(state, awaited);
         match state.task_status(end) {
             TaskStatus::Unfinished => Some((end, false)),
             TaskStatus::Unknown if !state.batches.contains_key(&end.batch) => Some((end, true)),
@@ -157,96 +157,96 @@ impl Graph {
         };
         let owner = owner_of(state, task);
         if !may_read(state, owner, named) || end != named && !may_read(state, owner, end) {
-            return DependencyState::Failed(unreadable(named));
+            return DependencyState::Failed(access_denied_cause(named));
         }
         match (status, need) {
             (TaskStatus::Value, _) => DependencyState::Met,
             (TaskStatus::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
                 DependencyState::Met
             }
-            (TaskStatus::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), DependencyKind::Returned) => {
+            (TaskStatus::Fault(FaultKind::ReturnedErrWithoutText | FaultKind::ReturnedErr(_)), DependencyKind::Returned) => {
                 DependencyState::Met
             }
             (TaskStatus::Fault(_) | TaskStatus::Stopped(_), DependencyKind::End) => DependencyState::Met,
             (TaskStatus::Unknown, _) if state.batches.contains_key(&end.batch) => {
-                DependencyState::Failed(expired(named))
+                DependencyState::Failed(expired_cause(named))
             }
             (TaskStatus::Unknown | TaskStatus::Unfinished | TaskStatus::Forwarded(_), _) => {
                 self.watch(end, Watcher::Dependant { task, need, named }, status == TaskStatus::Unknown);
                 DependencyState::Pending
             }
-            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => DependencyState::Failed(failed(end, status)),
+            (TaskStatus::Fault(_) | TaskStatus::Stopped(_), _) => DependencyState::Failed(dependency_failure(end, status)),
         }
     }
 
-    fn watch(&mut self, end: TaskId, watcher: Watcher, unheard: bool) {
+    fn watch(&mut self, end: TaskId, watcher: Watcher, is_unknown: bool) {
         let is_new = self.watchers.entry(end).or_default().insert(watcher);
         // A worker repeats its waits with each heartbeat. That must not prolong their grace.
         if is_new || !matches!(watcher, Watcher::Worker(..)) {
-            self.unheard.end_grace(end, watcher);
+            self.unknown_task_waits.end_grace_period(end, watcher);
         }
-        if unheard {
-            self.unheard.note(end, watcher);
+        if is_unknown {
+            self.unknown_task_waits.add(end, watcher);
         }
     }
 
     /// Handles a client's request for outcomes.
-    pub(super) fn client_awaits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
+    pub(super) fn add_client_waits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
         for awaited in of {
-            if self.awaited.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
+            if self.awaited_counts.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
                 self.respond_to_client(state, session, awaited);
             }
         }
     }
 
     /// Removes a client's waits for `of`.
-    pub(super) fn client_unawaits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
+    pub(super) fn remove_client_waits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
         for awaited in of {
-            let end = self.end_of(state, *awaited);
+            let end = self.resolve(state, *awaited);
             if let Some(watchers) = self.watchers.get_mut(&end)
                 && watchers.remove(&Watcher::Session(session, *awaited))
             {
                 if watchers.is_empty() {
                     self.watchers.remove(&end);
                 }
-                self.count_awaited(session, false);
+                self.adjust_awaited_count(session, false);
             }
         }
     }
 
     /// Removes all waits of a client that is gone or will repeat them.
-    pub(super) fn forget_awaited(&mut self, session: SessionId) {
-        if self.awaited.remove(&session).is_some() {
-            self.unwatch(|by| matches!(by, Watcher::Session(of, _) if *of == session));
+    pub(super) fn clear_client_waits(&mut self, session: SessionId) {
+        if self.awaited_counts.remove(&session).is_some() {
+            self.remove_watchers(|by| matches!(by, Watcher::Session(of, _) if *of == session));
         }
     }
 
     /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same calls. A stale answer
     /// could then report a call as unknown while it is being committed.
-    pub(super) fn forget_watches(&mut self, worker: WorkerId) {
-        self.unwatch(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
+    pub(super) fn clear_worker_waits(&mut self, worker: WorkerId) {
+        self.remove_watchers(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
     }
 
-    fn count_awaited(&mut self, session: SessionId, more: bool) {
-        let count = self.awaited.entry(session).or_insert(0);
-        *count = if more { *count + 1 } else { count.saturating_sub(1) };
+    fn adjust_awaited_count(&mut self, session: SessionId, increment: bool) {
+        let count = self.awaited_counts.entry(session).or_insert(0);
+        *count = if increment { *count + 1 } else { count.saturating_sub(1) };
         if *count == 0 {
-            self.awaited.remove(&session);
+            self.awaited_counts.remove(&session);
         }
     }
 
     fn respond_to_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
         let owner = state.sessions.get(&session).map(|session_state| session_state.owner.as_str());
-        self.advance(state, awaited);
-        if let Some((end, unheard)) = self.wait_at(state, owner, awaited) {
+        self.follow_if_requested(state, awaited);
+        if let Some((end, is_unknown)) = self.pending_target(state, owner, awaited) {
             let watcher = Watcher::Session(session, awaited);
             let new = self.watchers.get(&end).is_none_or(|all| !all.contains(&watcher));
-            self.watch(end, watcher, unheard);
+            self.watch(end, watcher, is_unknown);
             if new {
-                self.count_awaited(session, true);
+                self.adjust_awaited_count(session, true);
             }
         } else {
-            self.given.entry(session).or_default().push(awaited);
+            self.outcomes_to_send.entry(session).or_default().push(awaited);
         }
     }
 
@@ -259,7 +259,7 @@ impl Graph {
     }
 
     /// The outcomes that a task is blocked on, if it is blocked.
-    pub(super) fn is_blocked(&self, task: TaskId) -> Option<&[Awaited]> {
+    pub(super) fn blocked_on(&self, task: TaskId) -> Option<&[Awaited]> {
         self.blocked.get(&task).map(|waits| waits.on.as_slice())
     }
 
@@ -270,16 +270,16 @@ impl Graph {
         worker: WorkerId,
         awaited: Awaited,
     ) {
-        self.advance(state, awaited);
+        self.follow_if_requested(state, awaited);
         // A worker runs tasks of many owners. Access was checked when the task began to wait.
-        match self.wait_at(state, None, awaited) {
-            Some((end, unheard)) => self.watch(end, Watcher::Worker(worker, awaited), unheard),
-            None => workers.give(state, worker, awaited),
+        match self.pending_target(state, None, awaited) {
+            Some((end, is_unknown)) => self.watch(end, Watcher::Worker(worker, awaited), is_unknown),
+            None => workers.send_outcome(state, worker, awaited),
         }
     }
 
     /// Handles a worker's request to be sent outcomes when they exist.
-    pub(super) fn watch_for(
+    pub(super) fn add_worker_waits(
         &mut self,
         workers: &mut Workers,
         state: &State,
@@ -289,12 +289,12 @@ impl Graph {
     ) {
         // The worker repeats the request until the response arrives.
         for of in all {
-            if workers.was_given(worker, of) {
+            if workers.is_outcome_in_flight(worker, of) {
                 continue;
             }
             match may_read(state, Some(owner), of.task) {
                 true => self.respond_to_worker(workers, state, worker, of),
-                false => workers.refuse(worker, Some(owner), of),
+                false => workers.send_refusal(worker, Some(owner), of),
             }
         }
     }
@@ -309,16 +309,16 @@ impl Graph {
         awaited: Awaited,
     ) {
         if !may_read(state, Some(owner), awaited.task) {
-            return workers.refuse(worker, Some(owner), awaited);
+            return workers.send_refusal(worker, Some(owner), awaited);
         }
-        match self.wait_at(state, None, awaited) {
+        match self.pending_target(state, None, awaited) {
             Some(_) => workers.order(worker, Order::NotReady { awaited }),
-            None => workers.give(state, worker, awaited),
+            None => workers.send_outcome(state, worker, awaited),
         }
     }
 
     /// Ends a step: fails the dependants whose dependencies cannot be met, sets timers for unknown tasks, and sends outcomes to clients.
-    pub(super) fn settle(
+    pub(super) fn finish_step(
         &mut self,
         clients: &mut Clients,
         records: &mut Records,
@@ -327,17 +327,17 @@ impl Graph {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        for (TaskId { batch, index }, cause) in core::mem::take(&mut self.hopeless) {
+        for (TaskId { batch, index }, cause) in core::mem::take(&mut self.failed_dependants) {
             let range = TaskRange::new(index, index + 1);
             if let Some(batch_state) = state.batches.get(&batch) {
-                records.not_run(batch, batch_state, range, EndReason::DependencyFailed, QueueReason::Slot);
+                records.note_not_run(batch, batch_state, range, EndReason::DependencyFailed, QueueReason::Slot);
             }
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
         }
-        self.unheard.begin_graces(timers, now);
-        for (session, of) in core::mem::take(&mut self.given) {
-            clients.give(session, of, out);
+        self.unknown_task_waits.start_grace_periods(timers, now);
+        for (session, of) in core::mem::take(&mut self.outcomes_to_send) {
+            clients.send_outcomes(session, of, out);
         }
     }
 
@@ -349,10 +349,10 @@ impl Graph {
 
 /// What a blocked task waits for.
 #[derive(Debug)]
-struct Waits {
+struct BlockedTask {
     on: Vec<Awaited>,
     /// Whether the task is part of a cycle and is being told so.
-    stuck: bool,
+    is_in_cycle: bool,
 }
 
 /// The state of one dependency of a task.
@@ -363,47 +363,47 @@ enum DependencyState {
 }
 
 impl Workers {
-    pub(super) fn give(&mut self, state: &State, id: WorkerId, of: Awaited) {
-        let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
-        self.order_sized(id, give(owner_of(state, of.task), of), bytes);
-        self.note_given(id, of);
+    pub(super) fn send_outcome(&mut self, state: &State, id: WorkerId, of: Awaited) {
+        let bytes = outcome_bytes(state, of.task) + OUTCOME_ORDER_BYTES;
+        self.order_sized(id, outcome_order(owner_of(state, of.task), of), bytes);
+        self.note_outcome_sent(id, of);
     }
 
     /// Responds to tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
-    fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
-        self.order_sized(id, give(owner, of), GIVE_BYTES);
+    fn send_refusal(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
+        self.order_sized(id, outcome_order(owner, of), OUTCOME_ORDER_BYTES);
     }
 }
 
 impl TaskHandler<'_> {
     /// Makes the tasks of `range` wait for their unfinished dependencies.
-    pub(super) fn depend(&mut self, id: BatchId, range: TaskRange) {
+    pub(super) fn register_dependencies(&mut self, id: BatchId, range: TaskRange) {
         let Some(links) = self.state.batches.get(&id).and_then(Batch::links) else { return };
         for (index, named) in links.dependencies.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
             let needs: SortedSet<&(TaskId, DependencyKind)> =
                 named.iter().filter(|(_, need)| need.waits()).collect();
-            let (mut waits, mut hopeless) = (0, None);
+            let (mut waits, mut failure) = (0, None);
             for (on, need) in needs {
                 match self.graph.check_dependency(self.state, task, *on, *need) {
                     DependencyState::Met => {}
                     DependencyState::Pending => waits += 1,
-                    DependencyState::Failed(cause) => hopeless = Some(cause),
+                    DependencyState::Failed(cause) => failure = Some(cause),
                 }
             }
-            if waits == 0 && hopeless.is_none() {
+            if waits == 0 && failure.is_none() {
                 // The dependencies were met at submission, or this leader does not know since when they are.
                 if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
-                    self.note_ready(id, *index);
+                    self.start_queue_timeout(id, *index);
                 }
-                self.note_consumer(task);
+                self.prioritize_if_consumer(task);
                 continue;
             }
             let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-            if !active.hold_back(*index, waits, self.state.applied) {
+            if !active.wait_for_dependencies(*index, waits, self.state.applied) {
                 continue;
             }
-            match hopeless {
+            match failure {
                 Some(cause) => self.fail_dependant(task, cause),
                 None => self.fail_if_in_cycle(task),
             }
@@ -411,7 +411,7 @@ impl TaskHandler<'_> {
     }
 
     /// Gives priority to a task whose dependencies are met, if it uses large values.
-    fn note_consumer(&mut self, TaskId { batch: id, index }: TaskId) {
+    fn prioritize_if_consumer(&mut self, TaskId { batch: id, index }: TaskId) {
         if let Some(batch) = self.state.batches.get(&id)
             && self.state.large_inputs(batch, index).next().is_some()
             && let Some(active) = self.backlog.activate(self.workers, self.state, id)
@@ -423,15 +423,15 @@ impl TaskHandler<'_> {
 
     /// Fails a dependant at the end of this step, because a dependency cannot be met.
     fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
-        let active = self.backlog.get_mut(&task.batch).filter(|active| active.waits(task.index));
+        let active = self.backlog.get_mut(&task.batch).filter(|active| active.has_unmet_dependencies(task.index));
         if let Some(active) = active {
-            active.give_up(task.index);
-            self.graph.hopeless.push((task, cause));
+            active.mark_failing(task.index);
+            self.graph.failed_dependants.push((task, cause));
         }
     }
 
     /// Checks the waiters of tasks that have ended or can no longer exist.
-    pub(super) fn release(&mut self, batch: BatchId, range: TaskRange) {
+    pub(super) fn wake_waiters(&mut self, batch: BatchId, range: TaskRange) {
         let at = |index| TaskId { batch, index };
         let ended =
             self.graph.watchers.range(at(range.start)..at(range.end.min(SEGMENT_IDS_START)));
@@ -447,7 +447,7 @@ impl TaskHandler<'_> {
                     }
                     Watcher::Worker(worker, awaited) => self.recheck_worker_wait(worker, awaited),
                     Watcher::Session(session, awaited) => {
-                        self.graph.count_awaited(session, false);
+                        self.graph.adjust_awaited_count(session, false);
                         self.graph.respond_to_client(self.state, session, awaited);
                     }
                 }
@@ -458,7 +458,7 @@ impl TaskHandler<'_> {
 
     /// Checks a dependant again after one of its dependencies has ended.
     fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: DependencyKind) {
-        let waits = self.backlog.waits(task);
+        let waits = self.backlog.has_unmet_dependencies(task);
         let unfinished = self.state.task_status(task) == TaskStatus::Unfinished;
         if !waits || !unfinished {
             return;
@@ -470,10 +470,10 @@ impl TaskHandler<'_> {
                 if active
                     .is_some_and(|active| active.dependency_met(task.index, self.state.applied))
                 {
-                    self.note_ready(task.batch, task.index);
-                    self.note_consumer(task);
+                    self.start_queue_timeout(task.batch, task.index);
+                    self.prioritize_if_consumer(task);
                     let one = TaskRange::new(task.index, task.index + 1);
-                    self.records.became_ready(task.batch, one, self.records.now);
+                    self.records.note_ready(task.batch, one, self.records.now);
                 }
                 self.apply_delay(task.batch, TaskRange::new(task.index, task.index + 1));
             }
@@ -487,34 +487,34 @@ impl TaskHandler<'_> {
         on.retain(|awaited| {
             let may = owner.is_none() || may_read(self.state, owner, awaited.task);
             if !may {
-                self.workers.refuse(worker, owner, *awaited);
+                self.workers.send_refusal(worker, owner, *awaited);
             }
             may
         });
         for awaited in &on {
-            if !self.workers.was_given(worker, *awaited) {
+            if !self.workers.is_outcome_in_flight(worker, *awaited) {
                 self.graph.respond_to_worker(self.workers, self.state, worker, *awaited);
             }
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
         let blocked = self.graph.blocked.get(&task).filter(|blocked| blocked.on == on);
-        let (new, stuck) = (blocked.is_none(), blocked.is_some_and(|blocked| blocked.stuck));
+        let (new, is_in_cycle) = (blocked.is_none(), blocked.is_some_and(|blocked| blocked.is_in_cycle));
         if new {
-            self.graph.blocked.insert(task, Waits { on, stuck });
+            self.graph.blocked.insert(task, BlockedTask { on, is_in_cycle });
         }
-        if stuck || new && self.stays_stuck(task) {
-            self.graph.tell_stuck(self.workers, self.state, worker, task);
+        if is_in_cycle || new && self.is_in_unbreakable_cycle(task) {
+            self.graph.report_cycle(self.workers, self.state, worker, task);
         }
     }
 }
 
 /// The order that sends an outcome to tasks of `owner`. The shell fills in the outcome.
-fn give(owner: Option<&str>, of: Awaited) -> Order {
-    Order::AwaitedOutcome { owner: owner.map(Into::into), given: unfilled(of) }
+fn outcome_order(owner: Option<&str>, of: Awaited) -> Order {
+    Order::AwaitedOutcome { owner: owner.map(Into::into), given: outcome_placeholder(of) }
 }
 
 /// A response whose outcome the shell has yet to fill in.
-pub(super) fn unfilled(awaited: Awaited) -> OutcomeReply {
+pub(super) fn outcome_placeholder(awaited: Awaited) -> OutcomeReply {
     OutcomeReply { awaited, first: 0, outcome: Bulk::default() }
 }
 
@@ -542,19 +542,19 @@ fn may_read(state: &State, owner: Option<&str>, task: TaskId) -> bool {
     theirs.is_none() || theirs == owner
 }
 
-fn expired(task: TaskId) -> Cause {
+fn expired_cause(task: TaskId) -> Cause {
     Cause::Expired { message: unknown_execution(task) }
 }
 
-fn unreadable(task: TaskId) -> Cause {
+fn access_denied_cause(task: TaskId) -> Cause {
     Cause::Expired { message: format!("execution {task} belongs to a job of another identity") }
 }
 
 /// Why a dependant of `end` does not run.
-fn failed(end: TaskId, status: TaskStatus<'_>) -> Cause {
+fn dependency_failure(end: TaskId, status: TaskStatus<'_>) -> Cause {
     let (root, message) = match status {
         TaskStatus::Fault(FaultKind::Failed { root, message }) => (root.unwrap_or(end), message.clone()),
-        TaskStatus::Fault(FaultKind::Returned) => (end, "returned an error".to_string()),
+        TaskStatus::Fault(FaultKind::ReturnedErrWithoutText) => (end, "returned an error".to_string()),
         TaskStatus::Fault(FaultKind::ReturnedErr(message)) => (end, message.clone()),
         TaskStatus::Fault(FaultKind::Cycle) => {
             (end, "tasks returned each other's handles in a cycle, so none has a result".into())

@@ -11,7 +11,7 @@ use super::graph::Graph;
 use super::health::Health;
 use super::single_flight::SingleFlight;
 use super::timers::Timers;
-use super::values::Values;
+use super::values::LargeValues;
 use super::view::messages::TaskMessages;
 use super::view::record::Records;
 use super::workers::Workers;
@@ -54,7 +54,7 @@ pub(super) struct AttemptHandler<'a> {
     pub(super) timers: &'a mut Timers,
     pub(super) blobs: &'a mut Blobs,
     pub(super) messages: &'a mut TaskMessages,
-    pub(super) values: &'a mut Values,
+    pub(super) values: &'a mut LargeValues,
     pub(super) health: &'a mut Health,
 }
 
@@ -66,11 +66,11 @@ pub(super) struct Placer<'a> {
     pub(super) backlog: &'a Backlog,
     pub(super) attempts: &'a Attempts,
     pub(super) blobs: &'a Blobs,
-    pub(super) values: &'a Values,
+    pub(super) values: &'a LargeValues,
     pub(super) graph: &'a Graph,
     pub(super) health: &'a Health,
     /// When this leader began.
-    pub(super) began: Instant,
+    pub(super) leader_since: Instant,
 }
 
 /// Finds out what tasks wait for. Changes nothing.
@@ -138,7 +138,7 @@ impl Dispatcher {
             graph,
             health,
             values: &self.values,
-            began: self.timers.began(),
+            leader_since: self.timers.started_at(),
         }
     }
 

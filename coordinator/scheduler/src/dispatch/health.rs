@@ -20,7 +20,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 
-use super::attempts::report::Origin;
+use super::attempts::report::ReportOrigin;
 use super::handlers::AttemptHandler;
 use super::timers::Timer;
 use crate::state::Batch;
@@ -33,10 +33,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const EXCLUDED_PAUSE_MIN: Duration = Duration::from_secs(10);
 
 /// Chance excludes a sound worker in one of so many jobs, at most.
-const JOBS_PER_MISTAKE: f64 = 1000.0;
+const JOBS_PER_FALSE_EXCLUSION: f64 = 1000.0;
 
 /// Successes elsewhere between two strikes, at most. The number varies, so that bad inputs at even distances cannot fit it.
-const BETWEEN_MAX: usize = 4;
+const SUCCESSES_BETWEEN_STRIKES_MAX: usize = 4;
 
 /// Functions of one job that are watched.
 const FUNCTIONS_MAX: usize = 256;
@@ -44,52 +44,52 @@ const FUNCTIONS_MAX: usize = 256;
 /// How the functions of each job fare on the workers.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    jobs: SortedMap<JobId, OfJob>,
+    jobs: SortedMap<JobId, JobHealth>,
     /// The number of the last streak.
-    streaks: u64,
+    last_streak_number: u64,
 }
 
 #[derive(Debug, Default)]
-struct OfJob {
+struct JobHealth {
     /// By label.
-    functions: BTreeMap<String, Function>,
+    functions: BTreeMap<String, FunctionHealth>,
     /// The workers whose exclusion its program was told.
-    told: SortedSet<WorkerId>,
+    announced: SortedSet<WorkerId>,
 }
 
 /// A function of a job, since its first failure.
 #[derive(Debug, Default)]
-pub(super) struct Function {
+pub(super) struct FunctionHealth {
     /// The workers whose last report of it had a value.
-    proven: BTreeSet<WorkerId>,
+    proven_workers: BTreeSet<WorkerId>,
     streaks: BTreeMap<WorkerId, Streak>,
     /// How many of those workers are excluded.
-    excluded: u32,
+    excluded_count: u32,
     /// Its outcomes, without the failures of streaks that go on or have led to an exclusion.
-    values: u64,
-    errors: u64,
+    success_count: u64,
+    failure_count: u64,
     /// The newest attempts that had a value, newest first.
-    successes: [AttemptId; BETWEEN_MAX],
+    recent_successes: [AttemptId; SUCCESSES_BETWEEN_STRIKES_MAX],
 }
 
 /// The failures of a function on a worker since its last value there.
 #[derive(Debug, Default)]
 struct Streak {
     number: u64,
-    tasks: u64,
+    failed_tasks: u64,
     /// Calls that were given out before a failure was known fail as one wave.
     waves: u32,
     /// The first attempt of the next wave.
-    wave_from: AttemptId,
-    next_probe: Instant,
+    next_wave_start: AttemptId,
+    next_probe_at: Instant,
     strikes: u32,
     /// The last probes that came after successes elsewhere, oldest first. The failure of one is a strike.
-    witnesses: VecDeque<AttemptId>,
+    witness_probes: VecDeque<AttemptId>,
     /// Only later attempts count as such successes.
-    witnessed: AttemptId,
+    successes_after: AttemptId,
     is_excluded: bool,
     /// The last failure, and its task.
-    error: (String, Option<TaskId>),
+    last_error: (String, Option<TaskId>),
 }
 
 /// What a worker with a streak may get now.
@@ -100,7 +100,7 @@ pub(super) enum Probe {
     /// The next call, whose neighbours have succeeded elsewhere.
     Witness,
     /// A call from further on, in case the next ones are all bad inputs.
-    Further,
+    SkipAhead,
 }
 
 impl Streak {
@@ -113,9 +113,9 @@ impl Streak {
     }
 }
 
-impl Function {
+impl FunctionHealth {
     pub(super) fn is_proven(&self, worker: WorkerId) -> bool {
-        self.proven.contains(&worker)
+        self.proven_workers.contains(&worker)
     }
 
     pub(super) fn has_streak(&self, worker: WorkerId) -> bool {
@@ -127,58 +127,58 @@ impl Function {
     }
 
     pub(super) fn has_exclusions(&self) -> bool {
-        self.excluded > 0
+        self.excluded_count > 0
     }
 
     /// The number of a worker's streak.
-    pub(super) fn streak(&self, worker: WorkerId) -> Option<u64> {
+    pub(super) fn streak_number(&self, worker: WorkerId) -> Option<u64> {
         self.streaks.get(&worker).map(|streak| streak.number)
     }
 
     /// The probe that is due for a worker with a streak, if one is.
-    pub(super) fn probe(&self, now: Instant, worker: WorkerId) -> Option<Probe> {
+    pub(super) fn due_probe(&self, now: Instant, worker: WorkerId) -> Option<Probe> {
         let streak = self.streaks.get(&worker)?;
-        let between = streak.strikes as usize % BETWEEN_MAX;
-        if !streak.is_excluded && self.successes[between] > streak.witnessed {
+        let between = streak.strikes as usize % SUCCESSES_BETWEEN_STRIKES_MAX;
+        if !streak.is_excluded && self.recent_successes[between] > streak.successes_after {
             return Some(Probe::Witness);
         }
-        let probe = if streak.waves < 2 { Probe::Next } else { Probe::Further };
-        (streak.next_probe <= now).then_some(probe)
+        let probe = if streak.waves < 2 { Probe::Next } else { Probe::SkipAhead };
+        (streak.next_probe_at <= now).then_some(probe)
     }
 
     /// Why a worker with a streak gets few calls, or none.
-    pub(super) fn why(&self, label: &str, worker: WorkerId) -> Option<String> {
-        let Streak { tasks, is_excluded, error: (error, _), .. } = self.streaks.get(&worker)?;
+    pub(super) fn describe_streak(&self, label: &str, worker: WorkerId) -> Option<String> {
+        let Streak { failed_tasks, is_excluded, last_error: (error, _), .. } = self.streaks.get(&worker)?;
         let elsewhere = if *is_excluded { ", while they succeed on other workers" } else { "" };
         Some(format!(
-            "its last {tasks} call(s) of {label} have failed{elsewhere}; the last: {error}"
+            "its last {failed_tasks} call(s) of {label} have failed{elsewhere}; the last: {error}"
         ))
     }
 
-    fn note_values(&mut self, Origin { attempt, worker, .. }: Origin, values: u32, errors: u32) {
-        self.excluded -= u32::from(self.is_excluded(worker));
+    fn note_values(&mut self, ReportOrigin { attempt, worker, .. }: ReportOrigin, values: u32, errors: u32) {
+        self.excluded_count -= u32::from(self.is_excluded(worker));
         let ended = self.streaks.remove(&worker).filter(|streak| !streak.is_excluded);
-        self.errors += u64::from(errors) + ended.map_or(0, |streak| streak.tasks);
-        self.values += u64::from(values);
-        self.proven.insert(worker);
-        if !self.successes.contains(&attempt) && attempt > self.successes[BETWEEN_MAX - 1] {
-            self.successes[BETWEEN_MAX - 1] = attempt;
-            self.successes.sort_unstable_by(|one, other| other.cmp(one));
+        self.failure_count += u64::from(errors) + ended.map_or(0, |streak| streak.failed_tasks);
+        self.success_count += u64::from(values);
+        self.proven_workers.insert(worker);
+        if !self.recent_successes.contains(&attempt) && attempt > self.recent_successes[SUCCESSES_BETWEEN_STRIKES_MAX - 1] {
+            self.recent_successes[SUCCESSES_BETWEEN_STRIKES_MAX - 1] = attempt;
+            self.recent_successes.sort_unstable_by(|one, other| other.cmp(one));
         }
     }
 
     /// Counts a strike. Returns whether it excludes the worker.
-    fn strike(&mut self, worker: WorkerId) -> bool {
+    fn add_strike(&mut self, worker: WorkerId) -> bool {
         let Some(streak) = self.streaks.get_mut(&worker) else { return false };
         streak.strikes += 1;
         // Laplace's estimate, which is cautious while there are few outcomes. Each outcome could have begun such a streak.
-        let outcomes = (self.values + self.errors + 2) as f64;
-        let rate = (self.errors + 1) as f64 / outcomes;
+        let outcomes = (self.success_count + self.failure_count + 2) as f64;
+        let rate = (self.failure_count + 1) as f64 / outcomes;
         let mistakes = (0..streak.strikes.min(1 << 10)).fold(outcomes, |all, _| all * rate);
         // One wave may be an outage that all workers would have had.
-        let excludes = !streak.is_excluded && streak.waves > 1 && mistakes * JOBS_PER_MISTAKE < 1.0;
+        let excludes = !streak.is_excluded && streak.waves > 1 && mistakes * JOBS_PER_FALSE_EXCLUSION < 1.0;
         streak.is_excluded |= excludes;
-        self.excluded += u32::from(excludes);
+        self.excluded_count += u32::from(excludes);
         excludes
     }
 }
@@ -189,30 +189,30 @@ impl Health {
     }
 
     /// The function of a batch, if it has failed in its job.
-    pub(super) fn of(&self, batch: &Batch) -> Option<&Function> {
+    pub(super) fn get(&self, batch: &Batch) -> Option<&FunctionHealth> {
         self.jobs.get(&batch.job)?.functions.get(batch.spec.label())
     }
 
-    fn of_mut(&mut self, batch: &Batch) -> Option<&mut Function> {
+    fn get_mut(&mut self, batch: &Batch) -> Option<&mut FunctionHealth> {
         self.jobs.get_mut(&batch.job)?.functions.get_mut(batch.spec.label())
     }
 
     /// Begins to watch the function of a batch, unless its job has too many.
-    pub(super) fn watch(&mut self, batch: &Batch) -> Option<&mut Function> {
+    pub(super) fn track(&mut self, batch: &Batch) -> Option<&mut FunctionHealth> {
         let (functions, label) =
             (&mut self.jobs.entry(batch.job).or_default().functions, batch.spec.label());
         if functions.len() < FUNCTIONS_MAX && !functions.contains_key(label) {
-            functions.insert(label.into(), Function::default());
+            functions.insert(label.into(), FunctionHealth::default());
         }
         functions.get_mut(label)
     }
 
     /// Why a job has excluded a worker, if one has.
-    pub(super) fn exclusion(&self, worker: WorkerId) -> Option<String> {
-        self.jobs.iter().find_map(|(job, of_job)| {
+    pub(super) fn exclusion_reason(&self, worker: WorkerId) -> Option<String> {
+        self.jobs.iter().find_map(|(job, job_health)| {
             let (label, function) =
-                of_job.functions.iter().find(|(_, it)| it.is_excluded(worker))?;
-            let (error, _) = &function.streaks.get(&worker)?.error;
+                job_health.functions.iter().find(|(_, it)| it.is_excluded(worker))?;
+            let (error, _) = &function.streaks.get(&worker)?.last_error;
             // A status cuts this text short, so the error comes before the label.
             Some(format!("job {job} has excluded it: {error} (in {label})"))
         })
@@ -228,23 +228,23 @@ impl AttemptHandler<'_> {
     pub(super) fn note_success(
         &mut self,
         batch: &Batch,
-        origin: Origin,
+        origin: ReportOrigin,
         succeeded: impl Iterator<Item = TaskRange>,
         errors: u32,
     ) {
-        let Some(function) = self.health.of_mut(batch) else { return };
+        let Some(function) = self.health.get_mut(batch) else { return };
         let (mut values, mut struck) = (0, Vec::new());
         for range in succeeded {
             values += range.len();
             let tried =
-                self.backlog.get(&origin.batch).into_iter().flat_map(|it| it.tries.of(range));
+                self.backlog.get(&origin.batch).into_iter().flat_map(|it| it.tries.in_range(range));
             let failures = tried.flat_map(|(_, tried)| tried.streaks());
             struck.extend(
-                failures.filter(|(worker, streak)| function.streak(*worker) == Some(*streak)),
+                failures.filter(|(worker, streak)| function.streak_number(*worker) == Some(*streak)),
             );
         }
         function.note_values(origin, values, errors);
-        struck.retain(|(worker, _)| function.strike(*worker));
+        struck.retain(|(worker, _)| function.add_strike(*worker));
         for (worker, _) in struck {
             self.announce_exclusion(batch, origin.attempt, worker);
         }
@@ -254,61 +254,61 @@ impl AttemptHandler<'_> {
     pub(super) fn note_failures(
         &mut self,
         batch: &Batch,
-        origin: Origin,
+        origin: ReportOrigin,
         (task, error): (TaskId, String),
         tasks: u32,
     ) {
-        let Origin { attempt, worker, .. } = origin;
-        let number = self.health.streaks + 1;
-        self.health.streaks = number;
-        let Some(function) = self.health.watch(batch) else { return };
-        function.proven.remove(&worker);
-        let witnessed = attempt;
-        let new = || Streak { number, witnessed, ..Streak::default() };
+        let ReportOrigin { attempt, worker, .. } = origin;
+        let number = self.health.last_streak_number + 1;
+        self.health.last_streak_number = number;
+        let Some(function) = self.health.track(batch) else { return };
+        function.proven_workers.remove(&worker);
+        let successes_after = attempt;
+        let new = || Streak { number, successes_after, ..Streak::default() };
         let streak = function.streaks.entry(worker).or_insert_with(new);
-        streak.tasks += u64::from(tasks);
-        streak.error = (error, Some(task));
-        if attempt >= streak.wave_from {
-            (streak.waves, streak.wave_from) = (streak.waves + 1, self.attempts.next_id());
-            streak.next_probe = self.now + streak.pause();
-            self.timers.set(streak.next_probe, Timer::Send);
+        streak.failed_tasks += u64::from(tasks);
+        streak.last_error = (error, Some(task));
+        if attempt >= streak.next_wave_start {
+            (streak.waves, streak.next_wave_start) = (streak.waves + 1, self.attempts.next_id());
+            streak.next_probe_at = self.now + streak.pause();
+            self.timers.set(streak.next_probe_at, Timer::Wake);
         }
-        let witness = streak.witnesses.iter().position(|witness| *witness == attempt);
-        if witness.and_then(|at| streak.witnesses.remove(at)).is_some() && function.strike(worker) {
+        let witness = streak.witness_probes.iter().position(|witness| *witness == attempt);
+        if witness.and_then(|at| streak.witness_probes.remove(at)).is_some() && function.add_strike(worker) {
             self.announce_exclusion(batch, attempt, worker);
         }
     }
 
     /// Notes that the next attempt is a probe.
     pub(super) fn note_probe(&mut self, batch: &Batch, worker: WorkerId, probe: Probe) {
-        let streak = self.health.of_mut(batch).and_then(|it| it.streaks.get_mut(&worker));
+        let streak = self.health.get_mut(batch).and_then(|it| it.streaks.get_mut(&worker));
         let Some(streak) = streak else { return };
         if probe == Probe::Witness {
-            streak.witnessed = self.attempts.next_id();
-            if streak.witnesses.len() == 2 * BETWEEN_MAX {
-                streak.witnesses.pop_front();
+            streak.successes_after = self.attempts.next_id();
+            if streak.witness_probes.len() == 2 * SUCCESSES_BETWEEN_STRIKES_MAX {
+                streak.witness_probes.pop_front();
             }
-            streak.witnesses.push_back(streak.witnessed);
+            streak.witness_probes.push_back(streak.successes_after);
         }
-        streak.next_probe = self.now + streak.pause();
-        self.timers.set(streak.next_probe, Timer::Send);
+        streak.next_probe_at = self.now + streak.pause();
+        self.timers.set(streak.next_probe_at, Timer::Wake);
     }
 
     /// Makes the worker wait for its next probe, and tells the program, once for each worker.
     fn announce_exclusion(&mut self, batch: &Batch, attempt: AttemptId, worker: WorkerId) {
         self.note_probe(batch, worker, Probe::Next);
         let (label, name) = (batch.spec.label(), self.state.worker_name(worker));
-        let Some(OfJob { functions, told }) = self.health.jobs.get_mut(&batch.job) else { return };
+        let Some(JobHealth { functions, announced }) = self.health.jobs.get_mut(&batch.job) else { return };
         let Some(function) = functions.get(label) else { return };
-        let task = function.streaks.get(&worker).and_then(|streak| streak.error.1);
-        if let Some((why, task)) = function.why(label, worker).zip(task)
-            && told.insert(worker)
+        let task = function.streaks.get(&worker).and_then(|streak| streak.last_error.1);
+        if let Some((why, task)) = function.describe_streak(label, worker).zip(task)
+            && announced.insert(worker)
         {
             let text = format!(
                 "worker {name} gets no more calls of {label} in this job, but for one now and \
                  then, which runs again elsewhere if it fails: {why}"
             );
-            self.messages.notice(batch.job, task, attempt, &text);
+            self.messages.queue_notice(batch.job, task, attempt, &text);
         }
     }
 }

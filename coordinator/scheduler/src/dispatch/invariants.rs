@@ -14,11 +14,11 @@ impl Dispatcher {
     /// The first that does not hold.
     pub fn check(&self, state: &State) -> Result<(), Violation> {
         self.backlog.check_tasks(&self.attempts, state)?;
-        self.workers.check(&self.attempts)?;
-        self.attempts.check(&self.workers)?;
+        self.workers.check_invariants(&self.attempts)?;
+        self.attempts.check_invariants(&self.workers)?;
         self.backlog.check_ranges(&self.attempts)?;
-        self.blobs.check(state, &self.workers, &self.clients)?;
-        self.graph.check(&self.backlog, &self.attempts, &self.clients, &self.workers, state)?;
+        self.blobs.check_invariants(state, &self.workers, &self.clients)?;
+        self.graph.check_invariants(&self.backlog, &self.attempts, &self.clients, &self.workers, state)?;
         self.check_records()?;
         if !self.single_flight.is_consistent() {
             return violated("a key is computed by one task", format!("{:?}", self.single_flight));
@@ -28,10 +28,10 @@ impl Dispatcher {
 
     /// Checks the record's counters, and that its open attempts exist.
     fn check_records(&self) -> Result<(), Violation> {
-        if !self.records.is_counted_right() {
+        if !self.records.is_consistent() {
             return violated("what is recorded is counted", format!("{:?}", self.records));
         }
-        match self.records.live().find(|id| !self.attempts.all().contains_key(id)) {
+        match self.records.open_attempts().find(|id| !self.attempts.all().contains_key(id)) {
             Some(id) => violated("only attempts that there are go on in the record", format!("{id}")),
             None => Ok(()),
         }

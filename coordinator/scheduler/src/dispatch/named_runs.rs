@@ -14,7 +14,7 @@ use crate::state::{Batch, Job};
 use crate::{Action, Command, State};
 
 /// The job of a batch of a named run, and the run's namespace.
-pub(super) fn run_of<'a>(state: &'a State, batch: &'a Batch) -> Option<(&'a Job, &'a str)> {
+pub(super) fn named_run_of<'a>(state: &'a State, batch: &'a Batch) -> Option<(&'a Job, &'a str)> {
     let namespace = &batch.spec.policy.caching.as_ref()?.namespace;
     let job = state.job_of(batch).filter(|job| job.detached.is_some())?;
     namespace.starts_with(RUN_PREFIX).then_some((job, namespace))
@@ -24,7 +24,7 @@ impl Dispatcher {
     /// Cancels the unassigned calls of all runs that are replaced.
     pub(super) fn replace_runs(&self, state: &State, out: &mut Vec<Action>) {
         let runs =
-            || state.batches.iter().filter_map(|(id, it)| Some((*id, it, run_of(state, it)?)));
+            || state.batches.iter().filter_map(|(id, it)| Some((*id, it, named_run_of(state, it)?)));
         let mut newest = BTreeMap::new();
         for (_, batch, (job, name)) in runs() {
             let newest_job = newest.entry((&job.owner, name)).or_insert(batch.job);
@@ -34,7 +34,7 @@ impl Dispatcher {
             let is_replaced = newest.get(&(&job.owner, name)) > Some(&batch.job);
             let Some(active) = self.backlog.get(&id) else { continue };
             if is_replaced && !state.is_attached(job) {
-                out.extend(active.idle(TaskRange::new(0, batch.tasks)).map(|range| {
+                out.extend(active.unassigned(TaskRange::new(0, batch.tasks)).map(|range| {
                     let failed = cancelled(
                         "a later program has resumed this run, by using the same run name".into(),
                     );

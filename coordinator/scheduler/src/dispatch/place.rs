@@ -48,7 +48,7 @@ use crate::State;
 use threads::Assignment;
 
 /// The range of all possible tasks.
-pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
+pub(super) const FULL_RANGE: TaskRange = TaskRange::new(0, u32::MAX);
 
 /// The batch whose turn it is.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +57,7 @@ pub(super) struct Candidate {
     pub(super) batch: BatchId,
     pub(super) job: JobId,
     /// Whether the batch's pending tasks make a short range.
-    pub(super) short: bool,
+    pub(super) is_short: bool,
 }
 
 /// A rule's refusal. The rule is asked again after every event, and at this time, if there is one.
@@ -79,10 +79,10 @@ impl Dispatcher {
         now: Instant,
         state: &State,
         candidate: Candidate,
-        roomy: WorkerId,
+        least_loaded: WorkerId,
     ) -> Result<(Assignment, TaskRange), Wait> {
-        let (first, within) = self.near_data(now, state, candidate, roomy)?;
-        let (worker, within, is_new) = self.placer(now, state).filter(candidate, first, within)?;
+        let (first, within) = self.choose_by_locality(now, state, candidate, least_loaded)?;
+        let (worker, within, is_new) = self.placer(now, state).apply_filters(candidate, first, within)?;
         let worker = self.affinities.pin(now, state, &mut self.workers, candidate, worker)?;
         let (Candidate { class, batch, .. }, placer) = (candidate, self.placer(now, state));
         let assignment = placer.assignment(class, batch, worker).ok_or(Wait(None))?;
@@ -99,18 +99,18 @@ impl Dispatcher {
 impl Placer<'_> {
     /// The first tasks `within` for which a worker passes all filters: `first`, or else the least loaded with room. Also returns
     /// whether those tasks are new. If there are none, the shortest wait.
-    fn filter(
+    fn apply_filters(
         &self,
         candidate: Candidate,
         first: WorkerId,
         within: TaskRange,
     ) -> Result<(WorkerId, TaskRange, bool), Wait> {
-        let (crowd, memory) = (self.without_crowd(candidate), self.with_memory(candidate));
+        let (crowd, memory) = (self.crowd_filter(candidate), self.memory_filter(candidate));
         let mut soonest = None;
-        for (tasks, tried) in self.parts(candidate, within) {
+        for (tasks, tried) in self.split_by_tries(candidate, within) {
             let filters: [&dyn Filter; _] = match tried {
-                None => [&crowd, &memory, &self.without_streak(candidate)],
-                Some(tried) => [&crowd, &memory, &self.elsewhere(candidate, tried)],
+                None => [&crowd, &memory, &self.streak_filter(candidate)],
+                Some(tried) => [&crowd, &memory, &self.retry_filter(candidate, tried)],
             };
             let mut fits = |worker: &WorkerId| {
                 let refusal = filters.iter().find_map(|filter| filter(*worker).err());
@@ -127,12 +127,12 @@ impl Placer<'_> {
     }
 
     /// The workers that could run a task of the batch sooner or later, so that it may wait for them.
-    fn able(&self, candidate: Candidate) -> impl Iterator<Item = (WorkerId, &Worker)> {
+    fn eligible_workers(&self, candidate: Candidate) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let memory_bytes = self.memory_need(candidate.class, candidate.batch);
         self.workers.class(candidate.class).into_iter().flat_map(move |class| {
             // A blocked task keeps its GPU and its memory, and may wait for this very task.
             let frees_all = class.need.is_plain() || !self.graph.has_blocked();
-            let all = class.below(u32::MAX).filter_map(|id| Some((id, self.workers.get(&id)?)));
+            let all = class.workers_below_load(u32::MAX).filter_map(|id| Some((id, self.workers.get(&id)?)));
             all.filter(move |(_, worker)| {
                 worker.total.memory_bytes >= memory_bytes
                     && (frees_all || self.has_room(candidate, worker))
@@ -140,8 +140,8 @@ impl Placer<'_> {
         })
     }
 
-    fn has_room(&self, Candidate { class, job, short, .. }: Candidate, worker: &Worker) -> bool {
-        self.workers.class(class).is_some_and(|it| worker.has_room(&it.need, Some(job), short))
+    fn has_room(&self, Candidate { class, job, is_short, .. }: Candidate, worker: &Worker) -> bool {
+        self.workers.class(class).is_some_and(|it| worker.has_room(&it.need, Some(job), is_short))
     }
 
     /// Whether `worker` would get the tasks `open` of a batch, if they were pending.
@@ -153,12 +153,12 @@ impl Placer<'_> {
     ) -> bool {
         let first = self.backlog.get(&candidate.batch).zip(open.first());
         match first.and_then(|(active, first)| active.tries.get(first.start)) {
-            Some(tried) => self.elsewhere(candidate, tried)(worker).is_ok(),
-            None => self.without_streak(candidate)(worker).is_ok(),
+            Some(tried) => self.retry_filter(candidate, tried)(worker).is_ok(),
+            None => self.streak_filter(candidate)(worker).is_ok(),
         }
     }
 }
 
-fn is_able(class: &Class, worker: &Worker) -> bool {
-    worker.usable() && worker.suits(&class.need, &class.program)
+fn is_eligible(class: &Class, worker: &Worker) -> bool {
+    worker.is_usable() && worker.can_run(&class.need, &class.program)
 }

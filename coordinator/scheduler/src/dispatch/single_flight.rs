@@ -60,28 +60,28 @@ pub(super) struct LookupResponse<'a> {
     pub(super) range: TaskRange,
     pub(super) keys: &'a [Option<CacheKey>],
     /// The hits.
-    pub(super) found: &'a RangeSet,
+    pub(super) hits: &'a RangeSet,
 }
 
 /// The computation in progress for one key.
 #[derive(Debug)]
 struct Computation {
-    by: TaskId,
+    computing_task: TaskId,
     /// Other tasks with the same key, in order of arrival.
     waiting: Vec<TaskId>,
 }
 
 impl SingleFlight {
     /// The task that computes what `task` waits for.
-    pub(super) fn awaited_by(&self, task: TaskId) -> Option<TaskId> {
-        Some(self.in_progress.get(self.waiters.get(&task)?)?.by)
+    pub(super) fn computing_task_for(&self, task: TaskId) -> Option<TaskId> {
+        Some(self.in_progress.get(self.waiters.get(&task)?)?.computing_task)
     }
 
     /// Removes the computation for a key.
     fn take(&mut self, key: &CacheKey) -> Option<Computation> {
         let computation = self.in_progress.remove(key)?;
-        self.keys.remove(&computation.by);
-        self.with_foreign_waiters.remove(&computation.by);
+        self.keys.remove(&computation.computing_task);
+        self.with_foreign_waiters.remove(&computation.computing_task);
         computation.waiting.iter().for_each(|task| _ = self.waiters.remove(task));
         Some(computation)
     }
@@ -96,11 +96,11 @@ impl SingleFlight {
             && self
                 .in_progress
                 .iter()
-                .all(|(key, computation)| self.keys.get(&computation.by) == Some(key))
+                .all(|(key, computation)| self.keys.get(&computation.computing_task) == Some(key))
     }
 
     /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
-    pub(super) fn look_up_held(&mut self, attempts: &Attempts, state: &State) {
+    pub(super) fn look_up_adopted(&mut self, attempts: &Attempts, state: &State) {
         let cached = |id: &BatchId| {
             let batch = state.batches.get(id);
             batch.is_some_and(|batch| batch.spec.policy.caching.is_some())
@@ -113,12 +113,12 @@ impl SingleFlight {
     }
 
     /// Sends the queued look-ups to the shell.
-    pub(super) fn ask_cache(&mut self, timers: &mut Timers, now: Instant, out: &mut Vec<Action>) {
+    pub(super) fn flush_lookups(&mut self, timers: &mut Timers, now: Instant, out: &mut Vec<Action>) {
         let mut room = LOOKUPS_PER_STEP_MAX;
         while let Some((batch, range)) = self.queued_lookups.pop_front() {
             if room == 0 {
                 self.queued_lookups.push_front((batch, range));
-                return timers.set(now, Timer::Send);
+                return timers.set(now, Timer::Wake);
             }
             let end = range.end.min(range.start.saturating_add(room));
             if end < range.end {
@@ -140,8 +140,8 @@ impl SingleFlight {
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        for (of, with) in self.take_computations(backlog, id, range) {
-            out.push(Action::Share { of, with });
+        for (source, recipients) in self.take_computations(backlog, id, range) {
+            out.push(Action::ShareOutcome { source, recipients });
         }
     }
 
@@ -161,8 +161,8 @@ impl SingleFlight {
     pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
         let in_progress = &self.in_progress;
         let is_stale = |computation: &Computation| {
-            let progress = state.batches.get(&computation.by.batch).and_then(Batch::progress);
-            progress.is_some_and(|progress| computation.by.index < progress.unpublished)
+            let progress = state.batches.get(&computation.computing_task.batch).and_then(Batch::progress);
+            progress.is_some_and(|progress| computation.computing_task.index < progress.uncached_below)
         };
         let stale: Vec<CacheKey> = match which {
             CacheSelection::Call { key, .. } => Vec::from([*key]),
@@ -174,7 +174,7 @@ impl SingleFlight {
         for key in &stale {
             let computation = self.take(key).filter(|computation| !computation.waiting.is_empty());
             self.closed
-                .extend(computation.map(|computation| (computation.by, computation.waiting)));
+                .extend(computation.map(|computation| (computation.computing_task, computation.waiting)));
         }
     }
 
@@ -221,14 +221,14 @@ impl SingleFlight {
 
 impl TaskHandler<'_> {
     /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
-    pub(super) fn ask_first(&mut self, id: BatchId, range: TaskRange) -> bool {
+    pub(super) fn queue_cache_lookup(&mut self, id: BatchId, range: TaskRange) -> bool {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
             // Of a step, the look-up also tells the key.
-            let asks = caching.is_some_and(|caching| !caching.refresh)
+            let needs_lookup = caching.is_some_and(|caching| !caching.refresh)
                 || batch.spec.cache_step().is_some();
-            asks && batch.stopped().is_none()
+            needs_lookup && batch.stopped().is_none()
         };
         if !self.state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
             return false;
@@ -254,8 +254,8 @@ impl TaskHandler<'_> {
             let rest = TaskId { batch: id, index: range.end };
             self.single_flight.open_lookups.insert(rest, (look_up, end));
         }
-        for (step, key) in self.compute_missing(response, look_up) {
-            self.take_step(now, step, key, out);
+        for (step, key) in self.handle_misses(response, look_up) {
+            self.run_cache_step(now, step, key, out);
         }
         let SingleFlight { open_lookups, recently_ended, .. } = &mut self.single_flight;
         match open_lookups.values().map(|(look_up, _)| look_up).min() {
@@ -265,9 +265,9 @@ impl TaskHandler<'_> {
     }
 
     /// Lets the misses compute or wait. Returns those that are steps of their callers' computations.
-    fn compute_missing(
+    fn handle_misses(
         &mut self,
-        LookupResponse { batch: id, range, keys, found }: LookupResponse<'_>,
+        LookupResponse { batch: id, range, keys, hits }: LookupResponse<'_>,
         look_up: u64,
     ) -> Vec<((TaskId, CacheStep), CacheKey)> {
         let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
@@ -280,73 +280,73 @@ impl TaskHandler<'_> {
         let is_shared = batch.spec.policy.delay_ms.is_none();
         let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
         for (index, key) in (range.start..range.end).zip(keys) {
-            if found.contains(index) || batch.has_ended(index) {
+            if hits.contains(index) || batch.has_ended(index) {
                 continue;
             }
-            let by = TaskId { batch: id, index };
-            let is_asked = active.awaiting_cache.contains(index);
+            let computing_task = TaskId { batch: id, index };
+            let awaits_cache = active.awaiting_cache.contains(index);
             let key = key.filter(|_| is_shared);
             let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
-            if is_asked && recently_ended.is_some_and(|last| look_up <= *last) {
+            if awaits_cache && recently_ended.is_some_and(|last| look_up <= *last) {
                 self.single_flight
                     .queued_lookups
                     .push_back((id, TaskRange::new(index, index + 1)));
                 continue;
             }
-            if is_asked && let Some((step, key)) = step.zip(key) {
-                steps.push(((by, step), key));
+            if awaits_cache && let Some((step, key)) = step.zip(key) {
+                steps.push(((computing_task, step), key));
                 continue;
             }
-            let goes = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
+            let must_compute = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
                 None => true,
                 Some((key, Entry::Vacant(vacant))) => {
-                    vacant.insert(Computation { by, waiting: Vec::new() });
-                    self.single_flight.keys.insert(by, key);
+                    vacant.insert(Computation { computing_task, waiting: Vec::new() });
+                    self.single_flight.keys.insert(computing_task, key);
                     true
                 }
-                Some((_, Entry::Occupied(computation))) if computation.get().by == by => true,
+                Some((_, Entry::Occupied(computation))) if computation.get().computing_task == computing_task => true,
                 // A task that an earlier leader assigned just keeps running.
-                Some((_, Entry::Occupied(_))) if !is_asked => false,
+                Some((_, Entry::Occupied(_))) if !awaits_cache => false,
                 // Waiting for its own caller would deadlock.
                 Some((_, Entry::Occupied(computation)))
-                    if was_called_by(self.state, by, computation.get().by) =>
+                    if was_called_by(self.state, computing_task, computation.get().computing_task) =>
                 {
                     true
                 }
                 Some((key, Entry::Occupied(mut computation))) => {
                     let computation = computation.get_mut();
                     // The task may have been looked up twice.
-                    if self.single_flight.waiters.insert(by, key).is_none() {
-                        computation.waiting.push(by);
+                    if self.single_flight.waiters.insert(computing_task, key).is_none() {
+                        computation.waiting.push(computing_task);
                     }
-                    if computation.by.batch != id {
-                        self.single_flight.with_foreign_waiters.insert(computation.by);
-                        foreign_waiters.push((computation.by, by));
+                    if computation.computing_task.batch != id {
+                        self.single_flight.with_foreign_waiters.insert(computation.computing_task);
+                        foreign_waiters.push((computation.computing_task, computing_task));
                     }
                     false
                 }
             };
-            if goes && is_asked {
+            if must_compute && awaits_cache {
                 free.insert(TaskRange::new(index, index + 1));
             }
         }
         for part in free.iter() {
-            self.let_compute(id, part);
+            self.make_pending(id, part);
         }
         self.requeue(id);
         for (by, foreign_waiter) in foreign_waiters {
-            if self.backlog.is_held_up(self.state, by, foreign_waiter) {
+            if self.backlog.starts_after(self.state, by, foreign_waiter) {
                 self.hand_over(by, foreign_waiter);
-            } else if self.graph.is_blocked(by).is_some() {
+            } else if self.graph.blocked_on(by).is_some() {
                 // The computing task may be blocked on this waiter, directly or not.
-                self.stays_stuck(foreign_waiter);
+                self.is_in_unbreakable_cycle(foreign_waiter);
             }
         }
         steps
     }
 
     /// Makes a waiter leave its computation and compute the result itself.
-    pub(super) fn compute_itself(&mut self, task: TaskId) {
+    pub(super) fn compute_independently(&mut self, task: TaskId) {
         let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
         let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
         let Some(computation) = computation else { return };
@@ -357,21 +357,21 @@ impl TaskHandler<'_> {
     /// Makes a task pending, if it still waits for the cache.
     fn send_to_workers(&mut self, task: TaskId) {
         if self.backlog.awaits_cache(task) {
-            self.let_compute(task.batch, TaskRange::new(task.index, task.index + 1));
+            self.make_pending(task.batch, TaskRange::new(task.index, task.index + 1));
             self.requeue(task.batch);
         }
     }
 
     /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
-    fn let_compute(&mut self, id: BatchId, range: TaskRange) {
+    fn make_pending(&mut self, id: BatchId, range: TaskRange) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);
         active.pending.insert(range);
-        self.depend(id, range);
+        self.register_dependencies(id, range);
         self.apply_delay(id, range);
         let batch = self.state.batches.get(&id);
         if batch.is_some_and(|batch| batch.spec.policy.queue_timeout_ms.is_some()) {
-            (range.start..range.end).for_each(|index| self.note_ready(id, index));
+            (range.start..range.end).for_each(|index| self.start_queue_timeout(id, index));
         }
     }
 
@@ -387,7 +387,7 @@ impl TaskHandler<'_> {
         };
         computation.waiting.retain(|task| *task != to);
         computation.waiting.push(by);
-        computation.by = to;
+        computation.computing_task = to;
         keys.remove(&by);
         keys.insert(to, key);
         with_foreign_waiters.remove(&by);
@@ -397,16 +397,16 @@ impl TaskHandler<'_> {
         let one = |task: TaskId| TaskRange::new(task.index, task.index + 1);
         if let Some(active) = self.backlog.get_mut(&by.batch) {
             active.pending.remove(one(by));
-            active.wait_no_more(one(by));
+            active.forget_dependencies(one(by));
             active.awaiting_cache.insert(one(by));
         }
-        self.let_compute(to.batch, one(to));
+        self.make_pending(to.batch, one(to));
         self.requeue(by.batch);
         self.requeue(to.batch);
     }
 
     /// Hands the unstarted computations of a paused batch over to waiters from other batches.
-    pub(super) fn hand_over_stuck(&mut self, id: BatchId) {
+    pub(super) fn hand_over_from_paused(&mut self, id: BatchId) {
         let Some(active) = self.backlog.get(&id).filter(|active| !active.pending.is_empty()) else {
             return;
         };
@@ -428,8 +428,8 @@ impl TaskHandler<'_> {
 
     /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
     /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
-    pub(super) fn not_shared(&mut self, tasks: &[TaskId], its_own: bool) {
-        if its_own {
+    pub(super) fn on_sharing_failed(&mut self, tasks: &[TaskId], is_task_specific: bool) {
+        if is_task_specific {
             return self.single_flight.look_up_again(tasks);
         }
         tasks.iter().for_each(|task| self.send_to_workers(*task));

@@ -13,10 +13,10 @@ use super::workers::classes::ClassId;
 use crate::{Action, State};
 
 /// If a timer fires later than this, the leader itself was stalled and may have unread messages.
-const PUNCTUAL: Duration = Duration::from_millis(20);
+const STALL_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// Like [`PUNCTUAL`], for the wait for the roster. It is larger because extending that wait holds up all work.
-const AWAY: Duration = Duration::from_millis(500);
+const RESUME_STALL_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// The purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +38,7 @@ pub(super) enum Timer {
     /// Blocked tasks may be in a resource deadlock.
     Deadlock,
     /// A task that waiters name may still be unknown.
-    Unheard,
+    UnknownTask,
     /// The caller that has reserved a cache key may have ended.
     Reservations,
     /// A resident value may have lost a replica.
@@ -46,7 +46,7 @@ pub(super) enum Timer {
     /// A worker's delayed orders are due.
     Orders(WorkerId),
     /// Only triggers a step, whose end sends or assigns whatever is due.
-    Send,
+    Wake,
 }
 
 /// The pending timers, and the conversion between the leader's clock and the cluster's.
@@ -64,7 +64,7 @@ impl Timers {
     }
 
     /// When the dispatcher was created.
-    pub(super) const fn began(&self) -> Instant {
+    pub(super) const fn started_at(&self) -> Instant {
         self.epoch.0
     }
 
@@ -72,20 +72,20 @@ impl Timers {
         self.pending.insert((at, timer));
     }
 
-    pub(super) fn set_at(&mut self, at: ClusterTime, timer: Timer) {
+    pub(super) fn set_at_cluster_time(&mut self, at: ClusterTime, timer: Timer) {
         self.set(self.instant_of(at), timer);
     }
 
     /// Sets a timer that fires in the current step.
-    pub(super) fn set_due(&mut self, timer: Timer) {
+    pub(super) fn set_immediate(&mut self, timer: Timer) {
         self.set(Instant(0), timer);
     }
 
-    pub(super) fn next(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.pending.first().map(|(at, _)| *at)
     }
 
-    fn due(&mut self, now: Instant) -> Option<(Instant, Timer)> {
+    fn pop_due(&mut self, now: Instant) -> Option<(Instant, Timer)> {
         self.pending.first().filter(|(at, _)| *at <= now)?;
         self.pending.pop_first()
     }
@@ -111,20 +111,20 @@ impl Timers {
 }
 
 /// The result of checking whether a worker or client has been silent too long.
-pub(super) enum Silence {
+pub(super) enum SilenceCheck {
     /// Check again at this time.
-    Until(Instant),
+    RecheckAt(Instant),
     TimedOut,
 }
 
-impl Silence {
+impl SilenceCheck {
     /// `ends` is the peer's deadline, and `at` is when this check was due. If the check is late, the leader itself was
     /// stalled, and the peer gets `allowed` once more.
-    pub(super) fn of(ends: Instant, at: Instant, now: Instant, allowed: Duration) -> Self {
+    pub(super) fn evaluate(ends: Instant, at: Instant, now: Instant, allowed: Duration) -> Self {
         if ends > now {
-            Self::Until(ends)
-        } else if at <= ends && now > at + PUNCTUAL {
-            Self::Until(now + allowed)
+            Self::RecheckAt(ends)
+        } else if at <= ends && now > at + STALL_THRESHOLD {
+            Self::RecheckAt(now + allowed)
         } else {
             Self::TimedOut
         }
@@ -133,31 +133,31 @@ impl Silence {
 
 impl Dispatcher {
     pub(super) fn fire_timers(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
-        while let Some((at, timer)) = self.timers.due(now) {
+        while let Some((at, timer)) = self.timers.pop_due(now) {
             match timer {
                 // The leader was stalled before the workers could register. They get the time once more.
                 Timer::Resume
-                    if now > at + AWAY && at <= self.timers.began() + self.config.resume_wait =>
+                    if now > at + RESUME_STALL_THRESHOLD && at <= self.timers.started_at() + self.config.resume_wait =>
                 {
                     self.timers.set(now + self.config.resume_wait, Timer::Resume);
                 }
                 Timer::Resume => self.finish_resume(now, state, out),
-                Timer::Worker(worker) => self.check_worker(at, now, state, worker, out),
+                Timer::Worker(worker) => self.check_worker_timeout(at, now, state, worker, out),
                 Timer::Session(session) => {
                     self.clients.check_lease(&mut self.timers, at, now, state, session, out)
                 }
-                Timer::Batch(batch) => self.attempt_handler(now, state).check_batch(batch, out),
-                Timer::Job(job) => self.timers.check_job(now, state, job, out),
-                Timer::Class(class) => self.task_handler(state).check_class(now, class, out),
+                Timer::Batch(batch) => self.attempt_handler(now, state).enforce_time_limits(batch, out),
+                Timer::Job(job) => self.timers.check_job_expiry(now, state, job, out),
+                Timer::Class(class) => self.task_handler(state).fail_if_unplaceable(now, class, out),
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.check_for_deadlock(now, state, out),
-                Timer::Unheard => self.task_handler(state).check_unheard(now),
+                Timer::UnknownTask => self.task_handler(state).expire_unknown_task_waits(now),
                 Timer::Reservations => {
                     self.single_flight.check_reservations(&mut self.timers, now, state)
                 }
                 Timer::Values => self.values.timer_fired(),
-                Timer::Orders(id) => self.workers.orders_due(id),
-                Timer::Send => {}
+                Timer::Orders(id) => self.workers.flush_delayed_orders(id),
+                Timer::Wake => {}
             }
         }
     }

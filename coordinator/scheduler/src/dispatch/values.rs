@@ -21,22 +21,22 @@ use super::timers::{Timer, Timers};
 use super::workers::Workers;
 use crate::action::{Action, Requester};
 use crate::command::Command;
-use crate::state::{LargeValue, Place, State};
+use crate::state::{LargeValue, ValueLocation, State};
 
 /// Maximum bytes in transit from replicas into the log. It equals what the log's entries in flight can hold.
 const STORING_BYTES_MAX: usize = 16 << 20;
 
 /// How long readers wait while both replicas of a value are away. They may only be cut off from the leader.
-const AWAY_MAX: Duration = Duration::from_secs(30);
+const REPLICA_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct Values {
+pub(super) struct LargeValues {
     /// The resident values, by their replicas. A worker seldom changes its partner, so there are few pairs.
-    pairs: BTreeMap<[Replica; 2], Pair>,
+    by_replicas: BTreeMap<[Replica; 2], ReplicaPair>,
     /// The replica that was asked for each value that is to be stored, and the value's length.
     storing: BTreeMap<TaskId, (Replica, u32)>,
     /// The replicas that have responded that they do not have a value.
-    lacking: BTreeSet<(TaskId, Replica)>,
+    missing_at: BTreeSet<(TaskId, Replica)>,
     /// Who waits for a value to be stored.
     readers: BTreeMap<ValueId, SortedSet<Requester>>,
     /// The workers that have fetched a large value for their tasks.
@@ -47,17 +47,17 @@ pub(super) struct Values {
 }
 
 #[derive(Debug, Default)]
-struct Pair {
+struct ReplicaPair {
     tasks: BTreeSet<TaskId>,
     /// Since when both replicas have been away.
     away_since: Option<Instant>,
 }
 
-impl Values {
+impl LargeValues {
     pub(super) fn resume(state: &State) -> Self {
         let mut values = Self::default();
-        for place in state.places() {
-            if let Place::Resident(resident) = place {
+        for place in state.value_locations() {
+            if let ValueLocation::Resident(resident) = place {
                 values.add(resident);
             }
         }
@@ -65,25 +65,25 @@ impl Values {
     }
 
     pub(super) fn add(&mut self, resident: &Resident) {
-        self.pairs.entry(resident.replicas).or_default().tasks.insert(resident.id.task);
+        self.by_replicas.entry(resident.replicas).or_default().tasks.insert(resident.id.task);
     }
 
     /// Has workers drop a value that is no longer needed at `place`.
-    pub(super) fn left(
+    pub(super) fn on_value_removed(
         &mut self,
         workers: &mut Workers,
         state: &State,
         task: TaskId,
-        place: Place,
+        place: ValueLocation,
     ) {
-        if let Place::Resident(Resident { replicas, .. }) = place {
-            if let Some(pair) = self.pairs.get_mut(&replicas)
+        if let ValueLocation::Resident(Resident { replicas, .. }) = place {
+            if let Some(pair) = self.by_replicas.get_mut(&replicas)
                 && pair.tasks.remove(&task)
                 && pair.tasks.is_empty()
             {
-                self.pairs.remove(&replicas);
+                self.by_replicas.remove(&replicas);
             }
-            replicas.into_iter().for_each(|replica| _ = self.lacking.remove(&(task, replica)));
+            replicas.into_iter().for_each(|replica| _ = self.missing_at.remove(&(task, replica)));
             self.is_due |= self.storing.remove(&task).is_some() || !self.readers.is_empty();
         }
         let others = self.fetched_by.remove(&task).unwrap_or_default();
@@ -105,14 +105,14 @@ impl Values {
         value.place.workers().chain(self.fetched_by.get(&task).into_iter().flatten().copied())
     }
 
-    pub(super) fn has(&self, worker: WorkerId, task: TaskId, value: &LargeValue) -> bool {
+    pub(super) fn is_on_worker(&self, worker: WorkerId, task: TaskId, value: &LargeValue) -> bool {
         value.place.workers().any(|it| it == worker)
             || self.fetched_by.get(&task).is_some_and(|all| all.contains(&worker))
     }
 
     /// Notes that a worker is given a task that needs this value.
     pub(super) fn note_use(&mut self, worker: WorkerId, task: TaskId, value: &LargeValue) {
-        if !self.has(worker, task, value) {
+        if !self.is_on_worker(worker, task, value) {
             self.fetched_by.entry(task).or_default().insert(worker);
         }
     }
@@ -123,20 +123,20 @@ impl Values {
         state: &State,
         Resident { id, replicas, .. }: Resident,
     ) -> bool {
-        let may_have = |it: &Replica| !state.is_gone(*it) && !self.lacking.contains(&(id.task, *it));
+        let may_have = |it: &Replica| !state.is_gone(*it) && !self.missing_at.contains(&(id.task, *it));
         replicas.iter().any(|it| state.is_gone(*it)) && replicas.iter().any(may_have)
     }
 
     /// Whether a worker keeps a value that is not stored.
     pub(super) fn holds_unstored_value(&self, workers: &Workers, worker: WorkerId) -> bool {
-        self.pairs.iter().any(|(replicas, pair)| {
-            let mut own = replicas.iter().filter(|it| it.worker == worker && workers.is_there(**it));
-            own.any(|it| pair.tasks.iter().any(|task| !self.lacking.contains(&(*task, *it))))
+        self.by_replicas.iter().any(|(replicas, pair)| {
+            let mut own = replicas.iter().filter(|it| it.worker == worker && workers.is_replica_present(**it));
+            own.any(|it| pair.tasks.iter().any(|task| !self.missing_at.contains(&(*task, *it))))
         })
     }
 
     /// Handles a reader that has reached no replica. With `owner`, it gets only the values of that identity.
-    pub(super) fn want(
+    pub(super) fn on_values_requested(
         &mut self,
         state: &State,
         (to, owner): (Requester, Option<&str>),
@@ -147,14 +147,14 @@ impl Values {
             let job = state.job_by_batch(&id.task.batch);
             match job.is_some_and(|job| owner.is_none_or(|owner| owner == job.owner)) {
                 true => _ = self.readers.entry(id).or_default().insert(to),
-                false => out.push(Action::GiveValue { to, id, segment: None }),
+                false => out.push(Action::SendValue { to, id, segment: None }),
             }
         }
         self.is_due = true;
     }
 
     /// Handles a keeper's response.
-    pub(super) fn received(&mut self, worker: WorkerId, value: Value, out: &mut Vec<Action>) {
+    pub(super) fn on_value_received(&mut self, worker: WorkerId, value: Value, out: &mut Vec<Action>) {
         let task = value.id.task;
         let Some(&(replica, _)) = self.storing.get(&task).filter(|(it, _)| it.worker == worker)
         else {
@@ -163,13 +163,13 @@ impl Values {
         if value.bytes().is_some() {
             return out.push(Action::Propose(Command::StoreValue(value)));
         }
-        self.lacking.insert((task, replica));
+        self.missing_at.insert((task, replica));
         self.storing.remove(&task);
         self.is_due = true;
     }
 
     /// Forgets what a worker was asked over an earlier connection.
-    pub(super) fn registered(&mut self, worker: WorkerId) {
+    pub(super) fn on_worker_registered(&mut self, worker: WorkerId) {
         self.storing.retain(|_, (replica, _)| replica.worker != worker);
     }
 
@@ -178,7 +178,7 @@ impl Values {
     }
 
     /// Ends a step: responds to readers, and asks replicas for the values that must be stored.
-    pub(super) fn tend(
+    pub(super) fn finish_step(
         &mut self,
         workers: &Workers,
         timers: &mut Timers,
@@ -186,14 +186,14 @@ impl Values {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        if !self.pairs.is_empty() && !core::mem::replace(&mut self.has_timer, true) {
+        if !self.by_replicas.is_empty() && !core::mem::replace(&mut self.has_timer, true) {
             timers.set(now + Duration::from_millis(HEARTBEAT_MS), Timer::Values);
         }
         if !core::mem::take(&mut self.is_due) {
             return;
         }
-        for (replicas, Pair { away_since, .. }) in &mut self.pairs {
-            let is_away = !replicas.iter().any(|replica| workers.is_there(*replica));
+        for (replicas, ReplicaPair { away_since, .. }) in &mut self.by_replicas {
+            let is_away = !replicas.iter().any(|replica| workers.is_replica_present(*replica));
             *away_since = is_away.then(|| away_since.unwrap_or(now));
         }
         self.respond_to_readers(workers, now, state, out);
@@ -208,32 +208,32 @@ impl Values {
         out: &mut Vec<Action>,
     ) {
         let may_come = |Resident { id, replicas, .. }: Resident| {
-            let away_since = self.pairs.get(&replicas).and_then(|pair| pair.away_since);
-            let lacks = |replica: &Replica| self.lacking.contains(&(id.task, *replica));
+            let away_since = self.by_replicas.get(&replicas).and_then(|pair| pair.away_since);
+            let lacks = |replica: &Replica| self.missing_at.contains(&(id.task, *replica));
             let may_return =
-                !replicas.iter().any(lacks) && away_since.is_none_or(|since| now < since + AWAY_MAX);
-            replicas.iter().any(|replica| match workers.is_there(*replica) {
+                !replicas.iter().any(lacks) && away_since.is_none_or(|since| now < since + REPLICA_RETURN_TIMEOUT);
+            replicas.iter().any(|replica| match workers.is_replica_present(*replica) {
                 true => !lacks(replica),
                 false => may_return && !workers.has_restarted(*replica),
             })
         };
         self.readers.retain(|&id, readers| {
             let segment = match state.large_value(id.task).map(|value| value.place) {
-                Some(Place::Resident(it)) if it.id == id && may_come(it) => return true,
-                Some(Place::Stored(stored, segment)) if stored == id => Some(segment),
+                Some(ValueLocation::Resident(it)) if it.id == id && may_come(it) => return true,
+                Some(ValueLocation::Stored(stored, segment)) if stored == id => Some(segment),
                 Some(_) | None => None,
             };
-            out.extend(readers.iter().map(|&to| Action::GiveValue { to, id, segment }));
+            out.extend(readers.iter().map(|&to| Action::SendValue { to, id, segment }));
             false
         });
     }
 
     fn request_from_replicas(&mut self, workers: &Workers, state: &State, out: &mut Vec<Action>) {
-        self.storing.retain(|_, (replica, _)| workers.is_there(*replica));
+        self.storing.retain(|_, (replica, _)| workers.is_replica_present(*replica));
         let mut storing_bytes: usize =
             self.storing.values().map(|(_, bytes)| *bytes as usize).sum();
-        let stays = |it: &Replica| workers.is_there(*it) && !workers.is_draining(it.worker);
-        let at_risk = self.pairs.iter().filter(|(replicas, pair)| {
+        let stays = |it: &Replica| workers.is_replica_present(*it) && !workers.is_draining(it.worker);
+        let at_risk = self.by_replicas.iter().filter(|(replicas, pair)| {
             pair.away_since.is_none()
                 && !replicas.iter().all(stays)
                 && !crate::planted("last_copy_not_stored")
@@ -245,7 +245,7 @@ impl Values {
                 break;
             }
             let has_it =
-                |it: &Replica| workers.is_there(*it) && !self.lacking.contains(&(task, *it));
+                |it: &Replica| workers.is_replica_present(*it) && !self.missing_at.contains(&(task, *it));
             if !self.storing.contains_key(&task)
                 && let Some(Resident { id, bytes, replicas }) = state.resident(task)
                 && let Some(replica) = replicas.into_iter().find(has_it)

@@ -39,7 +39,7 @@ impl Dispatcher {
             paths: worker.and_then(|worker| worker.paths.clone()),
             disk_fault: disk_fault.map(|fault| truncate_name(&fault.description)),
             program_failure: refusal.map(|refusal| truncate_name(&refusal.cause.to_string())),
-            exclusion: self.health.exclusion(id).map(|why| truncate_name(&why)),
+            exclusion: self.health.exclusion_reason(id).map(|why| truncate_name(&why)),
         }
     }
 
@@ -81,7 +81,7 @@ impl Dispatcher {
             .batches
             .values()
             .filter(|batch| batch.stopped().is_none())
-            .map(|batch| u64::from(batch.tasks - batch.ended()))
+            .map(|batch| u64::from(batch.tasks - batch.ended_count()))
             .sum();
         let running: u64 = self.attempts.all().values().map(|a| u64::from(a.open.len())).sum();
         Status {
@@ -104,11 +104,11 @@ impl Dispatcher {
     pub fn jobs(&self, state: &State, owner: Option<&str>) -> Jobs {
         let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
         let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
-        let shown = all.skip(more).map(|(id, job)| (*id, summary(*id, job)));
+        let shown = all.skip(more).map(|(id, job)| (*id, empty_summary(*id, job)));
         let mut shown: SortedMap<JobId, JobSummary> = shown.collect();
         for (id, batch) in &state.batches {
             if let Some(summary) = shown.get_mut(&batch.job) {
-                self.count(*id, batch, summary);
+                self.add_to_summary(*id, batch, summary);
             }
         }
         for job in state.shrunk_calls() {
@@ -119,11 +119,11 @@ impl Dispatcher {
 
     /// One job with its batches. Visits each batch once.
     pub fn job(&self, state: &State, id: JobId) -> Option<JobView> {
-        let mut summary = summary(id, state.jobs.get(&id)?);
+        let mut summary = empty_summary(id, state.jobs.get(&id)?);
         let mut batches: Vec<(bool, u32, BatchId)> = Vec::new();
         for (id, batch) in state.batches_of(id) {
-            self.count(*id, batch, &mut summary);
-            batches.push((batch.over(), batch.sequence, *id));
+            self.add_to_summary(*id, batch, &mut summary);
+            batches.push((batch.is_over(), batch.sequence, *id));
         }
         let shrunk = state.shrunk_calls().filter(|job| *job == id);
         let shrunk = shrunk.map(|_| count_shrunk(&mut summary)).count();
@@ -133,29 +133,29 @@ impl Dispatcher {
             batches.truncate(BATCHES_SHOWN_MAX);
         }
         batches.sort_unstable();
-        let batches = batches.iter().filter_map(|(_, _, id)| self.batch(state, *id)).collect();
+        let batches = batches.iter().filter_map(|(_, _, id)| self.batch_view(state, *id)).collect();
         Some(JobView { summary, batches, omitted: (more + shrunk) as u64 })
     }
 
-    fn count(&self, id: BatchId, batch: &Batch, summary: &mut JobSummary) {
+    fn add_to_summary(&self, id: BatchId, batch: &Batch, summary: &mut JobSummary) {
         summary.batches += 1;
         summary.tasks += u64::from(batch.tasks);
-        summary.ended += u64::from(batch.ended());
+        summary.ended += u64::from(batch.ended_count());
         summary.failed += u64::from(batch.progress().map_or(0, |progress| progress.failed));
-        summary.running += u64::from(self.running(id));
-        if batch.kept && !batch.over() {
-            summary.open_executions += u64::from(batch.tasks - batch.ended());
+        summary.running += u64::from(self.assigned_task_count(id));
+        if batch.kept && !batch.is_over() {
+            summary.open_executions += u64::from(batch.tasks - batch.ended_count());
         }
     }
 
     /// Tasks of a batch that are with a worker.
-    fn running(&self, id: BatchId) -> u32 {
+    fn assigned_task_count(&self, id: BatchId) -> u32 {
         let theirs = self.backlog.get(&id).into_iter().flat_map(|active| &active.attempts);
         let held = theirs.filter_map(|attempt| self.attempts.get(attempt));
         held.map(|attempt| attempt.open.len()).sum()
     }
 
-    fn batch(&self, state: &State, id: BatchId) -> Option<BatchView> {
+    fn batch_view(&self, state: &State, id: BatchId) -> Option<BatchView> {
         let batch = state.batches.get(&id)?;
         Some(BatchView {
             batch: id,
@@ -163,9 +163,9 @@ impl Dispatcher {
             group: batch.spec.policy.group.as_deref().map(truncate_name),
             tasks: batch.tasks,
             sealed: batch.sealed,
-            ended: batch.ended(),
+            ended: batch.ended_count(),
             failed: batch.progress().map_or(0, |progress| progress.failed),
-            running: self.running(id),
+            running: self.assigned_task_count(id),
             stopped: batch.stopped().is_some(),
         })
     }
@@ -179,7 +179,7 @@ const fn count_shrunk(summary: &mut JobSummary) {
 }
 
 /// A job whose batches are not counted yet.
-fn summary(id: JobId, job: &Job) -> JobSummary {
+fn empty_summary(id: JobId, job: &Job) -> JobSummary {
     JobSummary {
         job: id,
         name: truncate_name(&job.name),

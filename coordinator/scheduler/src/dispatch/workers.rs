@@ -37,7 +37,7 @@ use disks::BadDisk;
 use losses::LostWorker;
 
 /// Load of a worker of which every slot is taken.
-pub(super) const ALL_SLOTS: u32 = 1000;
+pub(super) const FULL_LOAD: u32 = 1000;
 
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
 pub(super) const PREFILL: u32 = 2;
@@ -46,10 +46,10 @@ pub(super) const PREFILL: u32 = 2;
 const SHORT_PREFILL: u32 = 32;
 
 /// How long a worker is not given a program that it has refused. Its disk may have room afterwards.
-const REFUSED: Duration = Duration::from_secs(10);
+const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// Number of earlier boot ids that are remembered per worker.
-const EARLIER_MAX: usize = 8;
+const EARLIER_BOOTS_MAX: usize = 8;
 
 /// Why, and until when, a worker is not given a program.
 #[derive(Debug)]
@@ -68,9 +68,9 @@ pub(super) struct Workers {
     slots: u32,
     idle_slots: u32,
     /// Workers on which ranges wait for a start.
-    lenders: SortedSet<WorkerId>,
+    slot_lenders: SortedSet<WorkerId>,
     /// Per job, the workers that have run one of its tasks.
-    warm: SortedMap<JobId, BTreeSet<WorkerId>>,
+    warm_by_job: SortedMap<JobId, BTreeSet<WorkerId>>,
     /// Whether a worker became usable or unusable in this step.
     slots_changed: bool,
     /// Workers that may have orders to be sent at the end of this step.
@@ -78,7 +78,7 @@ pub(super) struct Workers {
     /// Per batch, the workers that hold something of it.
     batch_holders: HashMap<BatchId, SmallVec<[WorkerId; 1]>>,
     /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
-    awaited: Option<SortedSet<WorkerId>>,
+    awaiting_registration: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
     lost: SortedMap<WorkerId, LostWorker>,
     /// Idle workers whose blobs go to others, so that they can leave.
@@ -92,7 +92,7 @@ pub(super) struct Workers {
 pub(super) struct Worker {
     boot: BootId,
     /// The latest earlier boot ids of its daemon.
-    earlier: Vec<BootId>,
+    earlier_boots: Vec<BootId>,
     pub(super) name: String,
     pub(super) platform: Platform,
     /// Its capacity.
@@ -100,15 +100,15 @@ pub(super) struct Worker {
     /// The resources that its attempts occupy.
     pub(super) held: Resources,
     /// For each job, the slots among `held` whose ranges wait for a start, as of the last heartbeat.
-    lent: SortedMap<JobId, u32>,
+    lent_slots: SortedMap<JobId, u32>,
     /// The attempts of those ranges.
     starting: SortedSet<AttemptId>,
     /// Number of its attempts that occupy slots and are not short.
-    long: u32,
+    long_ranges: u32,
     /// Whether it is connected and not given up.
     pub(super) present: bool,
     /// Whether it was silent too long. Its attempts were given up, but it is still connected.
-    given_up: bool,
+    is_declared_lost: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
     /// Which paths the files of programs have on it, once it has said so.
@@ -116,24 +116,24 @@ pub(super) struct Worker {
     bad_disk: Option<BadDisk>,
     /// Whether it gets nothing new because of that.
     is_quarantined: bool,
-    last_heard: Instant,
+    last_seen: Instant,
     /// Number of the last message to it in this registration.
-    sent: u64,
+    last_message: u64,
     /// Number of its last heartbeat.
-    heartbeat: u64,
+    last_heartbeat: u64,
     /// The value of `sent` at its last heartbeat.
-    sent_before: u64,
+    last_message_at_heartbeat: u64,
     /// Batches of which it holds something, and whether it has their shared part.
     batches: HashMap<BatchId, bool>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
     pub(super) refused: SortedMap<ProgramId, Refusal>,
     /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
-    given: SortedMap<Awaited, u64>,
+    outcomes_in_flight: SortedMap<Awaited, u64>,
     /// Orders that are not sent yet.
     orders: Vec<Order>,
     /// Indices in `orders` at which a new message begins because the previous one is full.
-    cuts: Vec<usize>,
+    message_boundaries: Vec<usize>,
     /// Weighted size of the last of these messages, see [`Workers::order_sized`].
     bundle_bytes: usize,
     /// Whether it is listed in `Workers::to_flush`.
@@ -144,12 +144,12 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Whether it may be assigned work.
-    pub(super) const fn usable(&self) -> bool {
+    pub(super) const fn is_usable(&self) -> bool {
         self.present && !self.draining && !self.is_quarantined
     }
 
     /// Whether it can ever hold a task of this kind.
-    pub(super) fn suits(&self, need: &Resources, program: &Program) -> bool {
+    pub(super) fn can_run(&self, need: &Resources, program: &Program) -> bool {
         need.fits(&self.total)
             && !self.refused.contains_key(&program.id)
             && program.platform.incompatibility(&self.platform).is_none()
@@ -162,34 +162,34 @@ impl Worker {
     }
 
     /// The load at which a worker takes no more ranges. It is higher for `short` ones.
-    pub(super) const fn full_load(short: bool) -> u32 {
-        ALL_SLOTS * if short { SHORT_PREFILL } else { PREFILL }
+    pub(super) const fn load_limit(short: bool) -> u32 {
+        FULL_LOAD * if short { SHORT_PREFILL } else { PREFILL }
     }
 
     /// Slots in which it could start a task at once.
     pub(super) const fn idle_slots(&self) -> u32 {
-        if self.usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
+        if self.is_usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
     }
 
     /// Whether it can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has
     /// a long one. With a `job`, the slots that others lend to it count as free.
     pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
-        let queues = short && self.long < self.total.cpus;
-        self.has_room_in(need, job, if queues { SHORT_PREFILL } else { PREFILL })
+        let queues = short && self.long_ranges < self.total.cpus;
+        self.has_room_at_depth(need, job, if queues { SHORT_PREFILL } else { PREFILL })
     }
 
     /// Whether `need` fits, with the slots multiplied by `times`. Other resources are not multiplied, because a blocked task
     /// keeps them.
-    pub(super) fn has_room_in(&self, need: &Resources, job: Option<JobId>, times: u32) -> bool {
+    pub(super) fn has_room_at_depth(&self, need: &Resources, job: Option<JobId>, depth: u32) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
-        let slots = u64::from(times) * u64::from(self.total.cpus);
+        let slots = u64::from(depth) * u64::from(self.total.cpus);
         fits(self.slots_held(job).into(), need.cpus.into(), slots)
             && fits(self.held.memory_bytes, need.memory_bytes, self.total.memory_bytes)
-            && self.has_custom(need)
+            && self.has_custom_resources(need)
     }
 
     /// Whether there is enough of each custom resource beside what it holds.
-    pub(super) fn has_custom(&self, need: &Resources) -> bool {
+    pub(super) fn has_custom_resources(&self, need: &Resources) -> bool {
         need.custom.iter().all(|(name, need)| {
             let of = |all: &Resources| u64::from(all.custom.get(name).copied().unwrap_or(0));
             *need == 0 || of(&self.held) + u64::from(*need) <= of(&self.total)
@@ -198,14 +198,14 @@ impl Worker {
 
     /// Whether a task of `need` could start here at once.
     pub(super) fn is_idle_for(&self, need: &Resources, job: Option<JobId>) -> bool {
-        self.has_room_in(need, job, 1)
+        self.has_room_at_depth(need, job, 1)
     }
 }
 
 impl Workers {
     /// The workers of a new leader: none yet, and it waits for those of the roster.
-    pub(super) fn awaiting(state: &State) -> Self {
-        Self { awaited: Some(state.workers.keys().copied().collect()), ..Self::default() }
+    pub(super) fn awaiting_roster(state: &State) -> Self {
+        Self { awaiting_registration: Some(state.workers.keys().copied().collect()), ..Self::default() }
     }
 
     pub(super) fn get(&self, id: &WorkerId) -> Option<&Worker> {
@@ -225,13 +225,13 @@ impl Workers {
     }
 
     /// Whether the very process that keeps a value is present.
-    pub(super) fn is_there(&self, replica: Replica) -> bool {
+    pub(super) fn is_replica_present(&self, replica: Replica) -> bool {
         self.get(&replica.worker).is_some_and(|it| it.present && it.boot == replica.boot)
     }
 
     /// Whether that process is known to have ended.
     pub(super) fn has_restarted(&self, replica: Replica) -> bool {
-        self.get(&replica.worker).is_some_and(|it| it.earlier.contains(&replica.boot))
+        self.get(&replica.worker).is_some_and(|it| it.earlier_boots.contains(&replica.boot))
     }
 
     /// See [`Worker::has_room`].
@@ -240,8 +240,8 @@ impl Workers {
     }
 
     /// Whether some usable worker can hold a task of this kind.
-    pub(super) fn any_suits(&self, need: &Resources, program: &Program) -> bool {
-        self.values().any(|worker| worker.usable() && worker.suits(need, program))
+    pub(super) fn any_can_run(&self, need: &Resources, program: &Program) -> bool {
+        self.values().any(|worker| worker.is_usable() && worker.can_run(need, program))
     }
 
     /// Slots of all usable workers.
@@ -260,12 +260,12 @@ impl Workers {
 
     /// Whether a new leader still waits for workers to say what they hold.
     pub(super) const fn is_resuming(&self) -> bool {
-        self.awaited.is_some()
+        self.awaiting_registration.is_some()
     }
 
     /// For how many workers it waits, if it does.
-    pub(super) fn awaited(&self) -> Option<usize> {
-        self.awaited.as_ref().map(SortedSet::len)
+    pub(super) fn awaited_count(&self) -> Option<usize> {
+        self.awaiting_registration.as_ref().map(SortedSet::len)
     }
 
     pub(super) fn add_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
@@ -281,44 +281,44 @@ impl Workers {
     }
 
     /// Adds a new attempt that occupies `need`, and counts as `long` long ranges.
-    pub(super) fn assign(&mut self, id: WorkerId, attempt: AttemptId, need: &Resources, long: u32) {
-        self.change(id, |worker| {
+    pub(super) fn assign(&mut self, id: WorkerId, attempt: AttemptId, need: &Resources, long_ranges: u32) {
+        self.update(id, |worker| {
             worker.held.add(need);
-            worker.long += long;
+            worker.long_ranges += long_ranges;
             worker.attempts.insert(attempt);
         });
     }
 
     /// Changes what an attempt holds from `before` to `after`, and the number of long attempts by `long`.
-    pub(super) fn rehold(
+    pub(super) fn update_held(
         &mut self,
         id: WorkerId,
         before: &Resources,
         after: &Resources,
-        long: i32,
+        long_ranges: i32,
     ) {
-        self.change(id, |worker| {
+        self.update(id, |worker| {
             worker.held.subtract(before);
             worker.held.add(after);
-            worker.long = worker.long.strict_add_signed(long);
+            worker.long_ranges = worker.long_ranges.strict_add_signed(long_ranges);
         });
     }
 
     /// The boot ids of a worker's daemon before `boot`, and whether `boot` is another than the last.
     fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
         let Some(worker) = self.get(&id) else { return (Vec::new(), false) };
-        let (mut earlier, has_restarted) = (worker.earlier.clone(), worker.boot != boot);
+        let (mut earlier_boots, has_restarted) = (worker.earlier_boots.clone(), worker.boot != boot);
         if has_restarted {
-            if earlier.len() == EARLIER_MAX {
-                earlier.remove(0);
+            if earlier_boots.len() == EARLIER_BOOTS_MAX {
+                earlier_boots.remove(0);
             }
-            earlier.push(worker.boot);
+            earlier_boots.push(worker.boot);
         }
-        (earlier, has_restarted)
+        (earlier_boots, has_restarted)
     }
 
     pub(super) fn is_usable(&self, worker: WorkerId) -> bool {
-        self.get(&worker).is_some_and(|worker_state| worker_state.usable())
+        self.get(&worker).is_some_and(|worker_state| worker_state.is_usable())
     }
 
     pub(super) fn is_draining(&self, worker: WorkerId) -> bool {
@@ -326,85 +326,85 @@ impl Workers {
     }
 
     /// Replaces what is known of a worker, but for its attempts.
-    fn register(&mut self, now: Instant, new: &Registration, earlier: Vec<BootId>) {
+    fn register(&mut self, now: Instant, new: &Registration, earlier_boots: Vec<BootId>) {
         let id = new.worker;
         // A worker that has lost its directory comes back with a new id and the same name.
         self.lost.retain(|worker, lost| *worker != id && lost.name != new.name);
-        let (held, long, attempts) = match self.get(&id) {
-            Some(worker) => (worker.held.clone(), worker.long, worker.attempts.clone()),
+        let (held, long_ranges, attempts) = match self.get(&id) {
+            Some(worker) => (worker.held.clone(), worker.long_ranges, worker.attempts.clone()),
             None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
-        self.change(id, |worker| worker.present = false);
-        self.delist_holder(id);
+        self.update(id, |worker| worker.present = false);
+        self.remove_holder(id);
         self.forget_starting(id);
         self.leaving.remove(&id);
         self.by_id.insert(
             id,
             Box::new(Worker {
                 boot: new.boot,
-                earlier,
+                earlier_boots,
                 name: new.name.clone(),
                 platform: new.platform.clone(),
                 total: new.resources.clone(),
                 held,
-                lent: SortedMap::new(),
+                lent_slots: SortedMap::new(),
                 starting: SortedSet::new(),
-                long,
+                long_ranges,
                 present: false,
-                given_up: false,
+                is_declared_lost: false,
                 draining: new.draining,
                 paths: None,
                 bad_disk: None,
                 is_quarantined: false,
-                last_heard: now,
-                sent: 0,
-                heartbeat: 0,
-                sent_before: 0,
+                last_seen: now,
+                last_message: 0,
+                last_heartbeat: 0,
+                last_message_at_heartbeat: 0,
                 batches: HashMap::default(),
                 attempts,
                 refused: SortedMap::new(),
-                given: SortedMap::new(),
+                outcomes_in_flight: SortedMap::new(),
                 orders: Vec::new(),
-                cuts: Vec::new(),
+                message_boundaries: Vec::new(),
                 bundle_bytes: 0,
                 to_flush: self.to_flush.contains(&id),
                 orders_due: None,
             }),
         );
-        self.change(id, |worker| worker.present = true);
+        self.update(id, |worker| worker.present = true);
     }
 
     /// Changes a worker, and updates the slot counts and its entries in the classes.
-    fn change(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+    fn update(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
-        let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
+        let (was, old, slots) = (worker.is_usable(), worker.load(), worker.total.cpus);
         self.idle_slots -= worker.idle_slots();
         change(worker);
         self.idle_slots += worker.idle_slots();
-        self.slots_changed |= was != worker.usable();
-        match (was, worker.usable()) {
-            (true, true) => self.classes.reload(id, old, worker.load()),
+        self.slots_changed |= was != worker.is_usable();
+        match (was, worker.is_usable()) {
+            (true, true) => self.classes.update_load(id, old, worker.load()),
             (true, false) => {
                 self.slots -= slots;
-                self.classes.delist(id, old);
+                self.classes.remove_worker(id, old);
             }
             (false, true) => {
                 self.slots += worker.total.cpus;
-                self.classes.enlist(id, worker);
+                self.classes.add_worker(id, worker);
             }
             (false, false) => {}
         }
     }
 
     /// Changes which tasks a worker can run, and recomputes its classes.
-    fn change_ability(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+    fn update_capabilities(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.get(&id) else { return };
         let present = worker.present;
-        self.change(id, |worker| worker.present = false);
+        self.update(id, |worker| worker.present = false);
         if let Some(worker) = self.by_id.get_mut(&id) {
             change(worker);
         }
-        self.change(id, |worker| worker.present = present);
+        self.update(id, |worker| worker.present = present);
     }
 
     /// Stops giving a program to a worker for a while.
@@ -415,22 +415,22 @@ impl Workers {
         program: ProgramId,
         cause: Cause,
     ) {
-        let refusal = Refusal { cause, until: now + REFUSED };
-        self.change_ability(id, |worker| _ = worker.refused.insert(program, refusal));
+        let refusal = Refusal { cause, until: now + REFUSAL_PERIOD };
+        self.update_capabilities(id, |worker| _ = worker.refused.insert(program, refusal));
     }
 
     /// Lets a new job try a refused program. All Python programs of one interpreter are the same to the cluster.
     pub(super) fn forget_refusals_of(&mut self, program: ProgramId) {
         let refusing = self.iter().filter(|(_, worker)| worker.refused.contains_key(&program));
         for id in refusing.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.change_ability(id, |worker| _ = worker.refused.remove(&program));
+            self.update_capabilities(id, |worker| _ = worker.refused.remove(&program));
         }
     }
 
-    fn forget_refusals(&mut self, now: Instant, id: WorkerId) {
+    fn expire_refusals(&mut self, now: Instant, id: WorkerId) {
         let over = |refusal: &Refusal| refusal.until <= now;
         if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
-            self.change_ability(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
+            self.update_capabilities(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
         }
     }
 }

@@ -16,12 +16,12 @@ use allhands_common::time::ClusterTime;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::links::Callees;
-use super::{ArgumentSegment, Batch, Detached, Job, Session, Started, State};
-use crate::{Charge, Effect};
+use super::links::SurvivingChildren;
+use super::{ArgumentSegment, Batch, Detached, Job, Session, StartedRange, State};
+use crate::{RerunReason, Effect};
 
 /// Specifications that a job remembers: calls in a loop have equal ones.
-const SPECS_REMEMBERED: usize = 8;
+const INTERNED_SPECS_MAX: usize = 8;
 
 /// The fields of a `Command::OpenJob` that describe the job.
 pub(super) struct NewJob {
@@ -89,10 +89,10 @@ impl State {
         self.next_job.0 += 1;
         session_state.replies.insert(request, job);
         let owner = session_state.owner.clone();
-        let (specs, equals, detached) = (Vec::new(), BTreeMap::new(), detached.map(Detached::new));
+        let (specs, equal_calls, detached) = (Vec::new(), BTreeMap::new(), detached.map(Detached::new));
         let cancelled = None;
         let opened =
-            Job { session, request, owner, name, program, specs, equals, detached, cancelled };
+            Job { session, request, owner, name, program, specs, equal_calls, detached, cancelled };
         self.jobs.insert(job, opened);
         self.open_summary(job);
         out.push(Effect::JobOpened { session, request, job });
@@ -128,25 +128,25 @@ impl State {
         // A client that opens a batch has received its job's id, so that reply can go.
         session_state.replies.remove(&owner.request);
         session_state.opened.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
-        let spec = owner.share_spec(spec);
+        let spec = owner.intern_spec(spec);
         let kept = kept || owner.detached.is_some();
-        owner.count_batch(true);
+        owner.adjust_open_batches(true);
         let mut opened = Batch {
             job,
             sequence,
             call,
             tasks: 0,
             spec,
-            opened: self.at,
+            opened_at: self.at,
             arguments: SmallVec::new(),
             sealed: false,
             kept,
             progress: None,
         };
         if !context.is_empty() {
-            let segment = self.name_segment();
+            let segment = self.new_segment_id();
             opened.progress_mut().context = Some(segment);
-            out.push(Effect::Keep { segment, bytes: context });
+            out.push(Effect::StoreSegment { segment, bytes: context });
         }
         self.batches.insert(batch, opened);
         self.take_early_pins(batch);
@@ -154,7 +154,7 @@ impl State {
     }
 
     /// Adds the first tasks to a batch that was just opened.
-    pub(super) fn begin_batch(
+    pub(super) fn add_first_tasks(
         &mut self,
         batch: BatchId,
         first: FirstTasks<'_>,
@@ -164,14 +164,14 @@ impl State {
         let segment = self.next_segment;
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if tasks > 0 {
-            batch_state.grow(segment, TaskRange::new(0, tasks), bytes.len(), 0);
+            batch_state.append_tasks(segment, TaskRange::new(0, tasks), bytes.len(), 0);
             self.next_segment.0 += 1;
-            out.push(Effect::Keep { segment, bytes: bytes.clone() });
+            out.push(Effect::StoreSegment { segment, bytes: bytes.clone() });
         }
         batch_state.sealed = sealed;
-        let over = batch_state.over();
-        self.link(batch, TaskRange::new(0, tasks), dependencies);
-        self.count(batch, |counts| counts.tasks += u64::from(tasks));
+        let over = batch_state.is_over();
+        self.link_dependencies(batch, TaskRange::new(0, tasks), dependencies);
+        self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::BatchOpened { batch, tasks });
         if over {
             self.end_batch(batch, out);
@@ -184,7 +184,7 @@ impl State {
     }
 
     /// Handles a repeated `OpenBatch` from a client that missed the response. It may carry more than the first one.
-    pub(super) fn open_again(
+    pub(super) fn handle_repeated_open(
         &mut self,
         session: SessionId,
         batch: BatchId,
@@ -221,11 +221,11 @@ impl State {
             return;
         }
         let range = TaskRange::new(first, end);
-        batch_state.grow(segment, range, Stub::real_bytes(&bytes), at.0 - batch_state.opened.0);
+        batch_state.append_tasks(segment, range, Stub::real_bytes(&bytes), at.0 - batch_state.opened_at.0);
         self.next_segment.0 += 1;
-        self.link(batch, range, dependencies);
-        self.count(batch, |counts| counts.tasks += u64::from(tasks));
-        out.push(Effect::Keep { segment, bytes: bytes.clone() });
+        self.link_dependencies(batch, range, dependencies);
+        self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
+        out.push(Effect::StoreSegment { segment, bytes: bytes.clone() });
         out.push(Effect::Appended { batch, range });
         self.merge_equal_calls(batch, range, bytes, out);
     }
@@ -237,7 +237,7 @@ impl State {
             return;
         }
         batch_state.sealed = true;
-        let (stopped, over) = (batch_state.stopped().is_some(), batch_state.over());
+        let (stopped, over) = (batch_state.stopped().is_some(), batch_state.is_over());
         out.push(Effect::Sealed { batch });
         if over && !stopped {
             self.end_batch(batch, out);
@@ -249,7 +249,7 @@ impl State {
         batch: BatchId,
         index: u32,
         attempt: AttemptId,
-        charge: Charge,
+        charge: RerunReason,
         not_before: ClusterTime,
         out: &mut Vec<Effect>,
     ) {
@@ -260,52 +260,52 @@ impl State {
         {
             return;
         }
-        let exception = batch_state.progress_mut().exceptions.entry(index).or_default();
-        let news = attempt > exception.charged;
+        let exception = batch_state.progress_mut().try_counts.entry(index).or_default();
+        let is_new = attempt > exception.last_charged;
         match charge {
-            Charge::Return => {}
-            Charge::Failure | Charge::Death | Charge::Loss | Charge::Suspicion | Charge::Round
-                if !news => {}
-            Charge::Failure => exception.failures = exception.failures.saturating_add(1),
-            Charge::Death => exception.deaths = exception.deaths.saturating_add(1),
-            Charge::Loss => exception.losses = exception.losses.saturating_add(1),
-            Charge::Suspicion => exception.suspect = true,
-            Charge::Round => exception.end_round(),
+            RerunReason::ReturnedUnstarted => {}
+            RerunReason::Failure | RerunReason::KilledExecutor | RerunReason::WorkerLost | RerunReason::SuspectedOfCrash | RerunReason::NextRound
+                if !is_new => {}
+            RerunReason::Failure => exception.failures = exception.failures.saturating_add(1),
+            RerunReason::KilledExecutor => exception.deaths = exception.deaths.saturating_add(1),
+            RerunReason::WorkerLost => exception.losses = exception.losses.saturating_add(1),
+            RerunReason::SuspectedOfCrash => exception.suspect = true,
+            RerunReason::NextRound => exception.end_round(),
         }
-        if charge != Charge::Return {
-            exception.charged = exception.charged.max(attempt);
+        if charge != RerunReason::ReturnedUnstarted {
+            exception.last_charged = exception.last_charged.max(attempt);
         }
         exception.not_before = exception.not_before.max(not_before);
-        batch_state.unstart(index);
-        if charge == Charge::Round && news {
+        batch_state.remove_from_started(index);
+        if charge == RerunReason::NextRound && is_new {
             // The calls of this round are not those of the next.
             let one = TaskRange::new(index, index + 1);
-            self.release_children(batch, one, Callees::Of(attempt));
+            self.release_children(batch, one, SurvivingChildren::FromAttempt(attempt));
         }
-        if news && matches!(charge, Charge::Failure | Charge::Death | Charge::Loss) {
-            self.count(batch, |counts| counts.retries += 1);
+        if is_new && matches!(charge, RerunReason::Failure | RerunReason::KilledExecutor | RerunReason::WorkerLost) {
+            self.update_counts(batch, |counts| counts.retries += 1);
         }
         out.push(Effect::Charged { batch, index });
     }
 
-    pub(super) fn start(&mut self, batch: BatchId, started: Started, out: &mut Vec<Effect>) {
+    pub(super) fn record_start(&mut self, batch: BatchId, started: StartedRange, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         if batch_state.stopped().is_some() || batch_state.unfinished(started.range).is_empty() {
             return;
         }
         batch_state.progress_mut().started.push(started);
-        let Started { attempt, worker, range } = started;
+        let StartedRange { attempt, worker, range } = started;
         out.push(Effect::Started { batch, attempt, worker, range });
     }
 }
 
 impl Job {
     /// Interns `spec`: returns an equal recent specification, or remembers this one.
-    pub(super) fn share_spec(&mut self, spec: Arc<BatchSpec>) -> Arc<BatchSpec> {
+    pub(super) fn intern_spec(&mut self, spec: Arc<BatchSpec>) -> Arc<BatchSpec> {
         if let Some(equal) = self.specs.iter().find(|other| **other == spec) {
             return equal.clone();
         }
-        if self.specs.len() >= SPECS_REMEMBERED {
+        if self.specs.len() >= INTERNED_SPECS_MAX {
             self.specs.remove(0);
         }
         self.specs.push(spec.clone());
@@ -315,7 +315,7 @@ impl Job {
 
 impl Batch {
     /// Adds the tasks `range`, whose `bytes` bytes of arguments are `segment`.
-    pub(super) fn grow(
+    pub(super) fn append_tasks(
         &mut self,
         segment: SegmentId,
         range: TaskRange,
@@ -332,19 +332,19 @@ impl Batch {
     }
 
     /// Removes a task that must not run twice from the ranges that are with a worker.
-    fn unstart(&mut self, index: u32) {
+    fn remove_from_started(&mut self, index: u32) {
         let Some(progress) = self.progress.as_deref_mut() else { return };
         let one = TaskRange::new(index, index + 1);
-        let without = |started: &Started| {
+        let without = |started: &StartedRange| {
             let left = TaskRange::new(started.range.start, started.range.end.min(one.start));
             let right = TaskRange::new(started.range.start.max(one.end), started.range.end);
             let parts = match started.range.contains(index) {
                 true => [left, right],
                 false => [started.range, TaskRange::default()],
             };
-            parts.map(|range| Started { range, ..*started })
+            parts.map(|range| StartedRange { range, ..*started })
         };
-        progress.started.change(|started| {
+        progress.started.update(|started| {
             let rest = started.iter().flat_map(without);
             *started = rest.filter(|started| !started.range.is_empty()).collect();
         });

@@ -17,7 +17,7 @@ impl State {
 
     /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call is reported too, because
     /// its caller may have recreated them. That holds even if it is over: it may have passed them on.
-    pub(super) fn call_with(
+    pub(super) fn record_call_arrays(
         &mut self,
         batch: BatchId,
         new: bool,
@@ -31,14 +31,14 @@ impl State {
         arrays.sort_unstable();
         arrays.dedup_by_key(|(blob, _)| blob.id);
         if new {
-            let Some(batch_state) = self.batches.get_mut(&batch).filter(|it| !it.over()) else {
+            let Some(batch_state) = self.batches.get_mut(&batch).filter(|it| !it.is_over()) else {
                 return;
             };
             *batch_state.links_mut().arrays = arrays.iter().map(|(blob, _)| *blob).collect();
         }
         let holder =
             self.batches.get(&batch).and_then(|batch_state| self.holder_for(batch_state.job));
-        out.push(Effect::CalledWith { holder, worker, arrays, new });
+        out.push(Effect::CalledWithArrays { holder, worker, arrays, new });
     }
 
     /// Releases the arrays of a call that is over.

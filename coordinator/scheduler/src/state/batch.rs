@@ -13,7 +13,7 @@ use allhands_common::time::ClusterTime;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::Rare;
+use super::LazyBox;
 use super::links::Links;
 
 /// An ordered, append-only set of tasks of one call. A queued batch of one task needs no heap allocation: the fields of a
@@ -29,7 +29,7 @@ pub struct Batch {
     pub tasks: u32,
     pub spec: Arc<BatchSpec>,
     /// When it was opened.
-    pub opened: ClusterTime,
+    pub opened_at: ClusterTime,
     /// Its argument segments, in order. A segment is dropped once all its tasks have ended.
     pub arguments: SmallVec<[ArgumentSegment; 1]>,
     /// Whether it has all its tasks.
@@ -61,7 +61,7 @@ pub struct Progress {
     /// How many ended tasks have no value, including those whose function returned an error.
     pub failed: u32,
     /// How many of the failed tasks count for `fail_after`.
-    pub counted: u32,
+    pub counted_failures: u32,
     /// Outcome segments in the order of their commit, from `dropped` on.
     pub outcomes: SmallVec<[OutcomeSegment; 1]>,
     /// How many outcome segments were dropped after being consumed. Kept batches drop none.
@@ -69,26 +69,26 @@ pub struct Progress {
     /// How many outcome segments the client has consumed.
     pub acknowledged: u32,
     /// Whether no client reads the batch any more. It is removed once nothing pins it.
-    pub done: bool,
+    pub has_no_reader: bool,
     /// Bytes of outcomes that the client has not consumed.
     pub unread_bytes: u64,
     /// Tasks that were tried before.
-    pub exceptions: Rare<BTreeMap<u32, Exception>>,
+    pub try_counts: LazyBox<BTreeMap<u32, TryCounts>>,
     /// Ranges that must not run twice and are with a worker.
-    pub started: Rare<Vec<Started>>,
+    pub started: LazyBox<Vec<StartedRange>>,
     /// Set if the batch was stopped early.
-    pub stopped: Option<Box<Stop>>,
+    pub stopped: Option<Box<StopReason>>,
     /// Results of tasks below this index are not cached, because the cache was cleared after their submission.
-    pub unpublished: u32,
+    pub uncached_below: u32,
     /// References between its tasks and other tasks, if any.
     pub links: Option<Box<Links>>,
 }
 
 /// Why a batch ended early.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Stop {
+pub struct StopReason {
     /// The failure of its unfinished tasks.
-    pub rest: Failed,
+    pub failure: Failed,
 }
 
 /// The outcomes of a range of tasks.
@@ -109,7 +109,7 @@ pub struct OutcomeSegment {
 
 /// The counts of a task's earlier tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Exception {
+pub struct TryCounts {
     /// Times the function failed.
     pub failures: u32,
     /// Executors it killed.
@@ -123,10 +123,10 @@ pub struct Exception {
     /// The earliest time of the next try.
     pub not_before: ClusterTime,
     /// The newest attempt that was counted.
-    pub charged: AttemptId,
+    pub last_charged: AttemptId,
 }
 
-impl Exception {
+impl TryCounts {
     /// Whether the task was ever started, as far as is known.
     pub const fn was_tried(&self) -> bool {
         self.suspect || self.rounds > 0 || self.tries() > 0
@@ -151,7 +151,7 @@ impl Exception {
 
 /// A range that must not run twice, and the worker that has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Started {
+pub struct StartedRange {
     pub attempt: AttemptId,
     pub worker: WorkerId,
     pub range: TaskRange,
@@ -176,12 +176,12 @@ impl Batch {
     }
 
     /// Why the batch was stopped early, if it was.
-    pub fn stopped(&self) -> Option<&Stop> {
+    pub fn stopped(&self) -> Option<&StopReason> {
         self.progress()?.stopped.as_deref()
     }
 
     /// How many tasks have ended.
-    pub fn ended(&self) -> u32 {
+    pub fn ended_count(&self) -> u32 {
         self.progress().map_or(0, |progress| progress.ended.len())
     }
 
@@ -201,7 +201,7 @@ impl Batch {
     }
 
     /// Whether nothing more of it will run.
-    pub fn over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.stopped().is_some()
             || self.sealed
                 && (self.tasks == 0
@@ -216,20 +216,20 @@ impl Batch {
     }
 
     /// Whether tasks in `range` still have child batches.
-    pub fn has_called(&self, range: TaskRange) -> bool {
+    pub fn has_children(&self, range: TaskRange) -> bool {
         let callers = self.links().map(|links| links.children.range(range.start..range.end));
         callers.is_some_and(|mut callers| callers.next().is_some())
     }
 
     /// Whether a retried caller makes this call anew: it is over, some task has no value, and it may run twice.
-    pub fn may_be_called_anew(&self) -> bool {
+    pub fn is_repeated_on_retry(&self) -> bool {
         let failed = self.progress().is_some_and(|progress| progress.failed > 0);
-        self.over() && (failed || self.stopped().is_some()) && self.spec.policy.idempotent
+        self.is_over() && (failed || self.stopped().is_some()) && self.spec.policy.idempotent
     }
 
     /// Whether it is over and nobody reads it.
     pub(super) fn is_done(&self) -> bool {
-        self.over() && self.progress().is_some_and(|progress| progress.done)
+        self.is_over() && self.progress().is_some_and(|progress| progress.has_no_reader)
     }
 
     /// How many outcome segments it has had.
@@ -263,16 +263,16 @@ impl Batch {
     }
 
     /// The counts of a task's earlier tries.
-    pub fn exception(&self, index: u32) -> Exception {
+    pub fn try_counts(&self, index: u32) -> TryCounts {
         self.progress()
-            .and_then(|progress| progress.exceptions.get(&index))
+            .and_then(|progress| progress.try_counts.get(&index))
             .copied()
             .unwrap_or_default()
     }
 
     /// The number of a task's next try, counted from 1.
     pub fn next_try(&self, index: u32) -> u32 {
-        let exception = self.exception(index);
+        let exception = self.try_counts(index);
         1 + exception.rounds + exception.tries()
     }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::Batch;
 
 /// Capacity up to which the list never shrinks.
-const ROOM_KEPT: usize = 1024;
+const RETAINED_CAPACITY: usize = 1024;
 
 /// Batches by id.
 #[derive(Debug, Clone, Default)]
@@ -32,22 +32,22 @@ fn hash(id: &BatchId) -> u64 {
 }
 
 impl Batches {
-    fn place(&self, id: &BatchId) -> Option<usize> {
+    fn position(&self, id: &BatchId) -> Option<usize> {
         let found = self.table.find(hash(id), |place| self.list[*place as usize].0 == *id)?;
         Some(*found as usize)
     }
 
     pub fn get(&self, id: &BatchId) -> Option<&Batch> {
-        self.place(id).map(|place| &self.list[place].1)
+        self.position(id).map(|place| &self.list[place].1)
     }
 
     pub(super) fn get_mut(&mut self, id: &BatchId) -> Option<&mut Batch> {
-        self.place(id).map(|place| &mut self.list[place].1)
+        self.position(id).map(|place| &mut self.list[place].1)
     }
 
     /// Whether there is a batch of this id.
     pub fn contains_key(&self, id: &BatchId) -> bool {
-        self.place(id).is_some()
+        self.position(id).is_some()
     }
 
     pub fn len(&self) -> usize {
@@ -98,7 +98,7 @@ impl Batches {
             *of_last = place;
         }
         let (_, gone) = list.swap_remove(place as usize);
-        if list.capacity() > ROOM_KEPT && list.capacity() / 4 > list.len() {
+        if list.capacity() > RETAINED_CAPACITY && list.capacity() / 4 > list.len() {
             list.shrink_to(list.len() * 2);
             table.shrink_to(list.len() * 2, |place| hash(&list[*place as usize].0));
         }
@@ -176,7 +176,7 @@ mod tests {
             call: sequence,
             tasks: 0,
             spec,
-            opened: ClusterTime(0),
+            opened_at: ClusterTime(0),
             arguments: SmallVec::new(),
             sealed: false,
             kept: false,
@@ -217,7 +217,7 @@ mod tests {
         };
         (0..20_000).for_each(|number| batches.insert(id(number), numbered(number)));
         (0..19_990).for_each(|number| assert!(batches.remove(&id(number)).is_some()));
-        assert!(batches.list.capacity() <= ROOM_KEPT && batches.table.capacity() <= 2 * ROOM_KEPT);
+        assert!(batches.list.capacity() <= RETAINED_CAPACITY && batches.table.capacity() <= 2 * RETAINED_CAPACITY);
         (19_990..20_000).for_each(|number| assert_eq!(batches[&id(number)].sequence, number));
     }
 }

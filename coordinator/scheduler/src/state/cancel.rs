@@ -23,14 +23,14 @@ impl State {
         let Some(batch_state) = self.batches.get(&batch) else { return };
         // A deadline belongs to the call itself, and ends it for all callers.
         let links = batch_state.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
-        let apart: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
+        let shared: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
             let led = links.forwards.range(range.start..range.end).map(|(index, _)| *index);
-            led.chain(links.wanted.range(range.start..range.end).map(|(index, _)| *index)).collect()
+            led.chain(links.wanted_by.range(range.start..range.end).map(|(index, _)| *index)).collect()
         });
         let mut alone = RangeSet::of(range);
-        apart.iter().for_each(|index| alone.remove(TaskRange::new(*index, *index + 1)));
+        shared.iter().for_each(|index| alone.remove(TaskRange::new(*index, *index + 1)));
         alone.iter().for_each(|part| self.end_tasks(batch, part, failed, out));
-        for index in apart {
+        for index in shared {
             if let Some(TaskId { batch, index }) = self.withdraw_interest(TaskId { batch, index }) {
                 self.end_tasks(batch, TaskRange::new(index, index + 1), failed, out);
             }
@@ -55,23 +55,23 @@ impl State {
         if status != TaskStatus::Unfinished {
             return None;
         }
-        let is_its = end == task || self.is_call_of(end, task);
-        let wanted = self.batches.get(&end.batch)?.links().map(|links| &links.wanted);
+        let is_its = end == task || self.is_descendant_of(end, task);
+        let wanted = self.batches.get(&end.batch)?.links().map(|links| &links.wanted_by);
         let Some(wanted) = wanted.and_then(|wanted| wanted.get(&end.index)) else {
             return is_its.then_some(end);
         };
         let theirs: Vec<TaskId> = match wanted.contains(&task) {
             true => [task].into(),
             // Not `task` itself but one of its calls is the same as `end`.
-            false => wanted.iter().copied().filter(|one| self.is_call_of(*one, task)).collect(),
+            false => wanted.iter().copied().filter(|one| self.is_descendant_of(*one, task)).collect(),
         };
-        let left = self.batches.get_mut(&end.batch)?.links_mut().wanted.get_mut(&end.index)?;
+        let left = self.batches.get_mut(&end.batch)?.links_mut().wanted_by.get_mut(&end.index)?;
         theirs.iter().for_each(|one| _ = left.remove(one));
         left.is_empty().then_some(end)
     }
 
     /// Whether `task` descends from `caller` with no detached call in between, so that it is cancelled with `caller`.
-    pub(super) fn is_call_of(&self, task: TaskId, caller: TaskId) -> bool {
+    pub(super) fn is_descendant_of(&self, task: TaskId, caller: TaskId) -> bool {
         let mut next = task;
         // The loop ends, because a child is always younger than its parent.
         while let Some(batch) = self.batches.get(&next.batch) {

@@ -13,7 +13,7 @@ use crate::Effect;
 
 impl State {
     /// Opens the batch that a task on `worker` has called. Does nothing if the calling task has ended or is unknown.
-    pub(super) fn call(&mut self, worker: WorkerId, child: ChildCall, out: &mut Vec<Effect>) {
+    pub(super) fn open_child_batch(&mut self, worker: WorkerId, child: ChildCall, out: &mut Vec<Effect>) {
         let ChildCall {
             parent,
             attempt,
@@ -42,37 +42,37 @@ impl State {
             if let Some(newest) = newest {
                 newest.attempt = newest.attempt.max(attempt);
             }
-            self.call_with(batch, false, worker, arrays, out);
+            self.record_call_arrays(batch, false, worker, arrays, out);
             return out.push(called);
         }
         if self.ended_calls.contains(&batch) && !crate::planted("shrunk_call_runs_again") {
-            self.call_with(batch, false, worker, arrays, out);
+            self.record_call_arrays(batch, false, worker, arrays, out);
             return out.push(called);
         }
         let Some(job_known) = self.jobs.get_mut(&job) else { return out.push(called) };
-        let spec = job_known.share_spec(spec);
-        job_known.count_batch(true);
+        let spec = job_known.intern_spec(spec);
+        job_known.adjust_open_batches(true);
         let mut opened = Batch {
             job,
             sequence,
             call,
             tasks: 0,
             spec,
-            opened: self.at,
+            opened_at: self.at,
             arguments: SmallVec::new(),
             sealed: true,
             kept: true,
             progress: None,
         };
         let range = TaskRange::new(0, tasks);
-        let name = self.name_segment();
-        opened.grow(name, range, segment.bytes.len(), 0);
+        let name = self.new_segment_id();
+        opened.append_tasks(name, range, segment.bytes.len(), 0);
         opened.links_mut().parent = Some(Parent { task: parent, attempt, depth, is_released: false });
-        opened.progress_mut().done = true;
+        opened.progress_mut().has_no_reader = true;
         if !context.bytes.is_empty() {
-            let name = self.name_segment();
+            let name = self.new_segment_id();
             opened.progress_mut().context = Some(name);
-            out.push(Effect::Keep { segment: name, bytes: context.bytes });
+            out.push(Effect::StoreSegment { segment: name, bytes: context.bytes });
         }
         self.batches.insert(batch, opened);
         self.take_early_pins(batch);
@@ -80,11 +80,11 @@ impl State {
         if let Some(caller) = self.batches.get_mut(&parent.batch) {
             caller.links_mut().children.entry(parent.index).or_default().push(batch);
         }
-        self.link(batch, range, &dependencies);
-        self.count(batch, |counts| counts.tasks += u64::from(tasks));
+        self.link_dependencies(batch, range, &dependencies);
+        self.update_counts(batch, |counts| counts.tasks += u64::from(tasks));
         // This must precede `Called`: once its worker has that confirmation, the caller may end.
-        self.call_with(batch, true, worker, arrays, out);
-        out.push(Effect::Keep { segment: name, bytes: segment.bytes.clone() });
+        self.record_call_arrays(batch, true, worker, arrays, out);
+        out.push(Effect::StoreSegment { segment: name, bytes: segment.bytes.clone() });
         if let Effect::Called { new, .. } = &mut called {
             *new = true;
         }

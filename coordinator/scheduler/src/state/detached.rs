@@ -17,9 +17,9 @@ pub struct Detached {
     /// How long outcomes stay once the job is over and no client is attached, in milliseconds.
     pub retention_ms: u64,
     /// The number of its batches that are not over.
-    pub open: u32,
+    pub open_batches: u32,
     /// When the last batch ended or the last client left, whichever is later.
-    pub over_at: ClusterTime,
+    pub ended_at: ClusterTime,
     /// Whether a client has attached with `AttachJob`, as opposed to opening the job.
     pub was_attached: bool,
     /// Blobs that workers keep for it.
@@ -28,14 +28,14 @@ pub struct Detached {
 
 impl Detached {
     pub(super) fn new(retention_ms: u64) -> Self {
-        let (over_at, blobs) = (ClusterTime(0), JobBlobs::default());
-        Self { retention_ms, open: 0, over_at, was_attached: false, blobs }
+        let (ended_at, blobs) = (ClusterTime(0), JobBlobs::default());
+        Self { retention_ms, open_batches: 0, ended_at, was_attached: false, blobs }
     }
 
     /// When the job expires, unless a client attaches. `None` while batches are open.
     pub const fn expires_at(&self) -> Option<ClusterTime> {
-        match self.open {
-            0 => Some(self.over_at.after(self.retention_ms)),
+        match self.open_batches {
+            0 => Some(self.ended_at.after(self.retention_ms)),
             _ => None,
         }
     }
@@ -43,9 +43,9 @@ impl Detached {
 
 impl Job {
     /// Counts one more open batch, or one fewer.
-    pub(super) fn count_batch(&mut self, more: bool) {
+    pub(super) fn adjust_open_batches(&mut self, increment: bool) {
         if let Some(detached) = &mut self.detached {
-            detached.open = if more { detached.open + 1 } else { detached.open.saturating_sub(1) };
+            detached.open_batches = if increment { detached.open_batches + 1 } else { detached.open_batches.saturating_sub(1) };
         }
     }
 
@@ -55,11 +55,11 @@ impl Job {
     }
 
     /// Restarts the retention period at `at`.
-    pub(super) fn note_end(&mut self, at: ClusterTime) {
+    pub(super) fn restart_retention(&mut self, at: ClusterTime) {
         if let Some(detached) = &mut self.detached
             && !crate::planted("retention_counts_from_opening")
         {
-            detached.over_at = at;
+            detached.ended_at = at;
         }
     }
 }
@@ -77,7 +77,7 @@ impl State {
             job.session == session && job.detached.is_some() && prolongs
         };
         let at = self.at;
-        self.jobs.values_mut().filter(theirs).for_each(|job| job.note_end(at));
+        self.jobs.values_mut().filter(theirs).for_each(|job| job.restart_retention(at));
         let left = |job: &JobId| {
             let job = self.jobs.get(job);
             job.is_some_and(|job| job.session == session && job.detached.is_some())
@@ -155,6 +155,6 @@ impl State {
         let batches: Vec<BatchId> =
             self.batches.iter().filter(|(_, batch)| batch.job == job).map(|(id, _)| *id).collect();
         batches.into_iter().for_each(|batch| self.forget(batch, out));
-        self.forget_shrunk_of(|gone| *gone == job, out);
+        self.forget_shrunk_of_jobs(|gone| *gone == job, out);
     }
 }

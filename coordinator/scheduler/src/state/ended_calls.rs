@@ -16,22 +16,22 @@ use super::{Batch, OutcomeSegment, State};
 use crate::Effect;
 
 /// How many finished calls stay whole batches.
-const WHOLE_MAX: u32 = 1024;
+const UNSHRUNK_CALLS_MAX: u32 = 1024;
 
 /// The most shrunk calls forgotten per command: their caller may have made a million.
-const FORGOTTEN_MAX: usize = 1024;
+const REMOVALS_PER_COMMAND_MAX: usize = 1024;
 
 /// The finished calls of tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndedCalls {
     /// How many stay whole batches.
-    whole_max: u32,
+    unshrunk_max: u32,
     /// The calls that are still whole batches, oldest first. Some may be forgotten already.
-    whole: VecDeque<BatchId>,
+    unshrunk: VecDeque<BatchId>,
     /// The older calls.
     shrunk: BTreeMap<BatchId, ShrunkCall>,
     /// Shrunk calls without pins. They are removed during this command and the following ones.
-    loose: VecDeque<BatchId>,
+    unpinned: VecDeque<BatchId>,
 }
 
 /// The record of a shrunk call.
@@ -49,8 +49,8 @@ pub(super) struct ShrunkCall {
 
 impl Default for EndedCalls {
     fn default() -> Self {
-        let (whole, shrunk, loose) = (VecDeque::new(), BTreeMap::new(), VecDeque::new());
-        Self { whole_max: WHOLE_MAX, whole, shrunk, loose }
+        let (unshrunk, shrunk, unpinned) = (VecDeque::new(), BTreeMap::new(), VecDeque::new());
+        Self { unshrunk_max: UNSHRUNK_CALLS_MAX, unshrunk, shrunk, unpinned }
     }
 }
 
@@ -61,17 +61,17 @@ impl EndedCalls {
 
     /// The job of a shrunk call.
     pub(super) fn job_of(&self, batch: &BatchId) -> Option<JobId> {
-        self.named(batch).map(|record| record.job)
+        self.get_pinned(batch).map(|record| record.job)
     }
 
     /// A shrunk call that is pinned. An unpinned one counts as gone, even while it awaits removal.
-    fn named(&self, batch: &BatchId) -> Option<&ShrunkCall> {
+    fn get_pinned(&self, batch: &BatchId) -> Option<&ShrunkCall> {
         self.shrunk.get(batch).filter(|record| record.pins > 0)
     }
 
     /// Where the value of a shrunk call is.
     pub(super) fn outcome_of(&self, batch: &BatchId) -> Option<OutcomeSegment> {
-        let ShrunkCall { segment, bytes, .. } = *self.named(batch)?;
+        let ShrunkCall { segment, bytes, .. } = *self.get_pinned(batch)?;
         let (tasks, attempt) = (TaskRange::new(0, 1), AttemptId::default());
         Some(OutcomeSegment { segment, first: 0, tasks, attempt, bytes, last: true })
     }
@@ -88,14 +88,14 @@ impl EndedCalls {
         let Some(record) = named else { return false };
         record.pins -= 1;
         if record.pins == 0 {
-            self.loose.push_back(*batch);
+            self.unpinned.push_back(*batch);
         }
         true
     }
 
     /// Whether an unpinned call awaits removal.
-    pub(super) fn goes(&self, batch: &BatchId) -> bool {
-        self.loose.contains(batch)
+    pub(super) fn awaits_removal(&self, batch: &BatchId) -> bool {
+        self.unpinned.contains(batch)
     }
 
     /// Each shrunk call with its pin count.
@@ -111,7 +111,7 @@ impl EndedCalls {
 
 impl ShrunkCall {
     /// The shrunk form of a batch. `None` if shrinking would lose anything that is still needed.
-    fn of(batch: &Batch) -> Option<Self> {
+    fn from_batch(batch: &Batch) -> Option<Self> {
         let Batch { job, sequence, call, .. } = *batch;
         let progress = batch.progress()?;
         let links = batch.links()?;
@@ -126,13 +126,13 @@ impl ShrunkCall {
 
 impl State {
     /// Sets how many finished calls stay whole batches. For tests, which make fewer than the default.
-    pub fn keep_whole(&mut self, calls: u32) {
-        self.ended_calls.whole_max = calls;
+    pub fn set_unshrunk_max(&mut self, calls: u32) {
+        self.ended_calls.unshrunk_max = calls;
     }
 
     /// Whether calls are left to be forgotten with the next commands.
-    pub fn has_loose_calls(&self) -> bool {
-        !self.ended_calls.loose.is_empty()
+    pub fn has_unpinned_calls(&self) -> bool {
+        !self.ended_calls.unpinned.is_empty()
     }
 
     /// The job of each shrunk call.
@@ -154,28 +154,28 @@ impl State {
             && outcomes.runs().all(|(tag, _)| tag == DONE)
             && outcomes.ranges_with_names().next().is_none()
         {
-            self.ended_calls.whole.push_back(batch);
+            self.ended_calls.unshrunk.push_back(batch);
         }
     }
 
     /// Shrinks the oldest finished calls, and forgets some unpinned ones.
     pub(super) fn shrink_ended_calls(&mut self, out: &mut Vec<Effect>) {
-        for _ in 0..FORGOTTEN_MAX {
-            let Some(batch) = self.ended_calls.loose.pop_front() else { break };
+        for _ in 0..REMOVALS_PER_COMMAND_MAX {
+            let Some(batch) = self.ended_calls.unpinned.pop_front() else { break };
             self.forget_shrunk(batch, out);
         }
-        while self.ended_calls.whole.len() > self.ended_calls.whole_max as usize {
-            let Some(batch) = self.ended_calls.whole.pop_front() else { return };
-            let Some(record) = self.batches.get(&batch).and_then(ShrunkCall::of) else { continue };
+        while self.ended_calls.unshrunk.len() > self.ended_calls.unshrunk_max as usize {
+            let Some(batch) = self.ended_calls.unshrunk.pop_front() else { return };
+            let Some(record) = self.batches.get(&batch).and_then(ShrunkCall::from_batch) else { continue };
             self.batches.remove(&batch);
             self.ended_calls.shrunk.insert(batch, record);
             let ShrunkCall { job, sequence, call, .. } = record;
-            out.push(Effect::Shrunk { batch, job, sequence, call });
+            out.push(Effect::CallShrunk { batch, job, sequence, call });
         }
     }
 
     /// Forgets the pinned shrunk calls of jobs that are gone. Unpinned ones are removed anyway.
-    pub(super) fn forget_shrunk_of(
+    pub(super) fn forget_shrunk_of_jobs(
         &mut self,
         is_gone: impl Fn(&JobId) -> bool,
         out: &mut Vec<Effect>,
@@ -193,7 +193,7 @@ impl State {
         if pins > 0 {
             self.early_pins.insert(batch, pins);
         }
-        out.push(Effect::Drop { segment });
+        out.push(Effect::DeleteSegment { segment });
         out.push(Effect::BatchForgotten { batch, job, sequence, call });
     }
 }

@@ -19,7 +19,7 @@ use allhands_common::segment::{ARITY_MAX, MERGED, Segment, SegmentBuilder, split
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::links::Callees;
+use super::links::SurvivingChildren;
 use super::{Batch, TaskStatus, State};
 use crate::Effect;
 
@@ -78,15 +78,15 @@ impl State {
         for index in range.start..range.end {
             let task = TaskId { batch, index };
             let Some(key) = CallKey::of(&spec, how, &segment, index - range.start) else { return };
-            let existing = self.jobs.get(&job).and_then(|job| job.equals.get(&key)).copied();
+            let existing = self.jobs.get(&job).and_then(|job| job.equal_calls.get(&key)).copied();
             let first =
                 existing.filter(|first| *how == EqualCalls::Memo && self.may_yield_value(*first));
             if let Some(first) = first {
-                self.make_same(task, first, out);
+                self.merge_into(task, first, out);
                 continue;
             }
             if let Some(job) = self.jobs.get_mut(&job) {
-                job.equals.insert(key, task);
+                job.equal_calls.insert(key, task);
             }
             if let Some(batch_state) = self.batches.get_mut(&batch) {
                 batch_state.links_mut().keys.insert(index, key);
@@ -106,10 +106,10 @@ impl State {
     }
 
     /// The newest of the deferred calls that are equal to `task`, if that is another.
-    pub fn newest_of(&self, task: TaskId) -> Option<TaskId> {
+    pub fn newest_equal_call(&self, task: TaskId) -> Option<TaskId> {
         let batch = self.batches.get(&task.batch)?;
         let key = batch.links()?.keys.get(&task.index)?;
-        let newest = *self.job_of(batch)?.equals.get(key)?;
+        let newest = *self.job_of(batch)?.equal_calls.get(key)?;
         Some(newest).filter(|newest| *newest != task && self.task_status(task) == TaskStatus::Unfinished)
     }
 
@@ -118,30 +118,30 @@ impl State {
         if self.task_status(task) != TaskStatus::Unfinished {
             return;
         }
-        let newest = self.newest_of(task).filter(|newest| self.may_yield_value(*newest));
+        let newest = self.newest_equal_call(task).filter(|newest| self.may_yield_value(*newest));
         match newest {
-            Some(newest) => self.make_same(task, newest, out),
+            Some(newest) => self.merge_into(task, newest, out),
             None => out.push(Effect::NotForwarded { task }),
         }
     }
 
     /// Ends `task` as the same as the task `as_`.
-    fn make_same(&mut self, task: TaskId, as_: TaskId, out: &mut Vec<Effect>) {
-        let as_ = self.same_as(as_);
+    fn merge_into(&mut self, task: TaskId, target: TaskId, out: &mut Vec<Effect>) {
+        let target = self.merged_into(target);
         let TaskId { batch, index } = task;
-        if let Some(batch_state) = self.batches.get_mut(&as_.batch)
-            && !batch_state.has_ended(as_.index)
+        if let Some(batch_state) = self.batches.get_mut(&target.batch)
+            && !batch_state.has_ended(target.index)
         {
-            let wanted = &mut batch_state.links_mut().wanted;
-            wanted.entry(as_.index).or_insert_with(|| [as_].into()).insert(task);
+            let wanted = &mut batch_state.links_mut().wanted_by;
+            wanted.entry(target.index).or_insert_with(|| [target].into()).insert(task);
         }
         // Tasks that were merged into `task` are now merged into `as_`.
         let theirs = self.batches.get_mut(&batch);
         let theirs = theirs.and_then(|batch_state| {
-            batch_state.links_mut().wanted.change(|wanted| wanted.remove(&index))
+            batch_state.links_mut().wanted_by.update(|wanted| wanted.remove(&index))
         });
-        if let (Some(theirs), Some(batch_state)) = (theirs, self.batches.get_mut(&as_.batch))
-            && let Some(wanted) = batch_state.links_mut().wanted.get_mut(&as_.index)
+        if let (Some(theirs), Some(batch_state)) = (theirs, self.batches.get_mut(&target.batch))
+            && let Some(wanted) = batch_state.links_mut().wanted_by.get_mut(&target.index)
         {
             // `task` stays wanted only if its own caller has not cancelled it.
             if !theirs.contains(&task) {
@@ -150,17 +150,17 @@ impl State {
             wanted.extend(theirs);
         }
         let one = TaskRange::new(index, index + 1);
-        let outcome = SegmentBuilder::repeated(0, MERGED, &[&as_.to_bytes()], 1);
-        let dependency = Dependency { index, on: as_, need: DependencyKind::Handle };
-        self.finish(batch, one, outcome, &[dependency], Callees::All, out);
+        let outcome = SegmentBuilder::repeated(0, MERGED, &[&target.to_bytes()], 1);
+        let dependency = Dependency { index, on: target, need: DependencyKind::Handle };
+        self.accept_outcomes(batch, one, outcome, &[dependency], SurvivingChildren::All, out);
     }
 
     /// The task that `task` was merged into. Usually `task` itself.
-    pub fn same_as(&self, task: TaskId) -> TaskId {
+    pub fn merged_into(&self, task: TaskId) -> TaskId {
         let mut end = task;
         for _ in 0..FORWARDS_MAX {
             let links = self.batches.get(&end.batch).and_then(Batch::links);
-            let links = links.filter(|links| links.same.contains(&end.index));
+            let links = links.filter(|links| links.merged.contains(&end.index));
             match links.and_then(|links| links.forwards.get(&end.index)) {
                 Some(to) => end = *to,
                 None => return end,
@@ -170,22 +170,22 @@ impl State {
     }
 
     /// For ended tasks that were forwarded: moves the interest of the calls merged into them on to the target.
-    pub(super) fn pass_on_wanted(&mut self, batch: BatchId, ended: TaskRange) {
+    pub(super) fn forward_interest(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
-        let wanted = links.wanted.range(ended.start..ended.end);
+        let wanted = links.wanted_by.range(ended.start..ended.end);
         let led = wanted.filter(|(index, _)| links.forwards.contains_key(index));
         let led: Vec<(u32, BTreeSet<TaskId>)> =
             led.map(|(index, theirs)| (*index, theirs.clone())).collect();
         for (index, theirs) in led {
             let task = TaskId { batch, index };
             let (end, TaskStatus::Unfinished) = self.follow(task) else { continue };
-            let is_its = self.is_call_of(end, task);
+            let is_its = self.is_descendant_of(end, task);
             let batch_state = self
                 .batches
                 .get_mut(&end.batch)
                 .filter(|batch_state| end.index < batch_state.tasks);
             let Some(batch_state) = batch_state else { continue };
-            let wanted = &mut batch_state.links_mut().wanted;
+            let wanted = &mut batch_state.links_mut().wanted_by;
             let wanted = wanted.entry(end.index).or_insert_with(|| [end].into());
             if is_its {
                 wanted.remove(&end);

@@ -11,7 +11,7 @@ use allhands_common::wire::history::Summary;
 use super::links::Links;
 use super::{Batch, TaskStatus, State};
 
-fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
+fn violation(rule: &'static str, what: String) -> Result<(), Violation> {
     Err(Violation { rule, what })
 }
 
@@ -21,9 +21,9 @@ impl State {
     /// # Errors
     /// The first that does not hold.
     pub fn check(&self) -> Result<(), Violation> {
-        if !self.loose.is_empty() || !self.unwanted.is_empty() {
-            let what = format!("{:?}, {:?}", self.loose, self.unwanted);
-            return broken("what a command lets loose it sweeps", what);
+        if !self.removal_candidates.is_empty() || !self.orphaned.is_empty() {
+            let what = format!("{:?}, {:?}", self.removal_candidates, self.orphaned);
+            return violation("what a command lets loose it sweeps", what);
         }
         for (id, job) in &self.jobs {
             let key_of = |task: &TaskId| {
@@ -31,22 +31,22 @@ impl State {
                 batch.and_then(Batch::links).and_then(|links| links.keys.get(&task.index))
             };
             if let Some((key, task)) =
-                job.equals.iter().find(|(key, task)| key_of(task) != Some(key))
+                job.equal_calls.iter().find(|(key, task)| key_of(task) != Some(key))
             {
-                return broken("equal calls are those of a batch", format!("{key:?}: {task}"));
+                return violation("equal calls are those of a batch", format!("{key:?}: {task}"));
             }
         }
         for (id, job) in &self.jobs {
-            if job.detached.as_ref().is_some_and(|detached| !detached.blobs.is_sound()) {
-                return broken("what workers keep for a job is for something", format!("{id}"));
+            if job.detached.as_ref().is_some_and(|detached| !detached.blobs.is_consistent()) {
+                return violation("what workers keep for a job is for something", format!("{id}"));
             }
         }
         for (id, batch) in &self.batches {
             if self.job_of(batch).is_none() {
-                return broken("a batch has a job", format!("{id}"));
+                return violation("a batch has a job", format!("{id}"));
             }
             if batch.is_done() && batch.links().is_none_or(|links| links.pins == 0) {
-                return broken("what nobody reads and nothing names is gone", format!("{id}"));
+                return violation("what nobody reads and nothing names is gone", format!("{id}"));
             }
             if let Some(links) = batch.links() {
                 self.check_links(*id, batch, links)?;
@@ -59,9 +59,9 @@ impl State {
     fn check_summaries(&self) -> Result<(), Violation> {
         for Summary { job, counts, .. } in self.jobs.keys().filter_map(|job| self.summary(*job)) {
             let open = self.batches_of(job).filter(|(_, batch)| batch.stopped().is_none());
-            let open: u64 = open.map(|(_, batch)| u64::from(batch.tasks - batch.ended())).sum();
+            let open: u64 = open.map(|(_, batch)| u64::from(batch.tasks - batch.ended_count())).sum();
             if counts.tasks != open + counts.done + counts.failed + counts.cancelled {
-                return broken(
+                return violation(
                     "each task is counted once",
                     format!("job {job}: {counts:?}, {open} open"),
                 );
@@ -77,7 +77,7 @@ impl State {
             **index < batch.tasks && !batch.has_ended(**index) && batch.stopped().is_none()
         };
         if let Some(index) = named.clone().find(|index| !waits(index)) {
-            return broken("only unfinished tasks name and call others", format!("{id}:{index}"));
+            return violation("only unfinished tasks name and call others", format!("{id}:{index}"));
         }
         for (index, children) in &links.children {
             let task = TaskId { batch: id, index: *index };
@@ -87,7 +87,7 @@ impl State {
                 parent.is_some_and(|parent| parent.task == task) || self.ended_calls.contains(child)
             };
             if let Some(child) = children.iter().find(|child| !theirs(child)) {
-                return broken("a child knows who has called it", format!("{child} of {task}"));
+                return violation("a child knows who has called it", format!("{child} of {task}"));
             }
         }
         if let Some(parent) = links.parent {
@@ -96,32 +96,32 @@ impl State {
             let listed = children.is_some_and(|children| children.contains(&id));
             let waits = self.task_status(parent.task) == TaskStatus::Unfinished;
             if (waits && !parent.is_released) != listed {
-                return broken("who has called it knows its child", format!("{id}: {parent:?}"));
+                return violation("who has called it knows its child", format!("{id}: {parent:?}"));
             }
         }
-        if !links.arrays.is_empty() && (batch.over() || links.parent.is_none()) {
-            return broken("only calls that are not over need arrays", format!("{id}: {links:?}"));
+        if !links.arrays.is_empty() && (batch.is_over() || links.parent.is_none()) {
+            return violation("only calls that are not over need arrays", format!("{id}: {links:?}"));
         }
-        let outcomes = !links.places.is_empty() || !links.faults.is_empty();
-        if !batch.kept && (outcomes || !links.forwards.is_empty() || !links.holds.is_empty()) {
-            return broken("outcomes that go are not noted", format!("{id}: {links:?}"));
+        let outcomes = !links.outcome_positions.is_empty() || !links.faults.is_empty();
+        if !batch.kept && (outcomes || !links.forwards.is_empty() || !links.pinned_batches.is_empty()) {
+            return violation("outcomes that go are not noted", format!("{id}: {links:?}"));
         }
         let ended = batch.progress().into_iter().flat_map(|progress| progress.ended.iter());
         let mut kept = ended.filter(|_| batch.kept).flat_map(|range| range.start..range.end);
         if let Some(index) = kept.find(|index| batch.outcome_of(*index).is_none()) {
-            return broken("a kept outcome is found", format!("{id}:{index}"));
+            return violation("a kept outcome is found", format!("{id}:{index}"));
         }
-        if let Some(index) = links.same.iter().find(|index| !links.forwards.contains_key(index)) {
-            return broken("what is the same as another says which", format!("{id}:{index}"));
+        if let Some(index) = links.merged.iter().find(|index| !links.forwards.contains_key(index)) {
+            return violation("what is the same as another says which", format!("{id}:{index}"));
         }
         let open = |index: &&u32| !waits(index);
-        if let Some(index) = links.wanted.keys().find(open) {
-            return broken("only unfinished tasks are wanted by others", format!("{id}:{index}"));
+        if let Some(index) = links.wanted_by.keys().find(open) {
+            return violation("only unfinished tasks are wanted by others", format!("{id}:{index}"));
         }
         for index in links.forwards.keys() {
             let task = TaskId { batch: id, index: *index };
             if matches!(self.follow(task).1, TaskStatus::Forwarded(_)) {
-                return broken("what is forwarded leads somewhere", format!("{task}"));
+                return violation("what is forwarded leads somewhere", format!("{task}"));
             }
         }
         Ok(())
@@ -133,7 +133,7 @@ impl State {
         for links in self.batches.values().filter_map(Batch::links) {
             let dependencies = links.dependencies.values().flatten().map(|(task, _)| task.batch);
             let children = links.children.values().flatten().copied();
-            for named in dependencies.chain(children).chain(links.holds.iter().copied()) {
+            for named in dependencies.chain(children).chain(links.pinned_batches.iter().copied()) {
                 *pins.entry(named).or_default() += 1;
             }
         }
@@ -141,7 +141,7 @@ impl State {
             let recorded = batch.links().map_or(0, |links| links.pins);
             let named = pins.remove(id).unwrap_or(0);
             if named != recorded {
-                return broken(
+                return violation(
                     "pins are those who name it",
                     format!("{id}: {named}, not {recorded}"),
                 );
@@ -150,9 +150,9 @@ impl State {
         for (id, recorded) in self.ended_calls.pins() {
             // References to a call that awaits removal count as early pins.
             let named = if recorded > 0 { pins.remove(id).unwrap_or(0) } else { 0 };
-            let goes = recorded > 0 || self.ended_calls.goes(id);
+            let goes = recorded > 0 || self.ended_calls.awaits_removal(id);
             if named != recorded || !goes || self.batches.contains_key(id) {
-                return broken(
+                return violation(
                     "a call that has shrunk is named",
                     format!("{id}: {named}, not {recorded}"),
                 );
@@ -160,7 +160,7 @@ impl State {
         }
         if pins != self.early_pins {
             let what = format!("{pins:?}, not {:?}", self.early_pins);
-            return broken("early pins are those who name what is not there", what);
+            return violation("early pins are those who name what is not there", what);
         }
         Ok(())
     }

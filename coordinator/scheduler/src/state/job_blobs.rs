@@ -33,7 +33,7 @@ pub struct JobBlob {
     /// Its length.
     pub bytes: u64,
     /// The replicas that the client asked for when it persisted the blob. 0 if it did not.
-    given: u8,
+    requested_replicas: u8,
     /// The number of batches with an outcome that refers to it.
     batches: u32,
 }
@@ -41,11 +41,11 @@ pub struct JobBlob {
 impl JobBlob {
     /// How many workers are to keep it.
     pub fn replicas(&self) -> u8 {
-        self.given.max(if self.batches > 0 { JOB_REPLICAS } else { 0 })
+        self.requested_replicas.max(if self.batches > 0 { JOB_REPLICAS } else { 0 })
     }
 
     const fn is_unneeded(&self) -> bool {
-        self.given == 0 && self.batches == 0
+        self.requested_replicas == 0 && self.batches == 0
     }
 }
 
@@ -59,17 +59,17 @@ impl JobBlobs {
     }
 
     /// Finds or creates a blob's entry. Returns `None` if the job has too many blobs.
-    fn enter(&mut self, blob: BlobRef) -> Option<&mut JobBlob> {
+    fn get_or_insert(&mut self, blob: BlobRef) -> Option<&mut JobBlob> {
         let has_room = self.blobs.len() < JOB_BLOBS_MAX || self.blobs.contains_key(&blob.id);
         let new = JobBlob { bytes: blob.bytes, ..JobBlob::default() };
         has_room.then(|| self.blobs.entry(blob.id).or_insert(new))
     }
 
     /// Records that an outcome of `batch` refers to a blob. Returns whether the reference is new and there was room for it.
-    fn name(&mut self, batch: BatchId, blob: BlobRef) -> bool {
+    fn add_reference(&mut self, batch: BatchId, blob: BlobRef) -> bool {
         let named = self.outcomes.entry(batch).or_default();
         let Err(place) = named.binary_search(&blob.id) else { return false };
-        let has_room = self.enter(blob).map(|needed| needed.batches += 1).is_some();
+        let has_room = self.get_or_insert(blob).map(|needed| needed.batches += 1).is_some();
         if has_room {
             self.outcomes.entry(batch).or_default().insert(place, blob.id);
         } else if self.outcomes.get(&batch).is_some_and(Vec::is_empty) {
@@ -93,18 +93,18 @@ impl JobBlobs {
 
     /// Drops the inputs of calls, once no more calls can come. Returns the affected blobs.
     fn release_inputs(&mut self) -> Vec<BlobId> {
-        let mut given = Vec::new();
+        let mut released = Vec::new();
         self.blobs.retain(|blob, needed| {
-            if core::mem::take(&mut needed.given) > 0 {
-                given.push(*blob);
+            if core::mem::take(&mut needed.requested_replicas) > 0 {
+                released.push(*blob);
             }
             !needed.is_unneeded()
         });
-        given
+        released
     }
 
     /// Whether each blob's batch count is right, and every entry is needed.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_consistent(&self) -> bool {
         let mut counts: SortedMap<BlobId, u32> = SortedMap::new();
         self.outcomes.values().flatten().for_each(|blob| *counts.entry(*blob).or_default() += 1);
         let mut all = self.blobs.iter();
@@ -128,8 +128,8 @@ impl State {
         let detached = job_state.and_then(|job_state| job_state.detached.as_mut());
         let Some(detached) = detached.filter(|detached| !detached.was_attached) else { return };
         for PersistRequest { blob, replicas } in &blobs {
-            if let Some(needed) = detached.blobs.enter(*blob) {
-                needed.given = needed.given.max(*replicas).max(1);
+            if let Some(needed) = detached.blobs.get_or_insert(*blob) {
+                needed.requested_replicas = needed.requested_replicas.max(*replicas).max(1);
             }
         }
         let blobs = blobs.into_iter().map(|persisted| persisted.blob.id).collect();
@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep them.
-    pub(super) fn need_outcomes(
+    pub(super) fn retain_outcome_blobs(
         &mut self,
         batch: BatchId,
         first: u32,
@@ -154,20 +154,20 @@ impl State {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
             for blob in blobs_of(tag, &strings[..arity]).unwrap_or_default() {
-                if detached.blobs.name(batch, blob) {
+                if detached.blobs.add_reference(batch, blob) {
                     blobs.push(blob.id);
                 }
             }
         }
-        blobs_changed(job, blobs, out);
+        emit_blobs_changed(job, blobs, out);
     }
 
     /// Releases the blobs of a forgotten batch's outcomes.
-    pub(super) fn release_outcomes(&mut self, job: JobId, batch: &BatchId, out: &mut Vec<Effect>) {
+    pub(super) fn release_outcome_blobs(&mut self, job: JobId, batch: &BatchId, out: &mut Vec<Effect>) {
         let detached_state =
             self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
         let blobs = detached_state.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
-        blobs_changed(job, blobs, out);
+        emit_blobs_changed(job, blobs, out);
     }
 
     /// Releases a detached job's inputs, if no batch is open and no client can submit more.
@@ -175,10 +175,10 @@ impl State {
         let Some(job_state) = self.jobs.get(&job) else { return };
         let can_grow = self.is_attached(job_state) && !job_state.was_attached();
         let detached = self.jobs.get_mut(&job).and_then(|job_state| job_state.detached.as_mut());
-        let Some(detached) = detached.filter(|detached| detached.open == 0 && !can_grow) else {
+        let Some(detached) = detached.filter(|detached| detached.open_batches == 0 && !can_grow) else {
             return;
         };
-        blobs_changed(job, detached.blobs.release_inputs(), out);
+        emit_blobs_changed(job, detached.blobs.release_inputs(), out);
     }
 }
 
@@ -186,10 +186,10 @@ impl State {
 pub(super) fn release_all_blobs(id: JobId, job: &Job, out: &mut Vec<Effect>) {
     let detached = job.detached.iter();
     let blobs = detached.flat_map(|detached| detached.blobs.blobs.keys().copied()).collect();
-    blobs_changed(id, blobs, out);
+    emit_blobs_changed(id, blobs, out);
 }
 
-fn blobs_changed(job: JobId, blobs: Vec<BlobId>, out: &mut Vec<Effect>) {
+fn emit_blobs_changed(job: JobId, blobs: Vec<BlobId>, out: &mut Vec<Effect>) {
     if !blobs.is_empty() {
         out.push(Effect::JobBlobs { job, blobs });
     }

@@ -23,12 +23,12 @@ use crate::Effect;
 
 /// The part of the state that exists from [`RESIDENT_VERSION`](allhands_common::frame::RESIDENT_VERSION) on.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub(super) struct Values {
+pub(super) struct ValueTable {
     /// When it began. Outcomes may name the tasks of older batches without its knowledge.
-    since: ClusterTime,
+    tracked_since: ClusterTime,
     by_task: BTreeMap<TaskId, LargeValue>,
     /// The number of references to each task, from unfinished tasks and from [`LargeValue::inputs`].
-    users: BTreeMap<TaskId, u32>,
+    user_counts: BTreeMap<TaskId, u32>,
     /// The tasks that outcomes name. Their values stay as long as their batch.
     returned: BTreeSet<TaskId>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Values {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LargeValue {
     pub bytes: u64,
-    pub place: Place,
+    pub place: ValueLocation,
     /// Whether the program has dropped its handles.
     is_dropped: bool,
     /// Until then it may have to compute lost blobs again, from the values of these tasks.
@@ -46,7 +46,7 @@ pub struct LargeValue {
 
 /// Where the bytes of a [`LargeValue`] are.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub enum Place {
+pub enum ValueLocation {
     Resident(Resident),
     /// It was resident, and the coordinators have stored it since.
     Stored(ValueId, SegmentId),
@@ -54,7 +54,7 @@ pub enum Place {
     Blobs(WorkerId),
 }
 
-impl Place {
+impl ValueLocation {
     const fn resident(self) -> Option<Resident> {
         match self {
             Self::Resident(resident) => Some(resident),
@@ -74,36 +74,36 @@ impl Place {
 }
 
 /// The rows of a segment whose outcomes are large values, with the length and the location of each.
-pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, Place)> {
+pub(crate) fn large_values(outcomes: &Segment) -> impl Iterator<Item = (u32, u64, ValueLocation)> {
     let residents = outcomes.runs().filter(|(tag, _)| *tag == RESIDENT).map(|(_, rows)| rows);
     let rows = residents.chain(outcomes.ranges_with_names()).flat_map(|rows| rows.start..rows.end);
     rows.filter_map(|row| {
         let (tag, string) = outcomes.value(row)?;
         if let Some(resident) = Resident::from_outcome(tag, string) {
-            return Some((row, resident.bytes.into(), Place::Resident(resident)));
+            return Some((row, resident.bytes.into(), ValueLocation::Resident(resident)));
         }
         let names = ResultRefs::read(outcomes.names(row)?).ok()?;
         let stored = BlobRef::from_bytes(string).filter(|_| tag == STORED).map(|blob| blob.bytes);
         // An array that is only handed on adds no bytes, but its worker holds it for this outcome too.
         let arrays = names.contents.iter().map(|(it, made)| if *made { it.bytes() } else { 0 });
-        Some((row, arrays.chain(stored).reduce(u64::saturating_add)?, Place::Blobs(names.worker?)))
+        Some((row, arrays.chain(stored).reduce(u64::saturating_add)?, ValueLocation::Blobs(names.worker?)))
     })
 }
 
-fn ids(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
+fn task_id_range(batch: BatchId, tasks: TaskRange) -> Range<TaskId> {
     TaskId { batch, index: tasks.start }..TaskId { batch, index: tasks.end.max(tasks.start) }
 }
 
-impl Values {
+impl ValueTable {
     pub(super) fn add_user(&mut self, of: TaskId) {
-        *self.users.entry(of).or_default() += 1;
+        *self.user_counts.entry(of).or_default() += 1;
     }
 
     pub(super) fn remove_user(&mut self, of: TaskId, out: &mut Vec<Effect>) {
-        let Some(users) = self.users.get_mut(&of) else { return };
+        let Some(users) = self.user_counts.get_mut(&of) else { return };
         *users -= 1;
         if *users == 0 {
-            self.users.remove(&of);
+            self.user_counts.remove(&of);
             self.remove_if_unused(of, out);
         }
     }
@@ -111,7 +111,7 @@ impl Values {
     fn remove_if_unused(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let is_dropped = self.by_task.get(&task).is_some_and(|value| value.is_dropped);
         let is_used =
-            self.users.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
+            self.user_counts.contains_key(&task) && !crate::planted("value_goes_with_its_handle");
         if is_dropped && !is_used && !self.returned.contains(&task) {
             self.remove(task, out);
         }
@@ -120,22 +120,22 @@ impl Values {
     /// Recurses only once, because a dropped value has no inputs.
     fn remove(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         let Some(LargeValue { place, inputs, .. }) = self.by_task.remove(&task) else { return };
-        if let Place::Stored(_, segment) = place {
-            out.push(Effect::Drop { segment });
+        if let ValueLocation::Stored(_, segment) = place {
+            out.push(Effect::DeleteSegment { segment });
         }
-        out.push(Effect::ValueLeft { task, place });
+        out.push(Effect::ValueRemoved { task, place });
         inputs.into_iter().for_each(|input| self.remove_user(input, out));
     }
 
-    fn among(&self, batch: BatchId, tasks: TaskRange) -> Vec<TaskId> {
-        self.by_task.range(ids(batch, tasks)).map(|(task, _)| *task).collect()
+    fn tasks_with_values(&self, batch: BatchId, tasks: TaskRange) -> Vec<TaskId> {
+        self.by_task.range(task_id_range(batch, tasks)).map(|(task, _)| *task).collect()
     }
 
     /// Removes the values of a batch that leaves the state.
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let all = TaskRange::new(0, u32::MAX);
-        self.among(batch, all).into_iter().for_each(|task| self.remove(task, out));
-        self.returned.extract_if(ids(batch, all), |_| true).for_each(drop);
+        self.tasks_with_values(batch, all).into_iter().for_each(|task| self.remove(task, out));
+        self.returned.extract_if(task_id_range(batch, all), |_| true).for_each(drop);
     }
 }
 
@@ -154,7 +154,7 @@ impl State {
     }
 
     /// The locations of all large values.
-    pub fn places(&self) -> impl Iterator<Item = &Place> {
+    pub fn value_locations(&self) -> impl Iterator<Item = &ValueLocation> {
         self.values.iter().flat_map(|values| values.by_task.values()).map(|value| &value.place)
     }
 
@@ -173,14 +173,14 @@ impl State {
     fn large_values_of(&self, batch: BatchId, tasks: TaskRange) -> impl Iterator<Item = &LargeValue> {
         self.values
             .iter()
-            .flat_map(move |values| values.by_task.range(ids(batch, tasks)))
+            .flat_map(move |values| values.by_task.range(task_id_range(batch, tasks)))
             .map(|(_, value)| value)
     }
 
     /// The bytes for which the `RESIDENT` outcomes of these tasks stand.
     pub fn resident_bytes(&self, batch: BatchId, tasks: TaskRange) -> usize {
         let residents =
-            self.large_values_of(batch, tasks).filter(|it| !matches!(it.place, Place::Blobs(_)));
+            self.large_values_of(batch, tasks).filter(|it| !matches!(it.place, ValueLocation::Blobs(_)));
         residents.map(|value| value.bytes as usize).sum()
     }
 
@@ -210,8 +210,8 @@ impl State {
     }
 
     /// Begins to track values, and counts the users that exist.
-    pub(super) fn begin_values(&mut self) {
-        let mut values = Values { since: self.at, ..Values::default() };
+    pub(super) fn start_tracking_values(&mut self) {
+        let mut values = ValueTable { tracked_since: self.at, ..ValueTable::default() };
         let links = self.batches.values().filter_map(Batch::links);
         let named = links.flat_map(|links| links.dependencies.values()).flatten();
         named.for_each(|(on, _)| values.add_user(*on));
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Records the large values of the `accepted` tasks, and the executions that they have returned. `first` is the task of row 0.
-    pub(super) fn note_values(
+    pub(super) fn record_values(
         &mut self,
         first: TaskId,
         accepted: TaskRange,
@@ -238,9 +238,9 @@ impl State {
             let mut inputs = Vec::new();
             match place {
                 _ if !accepted.contains(task.index) => continue,
-                Place::Resident(resident) if resident.id.task != task => continue,
-                Place::Resident(resident) => out.push(Effect::Resident(resident)),
-                Place::Blobs(_) | Place::Stored(..) => {
+                ValueLocation::Resident(resident) if resident.id.task != task => continue,
+                ValueLocation::Resident(resident) => out.push(Effect::Resident(resident)),
+                ValueLocation::Blobs(_) | ValueLocation::Stored(..) => {
                     let named = batch.links().and_then(|links| links.dependencies.get(&task.index));
                     inputs.extend(named.into_iter().flatten().map(|(on, _)| *on));
                 }
@@ -255,10 +255,10 @@ impl State {
         let (Some(values), Some(batch)) = (&mut self.values, self.batches.get(&id)) else { return };
         // A later program, or a later equal call, may still ask for them.
         let is_detached = self.jobs.get(&batch.job).is_none_or(|job| job.detached.is_some());
-        if is_detached || batch.spec.policy.equal_calls.is_some() || batch.opened < values.since {
+        if is_detached || batch.spec.policy.equal_calls.is_some() || batch.opened_at < values.tracked_since {
             return;
         }
-        for task in tasks.iter().flat_map(|tasks| values.among(id, *tasks)).collect::<Vec<_>>() {
+        for task in tasks.iter().flat_map(|tasks| values.tasks_with_values(id, *tasks)).collect::<Vec<_>>() {
             let Some(value) = values.by_task.get_mut(&task) else { continue };
             value.is_dropped = true;
             core::mem::take(&mut value.inputs)
@@ -272,12 +272,12 @@ impl State {
     pub(super) fn store_value(&mut self, value: &Value, out: &mut Vec<Effect>) {
         let (task, segment) = (value.id.task, self.next_segment);
         if let Some(large) = self.values.as_mut().and_then(|values| values.by_task.get_mut(&task))
-            && matches!(large.place, Place::Resident(resident) if resident.id == value.id)
+            && matches!(large.place, ValueLocation::Resident(resident) if resident.id == value.id)
             && let Some(bytes) = value.bytes()
         {
-            let place = core::mem::replace(&mut large.place, Place::Stored(value.id, segment));
+            let place = core::mem::replace(&mut large.place, ValueLocation::Stored(value.id, segment));
             self.next_segment.0 += 1;
-            out.extend([Effect::Keep { segment, bytes }, Effect::ValueLeft { task, place }]);
+            out.extend([Effect::StoreSegment { segment, bytes }, Effect::ValueRemoved { task, place }]);
         }
     }
 }

@@ -10,32 +10,32 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a million batches. Mutable
 /// access allocates; remove items through `Rare::change`, which frees the memory again.
 #[derive(Debug, Clone)]
-pub struct Rare<T>(Option<Box<T>>);
+pub struct LazyBox<T>(Option<Box<T>>);
 
 /// A collection that may be [`Rare`].
 pub trait Collection: Default + 'static {
     const EMPTY: &'static Self;
 
     /// Whether the collection is empty.
-    fn has_none(&self) -> bool;
+    fn has_no_items(&self) -> bool;
 }
 
-impl<T: Collection> Rare<T> {
+impl<T: Collection> LazyBox<T> {
     /// Applies `change` if the collection is allocated, and frees it if it is then empty.
-    pub(super) fn change<R: Default>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
+    pub(super) fn update<R: Default>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
         let result = self.0.as_deref_mut().map(change).unwrap_or_default();
-        self.0 = self.0.take().filter(|rest| !rest.has_none());
+        self.0 = self.0.take().filter(|rest| !rest.has_no_items());
         result
     }
 }
 
-impl<T> Default for Rare<T> {
+impl<T> Default for LazyBox<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T: Collection> Deref for Rare<T> {
+impl<T: Collection> Deref for LazyBox<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -43,13 +43,13 @@ impl<T: Collection> Deref for Rare<T> {
     }
 }
 
-impl<T: Collection> DerefMut for Rare<T> {
+impl<T: Collection> DerefMut for LazyBox<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
 }
 
-impl<'a, T: Collection> IntoIterator for &'a Rare<T>
+impl<'a, T: Collection> IntoIterator for &'a LazyBox<T>
 where
     &'a T: IntoIterator,
 {
@@ -62,29 +62,29 @@ where
 }
 
 /// Allocation does not affect equality: a snapshot does not record it.
-impl<T: Collection + PartialEq> PartialEq for Rare<T> {
+impl<T: Collection + PartialEq> PartialEq for LazyBox<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
 }
 
-impl<T: Collection + Serialize> Serialize for Rare<T> {
+impl<T: Collection + Serialize> Serialize for LazyBox<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         (**self).serialize(serializer)
     }
 }
 
-impl<'de, T: Collection + Deserialize<'de>> Deserialize<'de> for Rare<T> {
+impl<'de, T: Collection + Deserialize<'de>> Deserialize<'de> for LazyBox<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let all = T::deserialize(deserializer)?;
-        Ok(Self((!all.has_none()).then(|| Box::new(all))))
+        Ok(Self((!all.has_no_items()).then(|| Box::new(all))))
     }
 }
 
 impl<K: 'static, V: 'static> Collection for BTreeMap<K, V> {
     const EMPTY: &'static Self = &Self::new();
 
-    fn has_none(&self) -> bool {
+    fn has_no_items(&self) -> bool {
         self.is_empty()
     }
 }
@@ -92,7 +92,7 @@ impl<K: 'static, V: 'static> Collection for BTreeMap<K, V> {
 impl<K: 'static> Collection for BTreeSet<K> {
     const EMPTY: &'static Self = &Self::new();
 
-    fn has_none(&self) -> bool {
+    fn has_no_items(&self) -> bool {
         self.is_empty()
     }
 }
@@ -100,7 +100,7 @@ impl<K: 'static> Collection for BTreeSet<K> {
 impl<T: 'static> Collection for Vec<T> {
     const EMPTY: &'static Self = &Self::new();
 
-    fn has_none(&self) -> bool {
+    fn has_no_items(&self) -> bool {
         self.is_empty()
     }
 }
@@ -111,25 +111,25 @@ mod tests {
 
     #[test]
     fn lazily_allocated_collection_frees_its_memory_when_emptied() {
-        let mut rare = Rare::<BTreeMap<u32, u32>>::default();
-        assert_eq!(rare.change(|map| map.remove(&1)), None);
+        let mut rare = LazyBox::<BTreeMap<u32, u32>>::default();
+        assert_eq!(rare.update(|map| map.remove(&1)), None);
         rare.insert(1, 2);
         rare.insert(3, 4);
-        assert_eq!(rare.change(|map| map.remove(&1)), Some(2));
+        assert_eq!(rare.update(|map| map.remove(&1)), Some(2));
         assert_eq!(rare.len(), 1);
-        assert_eq!(rare.change(|map| map.remove(&3)), Some(4));
+        assert_eq!(rare.update(|map| map.remove(&3)), Some(4));
         assert!(rare.0.is_none() && rare.is_empty());
         assert_eq!(size_of_val(&rare), size_of::<usize>());
     }
 
     #[test]
     fn empty_lazy_collection_compares_equal_whether_or_not_it_has_allocated_memory() {
-        let mut room = Rare::<Vec<u32>>::default();
+        let mut room = LazyBox::<Vec<u32>>::default();
         room.reserve(3);
         assert!(room.0.is_some());
-        assert_eq!(room, Rare::default());
+        assert_eq!(room, LazyBox::default());
         let mut bytes = Vec::new();
         allhands_common::codec::encode(&room, &mut bytes).unwrap();
-        assert!(allhands_common::codec::decode::<Rare<Vec<u32>>>(&bytes).unwrap().0.is_none());
+        assert!(allhands_common::codec::decode::<LazyBox<Vec<u32>>>(&bytes).unwrap().0.is_none());
     }
 }

@@ -23,7 +23,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, MERGED, Segment};
 use serde::{Deserialize, Serialize};
 
-use super::{Batch, CallKey, OutcomeSegment, Rare, State};
+use super::{Batch, CallKey, OutcomeSegment, LazyBox, State};
 use crate::Effect;
 
 /// Longest text of a root cause that dependants are told, in bytes.
@@ -35,27 +35,27 @@ pub struct Links {
     /// The task that has called it.
     pub parent: Option<Parent>,
     /// Arrays that the call's arguments hold handles on, sorted. They are needed until the call is over.
-    pub arrays: Rare<Vec<BlobRef>>,
+    pub arrays: LazyBox<Vec<BlobRef>>,
     /// Batches that its unfinished tasks have called.
-    pub children: Rare<BTreeMap<u32, Vec<BatchId>>>,
+    pub children: LazyBox<BTreeMap<u32, Vec<BatchId>>>,
     /// The tasks that its unfinished tasks refer to.
-    pub dependencies: Rare<BTreeMap<u32, Vec<(TaskId, DependencyKind)>>>,
+    pub dependencies: LazyBox<BTreeMap<u32, Vec<(TaskId, DependencyKind)>>>,
     /// How many unfinished tasks, outcomes and parents pin it.
     pub pins: u32,
     /// Batches that its outcomes pin.
-    pub holds: Rare<Vec<BatchId>>,
+    pub pinned_batches: LazyBox<Vec<BatchId>>,
     /// Index from the first task of each outcome segment to the segment's position. Empty while there is only one segment.
-    pub places: Rare<BTreeMap<u32, u32>>,
+    pub outcome_positions: LazyBox<BTreeMap<u32, u32>>,
     /// Runs of tasks that ended without a value or with the function's own error, by the first task of each run.
-    pub faults: Rare<BTreeMap<u32, Fault>>,
+    pub faults: LazyBox<BTreeMap<u32, Fault>>,
     /// Tasks that ended by returning an execution, or as the same as another.
-    pub forwards: Rare<BTreeMap<u32, TaskId>>,
+    pub forwards: LazyBox<BTreeMap<u32, TaskId>>,
     /// The tasks in `forwards` that ended as the same as another.
-    pub same: Rare<BTreeSet<u32>>,
+    pub merged: LazyBox<BTreeSet<u32>>,
     /// The keys by which its tasks are compared, if the policy merges equal calls.
-    pub keys: Rare<BTreeMap<u32, CallKey>>,
+    pub keys: LazyBox<BTreeMap<u32, CallKey>>,
     /// For each unfinished task that others were merged into: which of those tasks, itself included, are not cancelled.
-    pub wanted: Rare<BTreeMap<u32, BTreeSet<TaskId>>>,
+    pub wanted_by: LazyBox<BTreeMap<u32, BTreeSet<TaskId>>>,
 }
 
 /// The task that called a batch.
@@ -83,7 +83,7 @@ pub struct Fault {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultKind {
     /// Its function returned `Err`.
-    Returned,
+    ReturnedErrWithoutText,
     /// It failed.
     Failed {
         /// The task whose failure caused this one. `None` if it is the root cause itself.
@@ -134,19 +134,19 @@ impl Links {
             arrays,
             children,
             dependencies,
-            holds,
-            places,
+            pinned_batches,
+            outcome_positions,
             faults,
             forwards,
-            same,
+            merged,
             keys,
-            wanted,
+            wanted_by,
         } = self;
         let named =
-            children.is_empty() && dependencies.is_empty() && holds.is_empty() && arrays.is_empty();
+            children.is_empty() && dependencies.is_empty() && pinned_batches.is_empty() && arrays.is_empty();
         let outcomes =
-            places.is_empty() && faults.is_empty() && forwards.is_empty() && same.is_empty();
-        parent.is_some() && named && outcomes && keys.is_empty() && wanted.is_empty()
+            outcome_positions.is_empty() && faults.is_empty() && forwards.is_empty() && merged.is_empty();
+        parent.is_some() && named && outcomes && keys.is_empty() && wanted_by.is_empty()
     }
 
     fn fault(&self, index: u32) -> Option<&FaultKind> {
@@ -171,35 +171,35 @@ impl Batch {
     /// The segment that holds the outcome of a kept task.
     pub fn outcome_of(&self, index: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
-        let place = self.links()?.places.range(..=index).next_back().map_or(0, |(_, place)| *place);
+        let place = self.links()?.outcome_positions.range(..=index).next_back().map_or(0, |(_, place)| *place);
         let outcome = progress.outcomes.get(place as usize)?;
         outcome.tasks.contains(index).then_some(outcome)
     }
 
     /// Indexes the accepted tasks `part` for dependants: their segment, faults and forwards. `first` is the task of row 0.
-    pub(super) fn note_outcomes(&mut self, first: u32, part: TaskRange, outcomes: &Segment) {
+    pub(super) fn index_outcomes(&mut self, first: u32, part: TaskRange, outcomes: &Segment) {
         let outcomes_before = &self.progress_mut().outcomes;
         let place = u32::try_from(outcomes_before.len()).unwrap_or(u32::MAX);
         let first_of_all = outcomes_before.first().map(|outcome| outcome.tasks.start);
         let links = self.links_mut();
         if let Some(first_of_all) = first_of_all {
-            links.places.entry(first_of_all).or_insert(0);
-            links.places.insert(part.start, place);
+            links.outcome_positions.entry(first_of_all).or_insert(0);
+            links.outcome_positions.insert(part.start, place);
         }
-        let is_noted = |tag: &u16| matches!(*tag, ERROR | FAILED | FORWARDED | MERGED);
-        for (tag, rows) in outcomes.runs().filter(|(tag, _)| is_noted(tag)) {
+        let is_indexed = |tag: &u16| matches!(*tag, ERROR | FAILED | FORWARDED | MERGED);
+        for (tag, rows) in outcomes.runs().filter(|(tag, _)| is_indexed(tag)) {
             let tasks = TaskRange::new(first + rows.start, first + rows.end).intersection(part);
             for task in tasks.start..tasks.end {
                 let one = TaskRange::new(task, task + 1);
                 let text = outcomes.value(task - first).map_or(&[][..], |(_, text)| text);
                 match tag {
                     ERROR => {
-                        links.note_fault(one, failed(text, outcomes.description(task - first)))
+                        links.note_fault(one, failure_fault(text, outcomes.description(task - first)))
                     }
-                    FAILED => links.note_fault(one, returned(outcomes.description(task - first))),
+                    FAILED => links.note_fault(one, returned_error_fault(outcomes.description(task - first))),
                     FORWARDED | MERGED => {
                         if tag == MERGED {
-                            links.same.insert(task);
+                            links.merged.insert(task);
                         }
                         if let Some((to, _)) = text.split_first_chunk::<TASK_ID_BYTES>() {
                             links.forwards.insert(task, TaskId::from_bytes(*to));
@@ -213,21 +213,21 @@ impl Batch {
 }
 
 /// The fault that dependants see when a task's function returned an error.
-fn returned(description: Option<&str>) -> FaultKind {
+fn returned_error_fault(description: Option<&str>) -> FaultKind {
     let Some((call, error)) = description.and_then(|description| description.split_once('\n'))
     else {
-        return FaultKind::Returned;
+        return FaultKind::ReturnedErrWithoutText;
     };
-    FaultKind::ReturnedErr(shortened(format!("returned Err({error}). That execution ran {call}")))
+    FaultKind::ReturnedErr(truncated(format!("returned Err({error}). That execution ran {call}")))
 }
 
-fn shortened(mut message: String) -> String {
+fn truncated(mut message: String) -> String {
     message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
     message
 }
 
 /// The fault that dependants see when a task failed.
-fn failed(text: &[u8], description: Option<&str>) -> FaultKind {
+fn failure_fault(text: &[u8], description: Option<&str>) -> FaultKind {
     let (root, message) = match codec::decode::<Failed>(text).map(|failed| failed.cause) {
         Ok(Cause::DependencyFailed { root, message }) => (Some(root), message),
         Ok(cause) => match description {
@@ -236,7 +236,7 @@ fn failed(text: &[u8], description: Option<&str>) -> FaultKind {
         },
         Err(_) => (None, "this release cannot decode its error".into()),
     };
-    FaultKind::Failed { root, message: shortened(message) }
+    FaultKind::Failed { root, message: truncated(message) }
 }
 
 impl State {
@@ -249,8 +249,8 @@ impl State {
         if let Some(number) = task.segment_number() {
             return match batch.stopped() {
                 _ if number < batch.outcome_segments() => TaskStatus::Value,
-                Some(stop) => TaskStatus::Stopped(&stop.rest),
-                None if batch.over() => TaskStatus::Unknown,
+                Some(stop) => TaskStatus::Stopped(&stop.failure),
+                None if batch.is_over() => TaskStatus::Unknown,
                 None => TaskStatus::Unfinished,
             };
         }
@@ -258,12 +258,12 @@ impl State {
             // The task may still be appended.
             return match batch.stopped() {
                 _ if batch.sealed => TaskStatus::Unknown,
-                Some(stop) => TaskStatus::Stopped(&stop.rest),
+                Some(stop) => TaskStatus::Stopped(&stop.failure),
                 None => TaskStatus::Unfinished,
             };
         }
         if !batch.has_ended(task.index) {
-            return batch.stopped().map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.rest));
+            return batch.stopped().map_or(TaskStatus::Unfinished, |stop| TaskStatus::Stopped(&stop.failure));
         }
         let Some(links) = batch.links().filter(|_| batch.kept) else { return TaskStatus::Unknown };
         if let Some(fault) = links.fault(task.index) {
@@ -285,7 +285,7 @@ impl State {
     }
 
     /// Records the dependencies of the new tasks in `range`, and pins the batches that they refer to.
-    pub(super) fn link(&mut self, batch: BatchId, range: TaskRange, dependencies: &[Dependency]) {
+    pub(super) fn link_dependencies(&mut self, batch: BatchId, range: TaskRange, dependencies: &[Dependency]) {
         for dependency in dependencies.iter().filter(|dependency| range.contains(dependency.index))
         {
             self.pin(dependency.on.batch);
@@ -312,7 +312,7 @@ impl State {
             let links = batch_state.links_mut();
             links.pins = links.pins.saturating_sub(1);
             if links.pins == 0 || batch_state.is_done() {
-                self.loose.push(batch);
+                self.removal_candidates.push(batch);
             }
         } else if !self.ended_calls.unpin(&batch)
             && let Some(pins) = self.early_pins.get_mut(&batch)
@@ -338,7 +338,7 @@ impl State {
         &mut self,
         batch: BatchId,
         ended: TaskRange,
-        by: Callees,
+        by: SurvivingChildren,
         out: &mut Vec<Effect>,
     ) {
         let Some(batch_state) =
@@ -348,7 +348,7 @@ impl State {
         };
         let links = batch_state.links_mut();
         let dependencies = take_range(&mut links.dependencies, ended);
-        take_range(&mut links.wanted, ended);
+        take_range(&mut links.wanted_by, ended);
         for (on, _) in dependencies.into_iter().flatten() {
             self.values.iter_mut().for_each(|values| values.remove_user(on, out));
             if !crate::planted("dependency_pins_for_ever") {
@@ -359,7 +359,7 @@ impl State {
     }
 
     /// Releases the children of tasks that have ended or finished a round. Those not selected by `by` are cancelled.
-    pub(super) fn release_children(&mut self, batch: BatchId, of: TaskRange, by: Callees) {
+    pub(super) fn release_children(&mut self, batch: BatchId, of: TaskRange, by: SurvivingChildren) {
         let Some(batch_state) =
             self.batches.get_mut(&batch).filter(|batch_state| batch_state.links().is_some())
         else {
@@ -378,22 +378,22 @@ impl State {
             });
             let stays = match by {
                 _ if detached => true,
-                Callees::All => true,
-                Callees::Of(attempt) if !crate::planted("claimed_child_cancelled") => {
+                SurvivingChildren::All => true,
+                SurvivingChildren::FromAttempt(attempt) if !crate::planted("claimed_child_cancelled") => {
                     parent.is_some_and(|parent| parent.attempt >= attempt)
                 }
-                Callees::Of(_) => false,
-                Callees::None => false,
+                SurvivingChildren::FromAttempt(_) => false,
+                SurvivingChildren::None => false,
             };
             if !stays {
-                self.unwanted.push(child);
+                self.orphaned.push(child);
             }
             self.unpin(child);
         }
     }
 
     /// Pins the batches that accepted outcomes refer to, for as long as `batch` exists.
-    pub(super) fn hold(
+    pub(super) fn pin_referenced_batches(
         &mut self,
         batch: BatchId,
         accepted: TaskRange,
@@ -405,7 +405,7 @@ impl State {
         for dependency in named.filter(others) {
             self.pin(dependency.on.batch);
             if let Some(batch_state) = self.batches.get_mut(&batch) {
-                batch_state.links_mut().holds.push(dependency.on.batch);
+                batch_state.links_mut().pinned_batches.push(dependency.on.batch);
             }
         }
     }
@@ -414,32 +414,32 @@ impl State {
     pub(super) fn break_cycles(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let forwarded = links.forwards.range(ended.start..ended.end);
-        let circles: Vec<u32> = forwarded
+        let cycles: Vec<u32> = forwarded
             .clone()
             .map(|(index, to)| (*index, *to))
             .filter(|(index, to)| self.leads_to(*to, TaskId { batch, index: *index }))
             .map(|(index, _)| index)
             .collect();
         let forwarded: Vec<u32> = forwarded.map(|(index, _)| *index).collect();
-        for index in circles {
+        for index in cycles {
             if let Some(batch_state) = self.batches.get_mut(&batch) {
                 let links = batch_state.links_mut();
-                links.forwards.change(|forwards| forwards.remove(&index));
+                links.forwards.update(|forwards| forwards.remove(&index));
                 links.note_fault(TaskRange::new(index, index + 1), FaultKind::Cycle);
             }
         }
-        forwarded.into_iter().for_each(|index| self.shorten(TaskId { batch, index }));
+        forwarded.into_iter().for_each(|index| self.compress_path(TaskId { batch, index }));
     }
 
     /// Path compression: points `from` and every task on the way at the end of the chain. Otherwise a chain that ends back to
     /// front would be walked anew for each task. "Same as" links stay unchanged.
-    fn shorten(&mut self, from: TaskId) {
+    fn compress_path(&mut self, from: TaskId) {
         let (end, _) = self.follow(from);
         let mut next = from;
         while next != end {
             let batch = self.batches.get_mut(&next.batch).filter(|batch| batch.links().is_some());
             let Some(links) = batch.map(Batch::links_mut) else { return };
-            let is_same = links.same.contains(&next.index);
+            let is_same = links.merged.contains(&next.index);
             let Some(to) = links.forwards.get_mut(&next.index) else { return };
             next = if is_same { *to } else { core::mem::replace(to, end) };
         }
@@ -460,16 +460,16 @@ impl State {
 
 /// Which of an ended task's child batches go on running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Callees {
+pub(super) enum SurvivingChildren {
     All,
     /// Those called by this attempt or a later one.
-    Of(AttemptId),
+    FromAttempt(AttemptId),
     /// None: the task was cancelled, or ran too long.
     None,
 }
 
-pub(super) fn take_range<T: 'static>(map: &mut Rare<BTreeMap<u32, T>>, range: TaskRange) -> Vec<T> {
-    map.change(|map| {
+pub(super) fn take_range<T: 'static>(map: &mut LazyBox<BTreeMap<u32, T>>, range: TaskRange) -> Vec<T> {
+    map.update(|map| {
         let keys: Vec<u32> = map.range(range.start..range.end).map(|(index, _)| *index).collect();
         keys.into_iter().filter_map(|index| map.remove(&index)).collect()
     })

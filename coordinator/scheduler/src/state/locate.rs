@@ -12,7 +12,7 @@ use super::{TaskStatus, FaultKind, OutcomeSegment, State};
 
 /// Where an outcome is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Located {
+pub enum OutcomeLocation {
     /// In a row of a segment.
     Row { segment: SegmentId, row: u32 },
     /// In these rows of a segment, because a whole outcome segment was asked for.
@@ -45,11 +45,11 @@ impl State {
     }
 
     /// Finds an awaited outcome. With `owner`, outcomes of other identities' jobs are refused.
-    pub fn locate(&self, of: Awaited, owner: Option<&str>) -> Located {
+    pub fn locate(&self, of: Awaited, owner: Option<&str>) -> OutcomeLocation {
         let (task, status) = match of.follow {
             true => self.follow(of.task),
             false => {
-                let task = self.same_as(of.task);
+                let task = self.merged_into(of.task);
                 (task, self.task_status(task))
             }
         };
@@ -60,20 +60,20 @@ impl State {
         }
         if let Some(OutcomeSegment { segment, first, tasks, .. }) = self.outcome_segment_of(task) {
             let rows = TaskRange::new(tasks.start - first, tasks.end - first);
-            return Located::Rows { segment, rows, first: tasks.start };
+            return OutcomeLocation::Rows { segment, rows, first: tasks.start };
         }
         let at = self.outcome_of(task);
         match (status, at) {
-            (TaskStatus::Stopped(rest), _) => Located::Failed(rest.clone()),
+            (TaskStatus::Stopped(rest), _) => OutcomeLocation::Failed(rest.clone()),
             (TaskStatus::Fault(FaultKind::Cycle), _) => {
                 let message =
                     alloc::format!("execution {task} returned a handle that leads back to itself");
                 failed(Cause::Cycle { message })
             }
             (TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_), Some(outcome)) => {
-                Located::Row { segment: outcome.segment, row: task.index - outcome.first }
+                OutcomeLocation::Row { segment: outcome.segment, row: task.index - outcome.first }
             }
-            (TaskStatus::Unfinished, _) => circle(task),
+            (TaskStatus::Unfinished, _) => cycle_failure(task),
             (TaskStatus::Unknown | TaskStatus::Value | TaskStatus::Fault(_) | TaskStatus::Forwarded(_), _) => {
                 failed(Cause::Expired { message: unknown_execution(task) })
             }
@@ -82,7 +82,7 @@ impl State {
 }
 
 /// The failure for an unfinished task. Such a task is located only when the requester would wait for itself.
-fn circle(task: TaskId) -> Located {
+fn cycle_failure(task: TaskId) -> OutcomeLocation {
     let what = match task.segment_number() {
         Some(_) => alloc::format!("every unfinished task of batch {}", task.batch),
         None => alloc::format!("execution {task}"),
@@ -91,8 +91,8 @@ fn circle(task: TaskId) -> Located {
     failed(Cause::Cycle { message })
 }
 
-const fn failed(cause: Cause) -> Located {
-    Located::Failed(Failed { cause, worker: None, attempt: None, tries: 0 })
+const fn failed(cause: Cause) -> OutcomeLocation {
+    OutcomeLocation::Failed(Failed { cause, worker: None, attempt: None, tries: 0 })
 }
 
 /// The error message for an execution that is not in the state.

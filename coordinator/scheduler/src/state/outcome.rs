@@ -12,20 +12,20 @@ use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{ERROR, FAILED, Segment, SegmentBuilder, is_value};
 use bytes::Bytes;
 
-use super::links::{Callees, take_range};
-use super::{Batch, OutcomeSegment, Rare, State, Stop};
+use super::links::{SurvivingChildren, take_range};
+use super::{Batch, OutcomeSegment, LazyBox, State, StopReason};
 use crate::Effect;
 
 impl State {
     /// Accepts the outcomes of those tasks in `range` that have none yet. A task's first committed outcome
     /// wins, whoever sent it.
-    pub(super) fn finish(
+    pub(super) fn accept_outcomes(
         &mut self,
         batch: BatchId,
         range: TaskRange,
         bytes: Bytes,
         dependencies: &[Dependency],
-        by: Callees,
+        by: SurvivingChildren,
         out: &mut Vec<Effect>,
     ) {
         let segment = self.next_segment;
@@ -38,8 +38,8 @@ impl State {
             return;
         }
         let attempt = match by {
-            Callees::Of(attempt) => attempt,
-            Callees::All | Callees::None => AttemptId::default(),
+            SurvivingChildren::FromAttempt(attempt) => attempt,
+            SurvivingChildren::All | SurvivingChildren::None => AttemptId::default(),
         };
         let range = batch_state.valid_prefix(batch, range, dependencies, attempt);
         let accepted = match crate::planted("outcome_accepted_twice") {
@@ -50,25 +50,25 @@ impl State {
             return;
         }
         // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are read on request.
-        let goes_on = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
-        let is_read = !goes_on && batch_state.depth() == 0;
-        batch_state.record(segment, attempt, range, &accepted, &outcomes, is_read);
+        let is_detached = self.jobs.get(&batch_state.job).is_some_and(|job| job.detached.is_some());
+        let is_read = !is_detached && batch_state.depth() == 0;
+        batch_state.record_outcomes(segment, attempt, range, &accepted, &outcomes, is_read);
         self.next_segment.0 += 1;
-        out.push(Effect::Keep { segment, bytes });
+        out.push(Effect::StoreSegment { segment, bytes });
         let kept = batch_state.kept;
         self.count_outcomes(batch, range.start, &accepted, &outcomes);
         for part in accepted.iter() {
             if kept {
-                self.hold(batch, part, dependencies);
+                self.pin_referenced_batches(batch, part, dependencies);
                 self.break_cycles(batch, part);
-                self.pass_on_wanted(batch, part);
+                self.forward_interest(batch, part);
             }
             let first = TaskId { batch, index: range.start };
-            self.note_values(first, part, &outcomes, dependencies, out);
+            self.record_values(first, part, &outcomes, dependencies, out);
             self.unlink(batch, part, by, out);
         }
-        if goes_on {
-            self.need_outcomes(batch, range.start, &accepted, &outcomes, out);
+        if is_detached {
+            self.retain_outcome_blobs(batch, range.start, &accepted, &outcomes, out);
         }
         self.note_ended_call(batch, &outcomes);
         out.push(Effect::Ended { batch, range });
@@ -93,12 +93,12 @@ impl State {
         let parts: Vec<TaskRange> = batch_state.unfinished(range).iter().collect();
         for part in parts {
             let outcomes = SegmentBuilder::repeated(0, ERROR, &[&text], part.len());
-            self.finish(batch, part, outcomes, &[], callees(&failed.cause), out);
+            self.accept_outcomes(batch, part, outcomes, &[], surviving_children(&failed.cause), out);
         }
     }
 
     /// Announces that an attempt's report is decided.
-    pub(super) fn settle(
+    pub(super) fn confirm_report(
         &mut self,
         batch: BatchId,
         attempt: AttemptId,
@@ -106,28 +106,28 @@ impl State {
         range: TaskRange,
         out: &mut Vec<Effect>,
     ) {
-        out.push(Effect::Settled { worker, attempt, batch, range });
+        out.push(Effect::ReportCommitted { worker, attempt, batch, range });
     }
 
-    pub(super) fn stop(&mut self, batch: BatchId, rest: Failed, out: &mut Vec<Effect>) {
+    pub(super) fn stop(&mut self, batch: BatchId, failure: Failed, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
-        if batch_state.over() {
+        if batch_state.is_over() {
             return;
         }
         let progress = batch_state.progress_mut();
-        progress.stopped = Some(Box::new(Stop { rest }));
+        progress.stopped = Some(Box::new(StopReason { failure }));
         self.end_batch(batch, out);
     }
 
     /// Ends a command: cancels batches whose caller has ended, and removes finished batches that nothing pins.
     pub(super) fn sweep(&mut self, out: &mut Vec<Effect>) {
         loop {
-            if let Some(batch) = self.unwanted.pop() {
+            if let Some(batch) = self.orphaned.pop() {
                 let cause =
                     Cause::Cancelled { reason: "the task that had called it has ended".into() };
                 let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
                 self.cancel_batch(batch, failed, out);
-            } else if let Some(batch) = self.loose.pop() {
+            } else if let Some(batch) = self.removal_candidates.pop() {
                 self.forget_if_done(batch, out);
             } else {
                 return;
@@ -138,15 +138,15 @@ impl State {
     /// Cancels a batch on behalf of its caller. Tasks that other callers want go on.
     fn cancel_batch(&mut self, batch: BatchId, failed: Failed, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get(&batch) else { return };
-        if batch_state.links().is_some_and(|links| !links.wanted.is_empty()) {
+        if batch_state.links().is_some_and(|links| !links.wanted_by.is_empty()) {
             self.cancel_tasks(batch, TaskRange::new(0, batch_state.tasks), &failed, out);
         } else {
-            self.stop_and_follow(batch, failed, out);
+            self.stop_with_forwards(batch, failed, out);
         }
     }
 
     /// Stops a batch, and cancels the tasks that its tasks were forwarded to, unless other callers want them.
-    pub(super) fn stop_and_follow(
+    pub(super) fn stop_with_forwards(
         &mut self,
         batch: BatchId,
         failed: Failed,
@@ -177,7 +177,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let theirs = self.batches_of(job).filter(|(_, batch)| {
-            let may_go_on = !batch.over() || batch.has_forwards();
+            let may_go_on = !batch.is_over() || batch.has_forwards();
             batch.spec.policy.group.as_deref() == Some(group) && may_go_on
         });
         let theirs: Vec<(BatchId, bool, u32)> =
@@ -194,19 +194,19 @@ impl State {
     fn end_batch_if_over(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         let limit = batch_state.spec.policy.fail_after;
-        let over = batch_state.over();
+        let over = batch_state.is_over();
         let progress = batch_state.progress_mut();
-        let failed = limit.is_some_and(|limit| progress.counted >= limit.max(1));
+        let failed = limit.is_some_and(|limit| progress.counted_failures >= limit.max(1));
         if failed && !over {
-            let rest = Failed {
+            let failure = Failed {
                 cause: Cause::Cancelled {
-                    reason: alloc::format!("{} tasks of the call failed", progress.counted),
+                    reason: alloc::format!("{} tasks of the call failed", progress.counted_failures),
                 },
                 worker: None,
                 attempt: None,
                 tries: 0,
             };
-            progress.stopped = Some(Box::new(Stop { rest }));
+            progress.stopped = Some(Box::new(StopReason { failure }));
         }
         if over || failed {
             self.end_batch(batch, out);
@@ -217,23 +217,23 @@ impl State {
     pub(super) fn end_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(batch_state) = self.batches.get_mut(&batch) else { return };
         for argument in batch_state.arguments.drain(..) {
-            out.push(Effect::Drop { segment: argument.segment });
+            out.push(Effect::DeleteSegment { segment: argument.segment });
         }
         if let Some(progress) = batch_state.progress.as_deref_mut() {
             if let Some(segment) = progress.context.take() {
-                out.push(Effect::Drop { segment });
+                out.push(Effect::DeleteSegment { segment });
             }
-            progress.exceptions = Rare::default();
-            progress.started = Rare::default();
+            progress.try_counts = LazyBox::default();
+            progress.started = LazyBox::default();
             // The batch may stay for long.
             progress.outcomes.shrink_to_fit();
         }
         let tasks = TaskRange::new(0, batch_state.tasks);
-        let done = batch_state.progress().is_some_and(|progress| progress.done);
+        let done = batch_state.progress().is_some_and(|progress| progress.has_no_reader);
         let (job, at) = (batch_state.job, self.at);
         if let Some(job_state) = self.jobs.get_mut(&job) {
-            job_state.count_batch(false);
-            job_state.note_end(at);
+            job_state.adjust_open_batches(false);
+            job_state.restart_retention(at);
             if job_state.detached.is_some() {
                 self.release_inputs_if_over(job, out);
             }
@@ -241,11 +241,11 @@ impl State {
         self.count_stopped(batch);
         self.release_arrays(batch, out);
         // If the batch was stopped, its unfinished tasks may still have children.
-        self.unlink(batch, tasks, Callees::None, out);
+        self.unlink(batch, tasks, SurvivingChildren::None, out);
         if done {
-            self.loose.push(batch);
+            self.removal_candidates.push(batch);
         }
-        out.push(Effect::BatchOver { batch });
+        out.push(Effect::BatchEnded { batch });
     }
 
     /// Drops the argument segments of which `ended` were the last unfinished tasks.
@@ -260,7 +260,7 @@ impl State {
             let touched = !argument.tasks.intersection(span).is_empty();
             let live = !touched || !progress.ended.covers(argument.tasks);
             if !live {
-                out.push(Effect::Drop { segment: argument.segment });
+                out.push(Effect::DeleteSegment { segment: argument.segment });
             }
             live
         });
@@ -282,15 +282,15 @@ impl Batch {
             false => range.contains(index),
         };
         let taken = dependencies.iter().filter(|one| one.need.takes_value() && one.on.batch == id);
-        let unfounded = taken.filter(|one| !is_there(one.on.index)).map(|one| one.index).min();
-        match unfounded.filter(|_| !crate::planted("chain_without_its_first")) {
+        let first_invalid = taken.filter(|one| !is_there(one.on.index)).map(|one| one.index).min();
+        match first_invalid.filter(|_| !crate::planted("chain_without_its_first")) {
             Some(end) => range.intersection(TaskRange::new(0, end)),
             None => range,
         }
     }
 
     /// Records the outcomes of the `accepted` tasks of `range`.
-    fn record(
+    fn record_outcomes(
         &mut self,
         segment: SegmentId,
         attempt: AttemptId,
@@ -309,13 +309,13 @@ impl Batch {
                 progress.failed += count;
             }
             if tag == ERROR || tag == FAILED && errors_count {
-                progress.counted += count;
+                progress.counted_failures += count;
             }
         }
         let parts: Vec<TaskRange> = accepted.iter().collect();
         for (number, part) in parts.iter().enumerate() {
             if self.kept {
-                self.note_outcomes(range.start, *part, outcomes);
+                self.index_outcomes(range.start, *part, outcomes);
             }
             let progress = self.progress_mut();
             let share = bytes * u64::from(part.len()) / u64::from(range.len());
@@ -329,21 +329,21 @@ impl Batch {
             });
             progress.unread_bytes += if is_read { share.min(u64::from(u32::MAX)) } else { 0 };
             progress.ended.insert(*part);
-            take_range(&mut progress.exceptions, *part);
+            take_range(&mut progress.try_counts, *part);
         }
         let progress = self.progress_mut();
         let ended = &progress.ended;
-        progress.started.change(|started| started.retain(|start| !ended.covers(start.range)));
+        progress.started.update(|started| started.retain(|start| !ended.covers(start.range)));
     }
 }
 
 /// Which callees of a task that failed are still wanted.
-const fn callees(cause: &Cause) -> Callees {
+const fn surviving_children(cause: &Cause) -> SurvivingChildren {
     match cause {
         Cause::Cancelled { .. }
         | Cause::TimedOut { .. }
         | Cause::QueueTimedOut { .. }
-        | Cause::DeadlinePassed { .. } => Callees::None,
+        | Cause::DeadlinePassed { .. } => SurvivingChildren::None,
         Cause::Panicked { .. }
         | Cause::ExecutorDied { .. }
         | Cause::Lost { .. }
@@ -359,6 +359,6 @@ const fn callees(cause: &Cause) -> Callees {
         | Cause::DependencyFailed { .. }
         | Cause::Expired { .. }
         | Cause::Cycle { .. }
-        | Cause::ResourceDeadlock { .. } => Callees::All,
+        | Cause::ResourceDeadlock { .. } => SurvivingChildren::All,
     }
 }

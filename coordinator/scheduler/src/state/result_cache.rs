@@ -23,7 +23,7 @@ pub(super) struct RunInfo {
 impl State {
     /// Emits `Publish` for cacheable outcomes of tasks that have no outcome yet. Must be called before the outcomes are
     /// accepted, because that drops the arguments, which hold the keys.
-    pub(super) fn publish(
+    pub(super) fn publish_to_cache(
         &self,
         batch: BatchId,
         range: TaskRange,
@@ -37,7 +37,7 @@ impl State {
         if batch_state.spec.policy.caching.is_none() || batch_state.stopped().is_some() {
             return;
         }
-        let stale = batch_state.progress().map_or(0, |progress| progress.unpublished);
+        let stale = batch_state.progress().map_or(0, |progress| progress.uncached_below);
         let counts = batch_state.valid_prefix(batch, range, dependencies, attempt);
         let fresh = counts.intersection(TaskRange::new(stale, batch_state.tasks));
         let mut results = batch_state.unfinished(fresh);
@@ -47,7 +47,7 @@ impl State {
         }
         for part in results.iter() {
             for argument in batch_state.arguments_of(part) {
-                out.push(Effect::Publish {
+                out.push(Effect::PublishToCache {
                     batch,
                     tasks: argument.tasks.intersection(part),
                     arguments: (argument.segment, argument.tasks.start),
@@ -73,9 +73,9 @@ impl State {
             let caching = batch.spec.policy.caching.as_ref();
             if caching.is_some_and(|caching| which.includes(&caching.namespace, &caching.function))
                 && theirs()
-                && !batch.over()
+                && !batch.is_over()
             {
-                batch.progress_mut().unpublished = batch.tasks;
+                batch.progress_mut().uncached_below = batch.tasks;
             }
         }
     }

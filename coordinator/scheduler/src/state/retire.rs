@@ -8,12 +8,12 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedSet;
 use allhands_common::wire::client::DONE_WITH_BATCH;
 
-use super::links::Callees;
+use super::links::SurvivingChildren;
 use super::{Batch, Job, State};
 use crate::Effect;
 
 /// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until their job ends.
-const CIRCLE_BATCHES_MAX: usize = 64;
+const CYCLE_BATCHES_MAX: usize = 64;
 
 impl State {
     pub(super) fn acknowledge(&mut self, batch: BatchId, segments: u32, out: &mut Vec<Effect>) {
@@ -28,17 +28,17 @@ impl State {
             progress.acknowledged += count as u32;
             if !batch_state.kept {
                 for outcome in progress.outcomes.drain(..count).filter(|outcome| outcome.last) {
-                    out.push(Effect::Drop { segment: outcome.segment });
+                    out.push(Effect::DeleteSegment { segment: outcome.segment });
                 }
                 progress.dropped = progress.acknowledged;
             }
             out.push(Effect::Acknowledged { batch });
         }
-        if segments == DONE_WITH_BATCH && batch_state.over() {
+        if segments == DONE_WITH_BATCH && batch_state.is_over() {
             let job = self.jobs.get(&batch_state.job);
             // A detached job keeps all outcomes until it expires.
             if job.is_none_or(|job| job.detached.is_none()) {
-                batch_state.progress_mut().done = true;
+                batch_state.progress_mut().has_no_reader = true;
                 self.forget_if_done(batch, out);
             }
         }
@@ -49,23 +49,23 @@ impl State {
         if !self.batches.get(&batch).is_some_and(Batch::is_done) {
             return;
         }
-        let pins = if crate::planted("pinned_batch_goes") { 0 } else { self.pins_of(batch) };
+        let pins = if crate::planted("pinned_batch_goes") { 0 } else { self.pin_count(batch) };
         match pins {
             0 => self.forget(batch, out),
-            _ => self.circle_of(batch).into_iter().for_each(|batch| self.forget(batch, out)),
+            _ => self.unreachable_cycle(batch).into_iter().for_each(|batch| self.forget(batch, out)),
         }
     }
 
-    fn pins_of(&self, batch: BatchId) -> u32 {
+    fn pin_count(&self, batch: BatchId) -> u32 {
         self.batches.get(&batch).and_then(Batch::links).map_or(0, |links| links.pins)
     }
 
     /// The finished, unread batches that only pin each other, if `batch` is among them. For example, a task returns its call,
     /// and that call returns the task.
-    fn circle_of(&self, batch: BatchId) -> Vec<BatchId> {
+    fn unreachable_cycle(&self, batch: BatchId) -> Vec<BatchId> {
         let holds = |id: &BatchId| {
             let links = self.batches.get(id).and_then(Batch::links).into_iter();
-            let held = links.flat_map(|links| links.holds.iter().copied());
+            let held = links.flat_map(|links| links.pinned_batches.iter().copied());
             held.filter(|held| self.batches.get(held).is_some_and(Batch::is_done))
         };
         // For each batch, the number of pins that come from within the set.
@@ -77,12 +77,12 @@ impl State {
                     0
                 }) += 1;
             }
-            if pins.len() > CIRCLE_BATCHES_MAX {
+            if pins.len() > CYCLE_BATCHES_MAX {
                 return Vec::new();
             }
         }
         while let Some(named) =
-            pins.iter().find(|(id, pins)| self.pins_of(**id) > **pins).map(|(id, _)| *id)
+            pins.iter().find(|(id, pins)| self.pin_count(**id) > **pins).map(|(id, _)| *id)
         {
             pins.remove(&named);
             for held in holds(&named) {
@@ -95,15 +95,15 @@ impl State {
     /// Takes a batch out of the state.
     pub(super) fn forget(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let tasks = self.batches.get(&batch).map_or(0, |batch_state| batch_state.tasks);
-        self.unlink(batch, TaskRange::new(0, tasks), Callees::None, out);
+        self.unlink(batch, TaskRange::new(0, tasks), SurvivingChildren::None, out);
         self.values.iter_mut().for_each(|values| values.forget(batch, out));
         self.release_arrays(batch, out);
         let Some(gone) = self.batches.remove(&batch) else { return };
         for (index, key) in gone.links().into_iter().flat_map(|links| links.keys.iter()) {
             if let Some(job) = self.jobs.get_mut(&gone.job)
-                && job.equals.get(key) == Some(&TaskId { batch, index: *index })
+                && job.equal_calls.get(key) == Some(&TaskId { batch, index: *index })
             {
-                job.equals.remove(key);
+                job.equal_calls.remove(key);
             }
         }
         // Pins may remain: from another client, or from this client's other batches, which are being removed too.
@@ -111,21 +111,21 @@ impl State {
         if pins > 0 {
             self.early_pins.insert(batch, pins);
         }
-        for held in gone.links().into_iter().flat_map(|links| links.holds.iter()) {
+        for held in gone.links().into_iter().flat_map(|links| links.pinned_batches.iter()) {
             self.unpin(*held);
         }
         for argument in &gone.arguments {
-            out.push(Effect::Drop { segment: argument.segment });
+            out.push(Effect::DeleteSegment { segment: argument.segment });
         }
         if let Some(progress) = gone.progress() {
             let outcomes = progress.outcomes.iter().filter(|outcome| outcome.last);
             for segment in outcomes.map(|outcome| outcome.segment).chain(progress.context) {
-                out.push(Effect::Drop { segment });
+                out.push(Effect::DeleteSegment { segment });
             }
         }
         let Batch { job, sequence, call, kept, .. } = gone;
         if kept {
-            self.release_outcomes(job, &batch, out);
+            self.release_outcome_blobs(job, &batch, out);
         }
         out.push(Effect::BatchForgotten { batch, job, sequence, call });
     }
@@ -137,19 +137,19 @@ impl State {
         }
         self.leases.remove(&session);
         self.leave_detached_jobs(session, out);
-        let goes_on =
+        let is_detached =
             |job: &Job| job.detached.is_some() && !crate::planted("detached_ends_with_its_client");
         let mine = |job: &JobId| {
             let job = self.jobs.get(job);
-            job.is_some_and(|job| job.session == session && !goes_on(job))
+            job.is_some_and(|job| job.session == session && !is_detached(job))
         };
         let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
         let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
         let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
         gone.iter().for_each(|job| self.close_summary(*job, out));
         batches.into_iter().for_each(|batch| self.forget(batch, out));
-        self.forget_shrunk_of(|job| gone.contains(job), out);
-        self.jobs.retain(|_, job| job.session != session || goes_on(job));
+        self.forget_shrunk_of_jobs(|job| gone.contains(job), out);
+        self.jobs.retain(|_, job| job.session != session || is_detached(job));
         out.push(Effect::SessionClosed { session });
     }
 }

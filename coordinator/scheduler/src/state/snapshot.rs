@@ -9,12 +9,12 @@ use super::State;
 const VERSION: u8 = 14;
 
 /// The version without long values. It is written until the log's protocol has them.
-const WITHOUT_VALUES: u8 = 13;
+const VERSION_WITHOUT_VALUES: u8 = 13;
 /// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the protocol, the
 /// clock and the summaries.
-const FIRST: u8 = 10;
+const FIRST_VERSION: u8 = 10;
 /// The missing fields: each encodes as one zero byte when empty.
-const MISSING: [u8; 7] = [0; 7];
+const MISSING_FIELDS: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
 /// Bytes that are not a state.
@@ -47,7 +47,7 @@ impl State {
             codec::encode(values, &mut bytes).expect("the state is plain data");
         }
         let digest = blake3::hash(&bytes[1 + DIGEST_BYTES..]);
-        bytes[0] = if self.values.is_some() { VERSION } else { WITHOUT_VALUES };
+        bytes[0] = if self.values.is_some() { VERSION } else { VERSION_WITHOUT_VALUES };
         bytes[1..1 + DIGEST_BYTES].copy_from_slice(digest.as_bytes());
         bytes
     }
@@ -60,25 +60,25 @@ impl State {
         let Some((head, body)) = bytes.split_at_checked(1 + DIGEST_BYTES) else {
             return Err(SnapshotError::Damaged);
         };
-        if ![VERSION, WITHOUT_VALUES, FIRST].contains(&head[0]) {
+        if ![VERSION, VERSION_WITHOUT_VALUES, FIRST_VERSION].contains(&head[0]) {
             return Err(SnapshotError::Version(head[0]));
         }
         if blake3::hash(body).as_bytes()[..] != head[1..] {
             return Err(SnapshotError::Damaged);
         }
         let decoded = match head[0] {
-            FIRST => codec::decode_snapshot(&[body, &MISSING].concat()),
-            WITHOUT_VALUES => codec::decode_snapshot(body),
+            FIRST_VERSION => codec::decode_snapshot(&[body, &MISSING_FIELDS].concat()),
+            VERSION_WITHOUT_VALUES => codec::decode_snapshot(body),
             _ => codec::decode_snapshot(body)
                 .map(|(state, values)| Self { values: Some(values), ..state }),
         };
         let mut state: Self = decoded.map_err(SnapshotError::Decode)?;
-        state.share_specs();
+        state.intern_specs();
         Ok(state)
     }
 
     /// Shares equal specifications again, after decoding has given each batch its own copy.
-    fn share_specs(&mut self) {
+    fn intern_specs(&mut self) {
         for batch in self.batches.values_mut() {
             let shared = self.jobs.get(&batch.job).into_iter().flat_map(|job| job.specs.iter());
             if let Some(spec) = shared.into_iter().find(|spec| **spec == batch.spec) {

@@ -28,7 +28,7 @@ const FUNCTIONS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Summaries {
     /// The offset from cluster time to milliseconds since 1970.
-    clock_ms: Option<u64>,
+    clock_offset_ms: Option<u64>,
     /// Each summary, with the time of its last change.
     jobs: BTreeMap<JobId, (Summary, u64)>,
 }
@@ -39,7 +39,7 @@ impl State {
         let ((summary, changed_ms), job_state) =
             self.summaries.jobs.get(&job).zip(self.jobs.get(&job))?;
         let is_left = job_state.detached.as_ref().is_some_and(|detached| {
-            detached.open == 0 && (detached.was_attached || !self.is_attached(job_state))
+            detached.open_batches == 0 && (detached.was_attached || !self.is_attached(job_state))
         });
         let is_cancelled = job_state.cancelled.is_some();
         let ended_ms = (is_left || is_cancelled).then_some(*changed_ms);
@@ -57,17 +57,17 @@ impl State {
 
     /// Sets the clock. The first time, existing jobs get summaries that start now and count their remaining batches.
     pub(super) fn set_clock(&mut self, clock_ms: u64) {
-        if self.summaries.clock_ms.replace(clock_ms).is_some() {
+        if self.summaries.clock_offset_ms.replace(clock_ms).is_some() {
             return;
         }
         let jobs: Vec<JobId> = self.jobs.keys().copied().collect();
         jobs.into_iter().for_each(|job| self.open_summary(job));
         let batches = self.batches.iter().map(|(id, batch)| {
             let failed = batch.progress().map_or(0, |progress| progress.failed);
-            (*id, [batch.tasks, batch.ended() - failed, failed, cancelled(batch)].map(u64::from))
+            (*id, [batch.tasks, batch.ended_count() - failed, failed, cancelled_count(batch)].map(u64::from))
         });
         for (batch, [tasks, done, failed, cancelled]) in batches.collect::<Vec<_>>() {
-            self.count(batch, |counts| {
+            self.update_counts(batch, |counts| {
                 counts.tasks += tasks;
                 counts.done += done;
                 counts.failed += failed;
@@ -89,12 +89,12 @@ impl State {
         let Some(summary) = self.summary(job) else { return };
         self.summaries.jobs.remove(&job);
         let ended_ms = summary.ended_ms.or_else(|| self.now_ms());
-        out.push(Effect::JobOver(Box::new(Summary { ended_ms, ..summary })));
+        out.push(Effect::JobEnded(Box::new(Summary { ended_ms, ..summary })));
     }
 
     /// Changes the counts of a batch's job, and of its function.
-    pub(super) fn count(&mut self, batch: BatchId, change: impl Fn(&mut Counts)) {
-        if let Some((summary, function)) = self.summary_of(batch) {
+    pub(super) fn update_counts(&mut self, batch: BatchId, change: impl Fn(&mut Counts)) {
+        if let Some((summary, function)) = self.summary_mut(batch) {
             change(&mut summary.counts);
             change(&mut summary.functions[function].1);
         }
@@ -108,7 +108,7 @@ impl State {
         accepted: &RangeSet,
         outcomes: &Segment,
     ) {
-        let Some((summary, function)) = self.summary_of(batch) else { return };
+        let Some((summary, function)) = self.summary_mut(batch) else { return };
         let (function, of_function) = &mut summary.functions[function];
         for (tag, rows) in outcomes.runs() {
             for part in accepted.intersection(TaskRange::new(first + rows.start, first + rows.end))
@@ -125,7 +125,7 @@ impl State {
                     *count += u64::from(part.len());
                 }
                 if !is_value(tag) && !is_cancelled {
-                    summary.first_error.get_or_insert_with(|| error(task, function, outcomes, row));
+                    summary.first_error.get_or_insert_with(|| describe_error(task, function, outcomes, row));
                 }
             }
         }
@@ -141,12 +141,12 @@ impl State {
         else {
             return;
         };
-        let (tasks, cause) = (u64::from(cancelled(batch_state)), stop.rest.cause.clone());
+        let (tasks, cause) = (u64::from(cancelled_count(batch_state)), stop.failure.cause.clone());
         if matches!(cause, Cause::Cancelled { .. }) {
-            return self.count(batch, |counts| counts.cancelled += tasks);
+            return self.update_counts(batch, |counts| counts.cancelled += tasks);
         }
-        self.count(batch, |counts| counts.failed += tasks);
-        if let Some((summary, function)) = self.summary_of(batch) {
+        self.update_counts(batch, |counts| counts.failed += tasks);
+        if let Some((summary, function)) = self.summary_mut(batch) {
             let (task, call) =
                 (TaskId { batch, index: first.start }, &summary.functions[function].0);
             let error = || Error { task, call: call.clone(), cause: truncate_text(&cause.to_string()) };
@@ -155,16 +155,16 @@ impl State {
     }
 
     /// Runs `end`, which ends tasks of a batch with cached results, and counts their values as hits.
-    pub(super) fn count_cached(&mut self, batch: BatchId, end: impl FnOnce(&mut Self)) {
-        let done = |state: &mut Self| state.summary_of(batch).map_or(0, |(of, _)| of.counts.done);
+    pub(super) fn count_cache_hits(&mut self, batch: BatchId, end: impl FnOnce(&mut Self)) {
+        let done = |state: &mut Self| state.summary_mut(batch).map_or(0, |(of, _)| of.counts.done);
         let before = done(self);
         end(self);
         let hits = done(self).saturating_sub(before);
-        self.count(batch, |counts| counts.cached += hits);
+        self.update_counts(batch, |counts| counts.cached += hits);
     }
 
     /// The summary of a batch's job, marked as changed now, and the index of the batch's function in it.
-    fn summary_of(&mut self, batch: BatchId) -> Option<(&mut Summary, usize)> {
+    fn summary_mut(&mut self, batch: BatchId) -> Option<(&mut Summary, usize)> {
         let now_ms = self.now_ms()?;
         let batch = self.batches.get(&batch)?;
         let (summary, changed_ms) = self.summaries.jobs.get_mut(&batch.job)?;
@@ -181,13 +181,13 @@ impl State {
     }
 
     fn now_ms(&self) -> Option<u64> {
-        Some(self.at.0.saturating_add(self.summaries.clock_ms?))
+        Some(self.at.0.saturating_add(self.summaries.clock_offset_ms?))
     }
 }
 
 /// Tasks of a batch that will never end, because it was stopped.
-fn cancelled(batch: &Batch) -> u32 {
-    batch.stopped().map_or(0, |_| batch.tasks - batch.ended())
+fn cancelled_count(batch: &Batch) -> u32 {
+    batch.stopped().map_or(0, |_| batch.tasks - batch.ended_count())
 }
 
 fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
@@ -196,7 +196,7 @@ fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
 }
 
 /// The history's description of a row of `outcomes` that is not a value.
-pub(crate) fn error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
+pub(crate) fn describe_error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
     let description = outcomes.description(row).unwrap_or(function);
     let (call, returned) = description.split_once('\n').unwrap_or((description, ""));
     let cause: String = match cause(outcomes, row) {

@@ -77,7 +77,7 @@ impl Trust {
         }
     }
 
-    fn change(&mut self, change: &TrustChange) -> Result<(), TrustError> {
+    fn apply(&mut self, change: &TrustChange) -> Result<(), TrustError> {
         self.check(change)?;
         match change {
             TrustChange::AddToken { id, token, at } => {
@@ -110,7 +110,7 @@ impl Trust {
     }
 
     /// The revocation entry that a change affects, which connected peers must learn.
-    pub fn revoked_by(&self, change: &TrustChange) -> Option<RevokedName> {
+    pub fn affected_revocation(&self, change: &TrustChange) -> Option<RevokedName> {
         let (TrustChange::Revoke { name } | TrustChange::Issue { name, .. }) = change else { return None };
         Some((name.to_string(), self.revoked.get(name)?.clone()))
     }
@@ -118,7 +118,7 @@ impl Trust {
 
 impl State {
     pub(super) fn change_trust(&mut self, change: TrustChange, out: &mut Vec<Effect>) {
-        let refused = self.trust.change(&change).err();
+        let refused = self.trust.apply(&change).err();
         if let (TrustChange::Revoke { name }, None) = (&change, &refused) {
             let theirs = self.sessions.iter().filter(|(_, session)| session.owner == *name);
             let theirs: Vec<SessionId> = theirs.map(|(id, _)| *id).collect();

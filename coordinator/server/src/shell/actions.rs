@@ -13,7 +13,7 @@ use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
 use allhands_common::wire::admin::WorkerLoss;
 use allhands_common::wire::client::{CommittedTasks, ToClient};
 use allhands_common::wire::worker::{Order, ToWorker};
-use allhands_scheduler::{Action, Command, Located, OutcomeSegment};
+use allhands_scheduler::{Action, Command, OutcomeLocation, OutcomeSegment};
 use bytes::Bytes;
 
 use crate::cache::machine_ms;
@@ -65,17 +65,17 @@ impl Shell {
             Action::SourceChanged { worker, blob, path } => {
                 self.links.send_to_worker(worker, ToWorker::SourceChanged { blob, path });
             }
-            Action::PassOn { to, blob, from, clients } => self.pass_on(to, blob, from, clients),
-            Action::Give { session, of } => {
+            Action::Relay { to, blob, from, clients } => self.pass_on(to, blob, from, clients),
+            Action::SendAwaited { session, awaited } => {
                 let owner = self
                     .state
                     .sessions
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
-                let given = of.into_iter().map(|of| self.given(of, owner)).collect();
+                let given = awaited.into_iter().map(|of| self.given(of, owner)).collect();
                 self.links.send_to_session(session, ToClient::AwaitedOutcomes(given));
             }
-            Action::Tell { session, message } => {
+            Action::SendToClient { session, message } => {
                 if let ToClient::JobAttached { job, has_more: false, .. } = message {
                     self.tell_outputs(session, job);
                 }
@@ -84,7 +84,7 @@ impl Shell {
             Action::WantValues { worker, ids } => {
                 self.links.send_to_worker(worker, ToWorker::WantValues(ids))
             }
-            Action::GiveValue { to, id, segment } => self.give_value(to, id, segment),
+            Action::SendValue { to, id, segment } => self.give_value(to, id, segment),
             Action::MayLeave { worker } => {
                 if self.state.allows_residents() {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
@@ -94,7 +94,7 @@ impl Shell {
                 self.links.send_to_worker(worker, ToWorker::WantInventory)
             }
             Action::LookUp { batch, range } => self.look_up(batch, range),
-            Action::Share { of, with } => self.share(of, with),
+            Action::ShareOutcome { source, recipients } => self.share(source, recipients),
             Action::Echo { task, is_cached } => self.echo(task, is_cached),
             Action::Deliver { session, batch, sequence, outcome, last } => {
                 let message = match self.outcome_bytes(outcome) {
@@ -128,7 +128,7 @@ impl Shell {
             Command::Append { batch, first, .. } if found_soon.remove(&(*batch, *first)) => {
                 Urgency::Unawaited
             }
-            Command::OpenBatch { sealed: false, kept: false, .. } => Urgency::Partial,
+            Command::OpenBatch { sealed: false, keeps_outcomes: false, .. } => Urgency::Partial,
             Command::Append { batch, .. } if is_kept(batch).is_none() => Urgency::Partial,
             Command::Finish { batch, .. } if is_kept(batch) == Some(false) && goes_on(batch) => {
                 Urgency::Partial
@@ -192,7 +192,7 @@ impl Shell {
                 let job = batch_state.and_then(|batch_state| self.state.job_of(batch_state));
                 let (Some(batch_state), Some(job)) = (batch_state, job) else {
                     // The batch is still being opened. Stopping it informs its client, and that command is short.
-                    let stop = Command::Stop { batch, rest: cancelled(reason) };
+                    let stop = Command::Stop { batch, remaining_failure: cancelled(reason) };
                     _ = self.proposals.push(self.now(), stop, Urgency::Awaited);
                     return;
                 };
@@ -281,13 +281,13 @@ impl Shell {
     /// The awaited outcomes, or an error outcome if they are not available.
     fn given(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
         let read = match self.state.locate(awaited, owner) {
-            Located::Row { segment, row } => self
+            OutcomeLocation::Row { segment, row } => self
                 .outcomes(segment, TaskRange::new(row, row + 1))
                 .map(|read| (awaited.task.index, read)),
-            Located::Rows { segment, rows, first } => {
+            OutcomeLocation::Rows { segment, rows, first } => {
                 self.outcomes(segment, rows).map(|read| (first, read))
             }
-            Located::Failed(failed) => Err(failed),
+            OutcomeLocation::Failed(failed) => Err(failed),
         };
         let (first, outcome) = read.unwrap_or_else(|failed| (awaited.task.index, error(&failed)));
         OutcomeReply { awaited, first, outcome: outcome.into() }

@@ -7,7 +7,7 @@ use allhands_common::wire::admin::{
     AdminResponse, BatchPrefix, Demand, InspectRequest, InspectResponse, AdminRequest,
 };
 use allhands_common::wire::worker::ToWorker;
-use allhands_scheduler::{Batch, Ending, Explanation};
+use allhands_scheduler::{Batch, TaskEnd, Explanation};
 
 use crate::shell::{Log, Shell};
 
@@ -47,14 +47,14 @@ impl Shell {
                 None => self.unknown_job(*job),
             },
             AdminRequest::Record { job, from } => {
-                match dispatcher.record(self.now(), state, *job, *from) {
+                match dispatcher.record_page(self.now(), state, *job, *from) {
                     Some(page) => AdminResponse::Record(Box::new(page)),
                     None => self.unknown_job(*job),
                 }
             }
             AdminRequest::RunningJobs => self.running(None),
             AdminRequest::LiveJob(job) => {
-                let live = dispatcher.live(self.now(), state, *job, self.recording.clock_ms);
+                let live = dispatcher.live_details(self.now(), state, *job, self.recording.clock_ms);
                 let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
@@ -105,7 +105,7 @@ impl Shell {
                     return AdminResponse::Done(format!("job {id} is already over ({})", cancelled.cause));
                 }
                 // An attached client may submit more.
-                if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.over()) {
+                if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.is_over()) {
                     return AdminResponse::Done(format!("job {id} has no tasks left to cancel"));
                 }
                 let text = format!("job {id} is being cancelled");
@@ -117,7 +117,7 @@ impl Shell {
                     return self.unknown_job(*id);
                 }
                 let theirs = |batch: &Batch| batch.spec.policy.group.as_ref() == Some(group);
-                if !state.batches_of(*id).any(|(_, batch)| theirs(batch) && !batch.over()) {
+                if !state.batches_of(*id).any(|(_, batch)| theirs(batch) && !batch.is_over()) {
                     return AdminResponse::Done(format!(
                         "job {id} has no tasks left to cancel in group {group}: `allhands job \
                          {id}` lists its groups"
@@ -142,7 +142,7 @@ impl Shell {
                     );
                     return AdminResponse::Unknown(text);
                 }
-                if batch.over() || batch.unfinished(one).is_empty() {
+                if batch.is_over() || batch.unfinished(one).is_empty() {
                     return nothing_left(*task);
                 }
                 let text = format!("execution {task} is being cancelled");
@@ -158,7 +158,7 @@ impl Shell {
                     ));
                 }
                 let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
-                if batch.over() || batch.unfinished(*range).is_empty() {
+                if batch.is_over() || batch.unfinished(*range).is_empty() {
                     return AdminResponse::Done(format!("{tasks} have ended: nothing is left to cancel"));
                 }
                 self.handle_operator(name, request);
@@ -169,9 +169,9 @@ impl Shell {
                 if batch.is_none() && state.job_by_batch(id).is_none() {
                     return unknown_batch(*id);
                 }
-                if batch.is_none_or(Batch::over) {
+                if batch.is_none_or(Batch::is_over) {
                     let how = match batch.and_then(Batch::stopped) {
-                        Some(stop) => stop.rest.cause.to_string(),
+                        Some(stop) => stop.failure.cause.to_string(),
                         None => "all its tasks have ended".into(),
                     };
                     return AdminResponse::Done(format!("batch {id} is already over ({how})"));
@@ -343,17 +343,17 @@ fn unknown_batch(id: BatchId) -> AdminResponse {
 }
 
 /// How a task has ended, in sentences.
-fn ended(status: &Ending, attempts: u32, worker: Option<&str>) -> Vec<String> {
+fn ended(status: &TaskEnd, attempts: u32, worker: Option<&str>) -> Vec<String> {
     let how = match status {
-        Ending::Value => "the task has ended and returned a value".into(),
-        Ending::Returned => "the task has ended: its function returned an error".into(),
-        Ending::Failed { reason } => format!("the task has ended without a value: {reason}"),
-        Ending::Forwarded { to } => {
+        TaskEnd::Value => "the task has ended and returned a value".into(),
+        TaskEnd::ReturnedError => "the task has ended: its function returned an error".into(),
+        TaskEnd::Failed { reason } => format!("the task has ended without a value: {reason}"),
+        TaskEnd::Forwarded { to } => {
             format!(
                 "the task has ended, and its result is that of task {to}: see `allhands explain {to}`"
             )
         }
-        Ending::Told => {
+        TaskEnd::DeliveredToClient => {
             "the task has ended; its outcome was sent to the program that submitted it".into()
         }
     };
@@ -379,7 +379,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         }
         Explanation::Ended { ending, attempts, name } => ended(ending, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
-        Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
+        Explanation::Assigned { name, attempt, running, since_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };
             vec![format!(
                 "{how} on worker {name} (for {} so far); this run's attempt id is {attempt}",
@@ -394,12 +394,12 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             "the task has started on worker {name} and has freed its slot while it waits for {}",
             list(on)
         )],
-        Explanation::Waits { on } => {
+        Explanation::AwaitsDependencies { on } => {
             vec![format!("the task has not started: it waits for {} to end", list(on))]
         }
-        Explanation::Same { as_ } => {
+        Explanation::Merged { target } => {
             vec![format!(
-                "the task has the same function and arguments as task {as_}: see `allhands explain {as_}`"
+                "the task has the same function and arguments as task {target}: see `allhands explain {target}`"
             )]
         }
         Explanation::Delayed { until, tries: 0 } => {
@@ -416,11 +416,11 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             "the task was tried {tries} times and will be tried again in {}",
             time(until.0.saturating_sub(now_ms))
         )],
-        Explanation::Deciding => {
+        Explanation::AwaitsCommit => {
             vec!["the task waits for the coordinators to record its new state".into()]
         }
         Explanation::AwaitsCache => vec!["the task's result is being looked up in the cache".into()],
-        Explanation::Shares { with } => {
+        Explanation::SharesComputation { with } => {
             vec![format!(
                 "the task shares the result of the identical call {with}: see `allhands explain \
                  {with}`"
@@ -431,7 +431,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
                 "the task is held back while a newly elected coordinator waits for {workers} worker(s) to report their tasks"
             )]
         }
-        Explanation::Unread { bytes } => vec![format!(
+        Explanation::ResultsUnread { bytes } => vec![format!(
             "the task waits because its program has {:.1} MiB of unread results: make the program read them",
             *bytes as f64 / f64::from(1 << 20)
         )],
@@ -447,7 +447,7 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
             let lines = workers.iter().map(|(worker, lacks)| format!("worker {worker}: {lacks}"));
             std::iter::once("no worker can run the task".into()).chain(lines).collect()
         }
-        Explanation::Avoids { workers } => {
+        Explanation::AvoidsWorkers { workers } => {
             let lines =
                 workers.iter().map(|(worker, why)| format!("not on worker {worker}: {why}"));
             std::iter::once("the task waits for a slot".into()).chain(lines).collect()

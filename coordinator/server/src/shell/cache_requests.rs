@@ -31,7 +31,7 @@ const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 /// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
 const PEEKED_MAX: u32 = 64;
 
-/// Cached tasks that have ended, as an `Effect::Publish` reports them.
+/// Cached tasks that have ended, as an `Effect::PublishToCache` reports them.
 #[derive(Debug)]
 pub(crate) struct FinishedTasks<'a> {
     pub(crate) batch: BatchId,
@@ -118,8 +118,8 @@ impl Shell {
     fn start_lookup(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cached(batch) else {
             // The batch is gone, but the dispatcher expects a response.
-            let (keys, found) = (vec![None; range.len() as usize], RangeSet::new());
-            return self.events.push(Event::CacheResponse { batch, range, keys, found });
+            let (keys, hits) = (vec![None; range.len() as usize], RangeSet::new());
+            return self.events.push(Event::CacheResponse { batch, range, keys, hits });
         };
         let batch_state = self.state.batches.get(&batch);
         let segments =
@@ -143,7 +143,7 @@ impl Shell {
         match response {
             ServiceEvent::LookedUp(found) => self.handle_lookup_result(found),
             ServiceEvent::Needed { blobs, no_more } => {
-                self.events.push(Event::CacheNeeds { blobs, no_more });
+                self.events.push(Event::CacheBlobsChanged { blobs, released: no_more });
             }
             ServiceEvent::Lacks(from) => self.copy(from),
             ServiceEvent::Missed => self.proposals.hurry(),
@@ -158,7 +158,7 @@ impl Shell {
             self.cache.queue_lookup(batch, rest, true);
         }
         // A result whose blobs no worker has is computed again, and replaces the cached one.
-        for (index, _) in needs.iter().filter(|(_, blobs)| !dispatcher.has_all(blobs)) {
+        for (index, _) in needs.iter().filter(|(_, blobs)| !dispatcher.has_all_blobs(blobs)) {
             found.remove(TaskRange::new(*index, *index + 1));
         }
         if self.state.batches.contains_key(&batch) {
@@ -181,7 +181,7 @@ impl Shell {
                 }
             }
         }
-        self.events.push(Event::CacheResponse { batch, range, keys, found });
+        self.events.push(Event::CacheResponse { batch, range, keys, hits: found });
     }
 
     /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.
@@ -231,8 +231,8 @@ impl Shell {
     pub(crate) fn share(&mut self, of: TaskId, mut with: Vec<TaskId>) {
         let (outcome, timeout_ms) = match self.shared(of) {
             Ok(outcome) => outcome,
-            Err(its_own) => {
-                return self.events.push(Event::NotShared { tasks: with, its_own });
+            Err(is_task_specific) => {
+                return self.events.push(Event::NotShared { tasks: with, is_task_specific });
             }
         };
         let needs = self.cache.hold(&outcome);
@@ -245,7 +245,7 @@ impl Shell {
             batch.is_some_and(|batch| {
                 let Policy { retries, timeout_ms: own_ms, .. } = batch.spec.policy;
                 let has_more = |limit_ms| own_ms.is_none_or(|own_ms| own_ms > limit_ms);
-                timeout_ms.is_some_and(has_more) || retries > batch.exception(task.index).failures
+                timeout_ms.is_some_and(has_more) || retries > batch.try_counts(task.index).failures
             })
         };
         let mut others: Vec<TaskId> = match tag {
@@ -257,7 +257,7 @@ impl Shell {
         let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(with.drain(most.min(with.len())..));
         if !others.is_empty() {
-            self.events.push(Event::NotShared { tasks: others, its_own: true });
+            self.events.push(Event::NotShared { tasks: others, is_task_specific: true });
         }
         for tasks in with.chunk_by(|a, b| a.batch == b.batch && a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (tasks.first(), tasks.last()) else { continue };
@@ -281,7 +281,7 @@ impl Shell {
         };
         let Some(segment) = read() else {
             // Workers then report the unreadable arguments.
-            return self.events.push(Event::NotShared { tasks: vec![task], its_own: false });
+            return self.events.push(Event::NotShared { tasks: vec![task], is_task_specific: false });
         };
         self.propose_for_cache(match is_cached {
             false => Command::CacheHit { batch, range, segment },
@@ -307,7 +307,7 @@ impl Shell {
     /// result refers to data that only its program has, and so would the next task's.
     fn shared(&self, of: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let batch = self.state.batches.get(&of.batch);
-        if batch.and_then(|batch| batch.links()).is_some_and(|links| !links.holds.is_empty()) {
+        if batch.and_then(|batch| batch.links()).is_some_and(|links| !links.pinned_batches.is_empty()) {
             // The result may be one of those that hold handles on executions.
             return Err(false);
         }
@@ -362,10 +362,10 @@ impl Shell {
                     *key = Owner::of(owner).key(key);
                 }
                 // The id in the high bits makes the number unique among coordinators.
-                let asked = self.id.0 << 48 | self.cache.numbered;
+                let request_id = self.id.0 << 48 | self.cache.numbered;
                 self.cache.numbered += 1;
-                self.cache.waiting.insert(asked, responder);
-                self.propose_for_cache(Command::ReduceCache { owner, which: selection, room: limits, asked });
+                self.cache.waiting.insert(request_id, responder);
+                self.propose_for_cache(Command::ReduceCache { owner, selection, limits, request_id });
             }
         }
     }

@@ -47,7 +47,7 @@ pub(crate) struct Recording {
 impl Shell {
     /// Starts to record, when this coordinator becomes the leader.
     pub(super) fn begin_recording(&mut self) {
-        self.dispatcher.iter_mut().for_each(Dispatcher::observe);
+        self.dispatcher.iter_mut().for_each(Dispatcher::enable_history);
         self.recording.clock_ms = 0;
         self.recording.reports = Reports::default();
         self.check_clock();

@@ -77,7 +77,7 @@ impl Shell {
                     // The command is short, and the request is repeated until it takes effect.
                     _ = self.proposals.push(
                         self.now(),
-                        Command::Raise { protocol },
+                        Command::RaiseProtocol { protocol },
                         Urgency::Awaited,
                     );
                 }
@@ -251,14 +251,14 @@ impl Shell {
             && self.links.sessions.get(&session) == Some(&id)
         {
             self.links.sessions.remove(&session);
-            self.events.push(Event::ClientGone { session });
+            self.events.push(Event::ClientDisconnected { session });
         }
         if let Some(link) = self.links.workers.remove(&id)
             && let Some(worker) = link.worker
             && self.links.registered.get(&worker) == Some(&id)
         {
             self.links.registered.remove(&worker);
-            self.events.push(Event::WorkerGone { worker });
+            self.events.push(Event::WorkerDisconnected { worker });
         }
     }
 

@@ -204,7 +204,7 @@ fn head_bytes(command: &Command) -> usize {
         }
         Command::Seal { .. }
         | Command::StoreValue(_)
-        | Command::Charge { .. }
+        | Command::CountTry { .. }
         | Command::Start { .. }
         | Command::CloseSession { .. }
         | Command::AttachJob { .. }
@@ -213,7 +213,7 @@ fn head_bytes(command: &Command) -> usize {
         | Command::ReduceCache { .. }
         | Command::Lease { .. }
         | Command::ExpireJob { .. }
-        | Command::Raise { .. }
+        | Command::RaiseProtocol { .. }
         | Command::Clock { .. }
         | Command::LeaveWorker { .. } => COMMAND_BYTES,
         Command::OpenBatch { spec, dependencies, .. } => {
@@ -408,7 +408,7 @@ mod tests {
             tasks: 0,
             segment: Bytes::new().into(),
             sealed: false,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         };
         let mut proposals = Proposals::default();

@@ -46,7 +46,7 @@ impl Shell {
         let others = registered.range(worker..).skip(1).chain(registered.range(..worker));
         let mut able = others.filter_map(|(id, link)| {
             let link = self.links.workers.get(link)?;
-            Some((*id, link.holder.as_ref().filter(|_| dispatcher.stays(*id))?))
+            Some((*id, link.holder.as_ref().filter(|_| dispatcher.is_staying(*id))?))
         });
         let elsewhere = able.clone().find(|(_, other)| !is_same_machine(own, other));
         elsewhere.or_else(|| able.next()).map(|(id, _)| id)

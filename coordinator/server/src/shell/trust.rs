@@ -276,7 +276,7 @@ impl Shell {
 
     /// Applies a decided change, and answers its waiters.
     pub(crate) fn trust_changed(&mut self, change: &TrustChange, refused: Option<&TrustError>) {
-        let revoked = self.state.trust.revoked_by(change).filter(|_| refused.is_none());
+        let revoked = self.state.trust.affected_revocation(change).filter(|_| refused.is_none());
         if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
             credentials.identity.add_revocations([revoked.clone()]);
             for worker in self.links.registered.keys() {

@@ -126,7 +126,7 @@ impl Oracle {
                     job.open += 1;
                 }
             }
-            Effect::BatchOver { batch } => {
+            Effect::BatchEnded { batch } => {
                 if let Some(job) = self.job_of(*batch).and_then(|job| self.jobs.of.get_mut(&job)) {
                     (job.open, job.quiet) = (job.open.saturating_sub(1), quiet);
                 }

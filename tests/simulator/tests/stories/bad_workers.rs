@@ -169,7 +169,7 @@ fn retry_waits_for_a_worker_on_which_it_has_not_failed() {
     let explained =
         leader.dispatcher.explain(leader.now, &leader.state, TaskId { batch: batch(0), index: 0 });
     let workers = vec![("host1".into(), "the task was tried there".into())];
-    assert_eq!(explained, Explanation::Avoids { workers });
+    assert_eq!(explained, Explanation::AvoidsWorkers { workers });
     assert_eq!(fleet.run().failed(), 0);
 }
 

@@ -125,7 +125,7 @@ fn request_for_a_blob_waits_while_the_client_that_has_it_is_disconnected() {
     let mut leader = with_workers(3);
     offer(&mut leader);
     have(&mut leader, 2, false);
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![(holder(2), false)])]);
     assert_eq!(named(&want(&mut leader, 1)), []);
     assert_eq!(named(&have(&mut leader, 3, false)), []);
@@ -133,7 +133,7 @@ fn request_for_a_blob_waits_while_the_client_that_has_it_is_disconnected() {
     let [(1, holders)] = &named(&offer(&mut leader))[..] else { panic!("it is not told") };
     assert!(holders.contains(&(client(), true)));
 
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     assert_eq!(named(&want(&mut leader, 1)), []);
     leader.live(&[1, 2, 3], 15_100);
     assert_eq!(named(&want(&mut leader, 1)).len(), 1, "it is gone for good");
@@ -273,7 +273,7 @@ fn deleted_or_unreachable_copy_of_a_blob_is_not_listed_as_a_source() {
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])]);
 
     have(&mut leader, 2, true);
-    leader.step(Event::WorkerGone { worker: allhands_common::id::WorkerId(2) });
+    leader.step(Event::WorkerDisconnected { worker: allhands_common::id::WorkerId(2) });
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])], "it cannot be reached");
     let again = register(&mut leader, 2, &[(BLOB, true)]);
     assert_eq!(named(&again), [(1, vec![(holder(2), true)])], "it is back");
@@ -301,7 +301,7 @@ fn leader_forgets_the_blobs_that_a_restarted_worker_no_longer_reports() {
 fn client_stops_being_a_blob_source_when_it_disconnects_or_ends_its_session() {
     let mut leader = with_workers(1);
     offer(&mut leader);
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     assert_eq!(named(&want(&mut leader, 1)), [], "it may come back");
     assert_eq!(named(&leader.attach(&[])), []);
     assert_eq!(named(&offer(&mut leader)), [(1, vec![(client(), true)])]);

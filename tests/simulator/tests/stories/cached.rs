@@ -43,7 +43,7 @@ fn looked_for(actions: &[Action]) -> Vec<(TaskId, TaskRange)> {
 /// Which tasks are to end as another has.
 fn shared(actions: &[Action]) -> Vec<(TaskId, Vec<TaskId>)> {
     let shared = actions.iter().filter_map(|action| match action {
-        Action::Share { of, with } => Some((*of, with.clone())),
+        Action::ShareOutcome { source, recipients } => Some((*source, recipients.clone())),
         _ => None,
     });
     shared.collect()
@@ -62,8 +62,8 @@ impl Leader {
             let segment = values(found).into();
             self.proposed.push(Command::CacheHit { batch, range: found, segment });
         }
-        let found = found.map(RangeSet::of).unwrap_or_default();
-        self.step(Event::CacheResponse { batch, range: tasks, keys, found })
+        let hits = found.map(RangeSet::of).unwrap_or_default();
+        self.step(Event::CacheResponse { batch, range: tasks, keys, hits })
     }
 }
 
@@ -97,8 +97,8 @@ fn leader_accepts_the_response_to_a_cache_lookup_in_several_parts() {
     // The first two are there; nothing is asked again for the others.
     let actions = leader.respond(0, vec![key(1), key(2)], Some(range(0, 2)));
     assert_eq!((looked_for(&actions), runs(&actions)), (vec![], vec![]));
-    let (keys, found) = (vec![key(3), key(3)], RangeSet::new());
-    let rest = Event::CacheResponse { batch: batch(0), range: range(2, 4), keys, found };
+    let (keys, hits) = (vec![key(3), key(3)], RangeSet::new());
+    let rest = Event::CacheResponse { batch: batch(0), range: range(2, 4), keys, hits };
     let given: Vec<TaskRange> =
         runs(&leader.step(rest)).into_iter().map(|(_, _, range)| range).collect();
     assert_eq!(given, [range(2, 3)]);
@@ -113,7 +113,7 @@ fn equal_cached_calls_share_one_computation() {
     leader.submit(1, 1, cached());
     assert_eq!(runs(&leader.respond(1, vec![key(7)], None)), []);
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(1, 0));
-    assert_eq!(explained, Explanation::Shares { with: task(0, 0) });
+    assert_eq!(explained, Explanation::SharesComputation { with: task(0, 0) });
     let first = runs(&given)[0];
     assert_eq!(first.2, range(0, 1));
     let ended = leader.finish(1, first.1, 0, range(0, 1));
@@ -164,7 +164,7 @@ fn time_waiting_for_an_identical_cached_call_does_not_count_toward_queue_timeout
     leader.live(&[1], 2000);
     let tasks = vec![task(3, 0), task(4, 0)];
     assert_eq!(shared(&leader.finish(1, last, 2, range(0, 1))), [(task(2, 0), tasks.clone())]);
-    let actions = leader.step(Event::NotShared { tasks, its_own: false });
+    let actions = leader.step(Event::NotShared { tasks, is_task_specific: false });
     assert_eq!((runs(&actions).len(), delivered(&actions)), (2, vec![]));
 }
 
@@ -177,7 +177,7 @@ fn cached_call_repeats_its_lookup_if_the_equal_call_it_waited_for_is_cancelled()
     let tasks = TaskRange::new(0, 1);
     let cancelled = leader.client(FromClient::CancelTasks { batch: batch(0), range: tasks });
     assert_eq!(shared(&cancelled), [(task(0, 0), vec![task(1, 0)])]);
-    let again = leader.step(Event::NotShared { tasks: vec![task(1, 0)], its_own: true });
+    let again = leader.step(Event::NotShared { tasks: vec![task(1, 0)], is_task_specific: true });
     assert_eq!(looked_for(&again), [(task(1, 0), tasks)]);
 }
 
@@ -233,7 +233,7 @@ fn published_with(
     };
     let effects = leader.apply(vec![finish]);
     let published = effects.iter().filter_map(|effect| match effect {
-        Effect::Publish { tasks, task_us: 5, at_ms: 7, .. } => Some(*tasks),
+        Effect::PublishToCache { tasks, task_us: 5, at_ms: 7, .. } => Some(*tasks),
         _ => None,
     });
     published.collect()
@@ -267,7 +267,7 @@ fn result_is_cached_only_if_it_comes_from_the_worker_assigned_to_the_task() {
         leader.finish(if is_holder { holder } else { 3 - holder }, attempt(number), 0, tasks);
         let proposed = std::mem::take(&mut leader.proposed);
         let effects = leader.apply(proposed);
-        let is_published = effects.iter().any(|effect| matches!(effect, Effect::Publish { .. }));
+        let is_published = effects.iter().any(|effect| matches!(effect, Effect::PublishToCache { .. }));
         let counts = effects.iter().any(|effect| matches!(effect, Effect::Ended { .. }));
         told.push((is_published, counts));
     }
@@ -294,7 +294,7 @@ fn result_of_a_call_started_before_the_cache_was_cleared_is_not_cached() {
         (CacheSelection::Function { namespace: String::new(), function: "g".into() }, false),
         (CacheSelection::Namespace("fx".into()), false),
     ] {
-        for (room, owner) in [
+        for (limits, owner) in [
             (CacheLimits::NONE, "ann"),
             (CacheLimits::NONE, "bob"),
             (CacheLimits::default(), "ann"),
@@ -303,9 +303,9 @@ fn result_of_a_call_started_before_the_cache_was_cleared_is_not_cached() {
             leader.attach(&[]);
             leader.open_job(0);
             leader.submit(0, 2, cached());
-            let (owner, which) = (Some(owner.to_owned()), which.clone());
-            let clears = is_theirs && room == CacheLimits::NONE && owner.as_deref() == Some("ann");
-            leader.apply(vec![Command::ReduceCache { owner, which, room, asked: 0 }]);
+            let (owner, selection) = (Some(owner.to_owned()), which.clone());
+            let clears = is_theirs && limits == CacheLimits::NONE && owner.as_deref() == Some("ann");
+            leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
             assert_eq!(published(&mut leader, range(0, 2)).is_empty(), clears);
         }
     }
@@ -317,7 +317,7 @@ fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
         let (namespace, function) = (String::new(), "f".to_owned());
         CacheSelection::Call { namespace, function, key: key(number).unwrap() }
     };
-    for (which, owner, waits) in [
+    for (selection, owner, waits) in [
         (CacheSelection::All, "ann", false),
         (CacheSelection::All, "bob", true),
         (CacheSelection::Namespace("fx".into()), "ann", true),
@@ -327,8 +327,8 @@ fn call_made_after_clearing_the_cache_does_not_share_an_older_computation() {
         let mut leader = Leader::with_workers(1, 4);
         leader.submit(0, 1, cached());
         leader.respond(0, vec![key(7)], None);
-        let (owner, room) = (Some(owner.to_owned()), CacheLimits::NONE);
-        let cleared = leader.apply(vec![Command::ReduceCache { owner, which, room, asked: 0 }]);
+        let (owner, limits) = (Some(owner.to_owned()), CacheLimits::NONE);
+        let cleared = leader.apply(vec![Command::ReduceCache { owner, selection, limits, request_id: 0 }]);
         leader.step(Event::Applied(cleared));
         leader.submit(1, 1, cached());
         assert_eq!(runs(&leader.respond(1, vec![key(7)], None)).is_empty(), waits);
@@ -341,7 +341,7 @@ fn results_of_a_cancelled_batch_are_not_cached() {
     leader.submit(0, 2, cached());
     leader.cancel(0);
     assert!(matches!(
-        leader.state.batches[&batch(0)].stopped().unwrap().rest.cause,
+        leader.state.batches[&batch(0)].stopped().unwrap().failure.cause,
         Cause::Cancelled { .. }
     ));
     assert_eq!(published(&mut leader, range(0, 2)), []);
@@ -367,7 +367,7 @@ fn urgent_call_does_not_wait_for_a_low_priority_duplicate() {
     leader.submit(2, 1, cached());
     leader.respond(2, vec![key(8)], None);
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(1, 1));
-    assert_eq!(explained, Explanation::Shares { with: task(2, 0) });
+    assert_eq!(explained, Explanation::SharesComputation { with: task(2, 0) });
     let given: Vec<_> = full_runs(&leader.finish(1, attempt(0), 0, range(0, 1)));
     let next = given.iter().map(|(_, run)| run).next().expect("the slot is free");
     assert_eq!(next.batch, batch(2), "{next:?}");
@@ -386,9 +386,9 @@ fn cached_call_does_not_wait_for_an_identical_call_queued_far_back_in_a_batch() 
         leader.respond(sequence, keys.iter().copied().map(key).collect(), None);
         leader.dispatcher.explain(leader.now, &leader.state, of)
     };
-    assert_eq!(explained(2, &[5], task(1, 4)), Explanation::Shares { with: task(2, 0) });
+    assert_eq!(explained(2, &[5], task(1, 4)), Explanation::SharesComputation { with: task(2, 0) });
     // Of two that are as near the first goes on.
-    assert_eq!(explained(3, &[9, 2], task(3, 1)), Explanation::Shares { with: task(1, 1) });
+    assert_eq!(explained(3, &[9, 2], task(3, 1)), Explanation::SharesComputation { with: task(1, 1) });
 }
 
 #[test]
@@ -416,8 +416,8 @@ fn cached_calls_that_would_deadlock_are_computed_separately() {
         let called = TaskId { batch: call.batch, index: 0 };
         leader.call(1, vec![call]);
         leader.tell(1, attempt, parent, blocked(&[called]));
-        let (batch, keys, found) = (called.batch, vec![key(number)], RangeSet::new());
-        let looked_up = Event::CacheResponse { batch, range: range(0, 1), keys, found };
+        let (batch, keys, hits) = (called.batch, vec![key(number)], RangeSet::new());
+        let looked_up = Event::CacheResponse { batch, range: range(0, 1), keys, hits };
         let given = full_runs(&leader.step(looked_up)).into_iter();
         given.map(|(_, run)| run.batch == called.batch).collect::<Vec<_>>()
     };

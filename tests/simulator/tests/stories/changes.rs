@@ -27,7 +27,7 @@ fn tasks_of_a_lost_worker_are_reassigned() {
     leader.heartbeat(2, 1, 1, vec![held(attempt(1), batch(0), &[range(1, 2)], &[])]);
     let actions = leader.wait(600);
     assert_eq!(runs(&actions), [(2, attempt(2), range(0, 1))]);
-    assert_eq!(leader.state.batches[&batch(0)].exception(0).losses, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).losses, 1);
     assert_eq!(leader.state.workers.len(), 1);
 }
 
@@ -37,7 +37,7 @@ fn task_fails_after_four_workers_were_lost_while_running_it() {
     leader.submit(0, 1, single());
     for _ in 0..3 {
         leader.wait(2001);
-        assert!(!leader.state.batches[&batch(0)].over());
+        assert!(!leader.state.batches[&batch(0)].is_over());
         leader.register(1, Resources::cpus(1), Vec::new());
     }
     assert_eq!(delivered(&leader.wait(2001)), [(0, range(0, 1))]);
@@ -151,7 +151,7 @@ fn reconnected_client_gets_only_the_outcomes_it_has_not_read() {
     let mut leader = Leader::with_workers(1, 2);
     leader.submit(0, 2, single());
     assert_eq!(delivered(&leader.finish(1, attempt(0), 0, range(0, 1))), [(0, range(0, 1))]);
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     leader.wait(5);
     assert_eq!(leader.finish(1, attempt(1), 0, range(1, 2)), [], "nobody is told at once");
     let actions = leader.attach(&[(batch(0), 1)]);
@@ -247,7 +247,7 @@ fn batch_keeps_running_even_if_its_client_does_not_list_it_when_reconnecting() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
     leader.attach(&[]);
-    assert!(!leader.state.batches[&batch(0)].over());
+    assert!(!leader.state.batches[&batch(0)].is_over());
 }
 
 #[test]
@@ -486,7 +486,7 @@ fn task_status_names_the_worker_and_adds_its_id_if_the_name_is_ambiguous() {
     let task = TaskId { batch: batch(0), index: 0 };
     let holder = |leader: &Leader| match leader.dispatcher.explain(leader.now, &leader.state, task)
     {
-        Explanation::WithWorker { worker, name, .. } => (worker.0, name),
+        Explanation::Assigned { worker, name, .. } => (worker.0, name),
         other => panic!("{other:?}"),
     };
     assert_eq!(holder(&leader), (1, "host1".into()));

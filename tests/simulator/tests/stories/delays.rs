@@ -27,7 +27,7 @@ fn timed_out(leader: &Leader) -> bool {
 }
 
 fn is_over(leader: &Leader, sequence: u32) -> bool {
-    leader.state.batches[&batch(sequence)].over()
+    leader.state.batches[&batch(sequence)].is_over()
 }
 
 #[test]

@@ -7,7 +7,7 @@ use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::worker::{ChildCall, Order, RangeEnd};
-use allhands_scheduler::{Action, Event, TaskStatus, Located, State};
+use allhands_scheduler::{Action, Event, TaskStatus, OutcomeLocation, State};
 
 use crate::support::*;
 
@@ -242,7 +242,7 @@ fn memoization_applies_only_to_individually_submitted_tasks() {
     leader.submit(1, 1, memo());
     let ran = leader.done(1, attempt(0), task(0, 0));
     assert_eq!(delivered(&ran), [(0, range(0, 1))]);
-    assert!(!matches!(leader.state.locate(of(task(1, 0)), None), Located::Row { .. }));
+    assert!(!matches!(leader.state.locate(of(task(1, 0)), None), OutcomeLocation::Row { .. }));
 }
 
 #[test]

@@ -88,12 +88,12 @@ fn the_same_failure_reported_twice_counts_once() {
     leader.end(1, attempt(0), 0, range(0, 3), how());
     leader.end(1, attempt(0), 0, range(0, 3), how());
     leader.commit();
-    assert_eq!(leader.state.batches[&batch(0)].exception(1).failures, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(1).failures, 1);
     // A new leader hears of it once more: the worker has not heard that it is settled.
     let mut leader = leader.succeed();
     leader.register(1, Resources::cpus(1), vec![held(attempt(0), batch(0), &[], &[range(0, 3)])]);
     leader.end(1, attempt(0), 0, range(0, 3), how());
-    assert_eq!(leader.state.batches[&batch(0)].exception(1).failures, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(1).failures, 1);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn tasks_suspected_of_crashing_a_process_are_rerun_one_at_a_time() {
     let given = full_runs(&actions);
     assert!(given.iter().all(|(_, run)| run.is_isolated && run.range.len() == 1), "{given:?}");
     assert_eq!(given.len(), 2);
-    assert_eq!(leader.state.batches[&batch(0)].exception(0).deaths, 0, "nobody is charged");
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).deaths, 0, "nobody is charged");
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn non_idempotent_task_fails_without_a_retry_when_its_worker_is_lost() {
     leader.submit(0, 1, Policy { idempotent: false, ..Policy::default() });
     let actions = leader.wait(2001);
     assert_eq!((delivered(&actions), runs(&actions)), (vec![(0, range(0, 1))], vec![]));
-    assert!(leader.state.batches[&batch(0)].over());
+    assert!(leader.state.batches[&batch(0)].is_over());
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn failure_limit_stops_the_remaining_tasks() {
     let how = ran(outcomes(range(0, 1), &[0]), range(0, 1));
     let actions = leader.end(1, attempt(0), 0, range(0, 1), how);
     assert_eq!(delivered(&actions), [(0, range(0, 1))]);
-    let rest = leader.state.batches[&batch(0)].stopped().unwrap().rest.clone();
+    let rest = leader.state.batches[&batch(0)].stopped().unwrap().failure.clone();
     assert!(matches!(rest.cause, Cause::Cancelled { reason } if reason.contains("1 tasks")));
     let task = TaskId { batch: batch(0), index: 3 };
     let why = leader.dispatcher.explain(leader.now, &leader.state, task);

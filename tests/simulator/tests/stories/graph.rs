@@ -7,7 +7,7 @@ use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
-use allhands_scheduler::{Action, Ending, Event, Explanation, Located, State};
+use allhands_scheduler::{Action, TaskEnd, Event, Explanation, OutcomeLocation, State};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -32,7 +32,7 @@ fn task_starts_only_once_the_result_of_its_dependency_is_committed() {
     let given = full_runs(&actions);
     let [(1, run)] = given.as_slice() else { panic!("{actions:?}") };
     assert_eq!((run.batch, run.input_outcomes.len(), run.input_outcomes[0].awaited), (batch(1), 1, of(task(0, 0))));
-    let Located::Row { row: 0, .. } = leader.state.locate(run.input_outcomes[0].awaited, None) else { panic!() };
+    let OutcomeLocation::Row { row: 0, .. } = leader.state.locate(run.input_outcomes[0].awaited, None) else { panic!() };
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn dependency_may_be_submitted_after_its_dependant() {
     leader.kept(1, 1, &[value(0, task(0, 1))]);
     leader.keep(0, 1, false, &[], Policy::default());
     leader.live(&[1], 6000);
-    assert!(!leader.state.batches[&batch(1)].over(), "somebody has heard of its batch");
+    assert!(!leader.state.batches[&batch(1)].is_over(), "somebody has heard of its batch");
     leader.done(1, attempt(0), task(0, 0));
     leader.append(0, range(1, 2));
     let actions = leader.done(1, attempt(1), task(0, 1));
@@ -92,7 +92,7 @@ fn task_with_an_unknown_dependency_fails_after_a_grace_period() {
     let mut leader = Leader::with_workers(1, 4);
     leader.kept(1, 1, &[value(0, task(0, 0))]);
     leader.live(&[1], 4900);
-    assert!(!leader.state.batches[&batch(1)].over());
+    assert!(!leader.state.batches[&batch(1)].is_over());
     leader.live(&[1], 200);
     assert!(matches!(leader.cause(task(1, 0)), Some(Cause::Expired { .. })));
 }
@@ -142,7 +142,7 @@ fn client_cannot_read_the_results_of_another_user() {
     assert!(matches!(leader.cause(task(77, 0)), Some(Cause::Expired { .. })));
     let given = bob(&mut leader, FromClient::Await(vec![of(task(0, 0))]));
     assert_eq!(given_to_client(&given), [task(0, 0)], "the shell is to say that it may not");
-    let Located::Failed(failed) = leader.state.locate(of(task(0, 0)), Some("bob")) else {
+    let OutcomeLocation::Failed(failed) = leader.state.locate(of(task(0, 0)), Some("bob")) else {
         panic!()
     };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);
@@ -319,6 +319,6 @@ fn task_status_shows_how_the_task_ended() {
     let reason = panic().to_string();
     let to = task(0, 0);
     let expected =
-        [Ending::Value, Ending::Failed { reason }, Ending::Returned, Ending::Forwarded { to }];
+        [TaskEnd::Value, TaskEnd::Failed { reason }, TaskEnd::ReturnedError, TaskEnd::Forwarded { to }];
     assert_eq!(explained, expected);
 }

@@ -9,7 +9,7 @@ use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::measurement::Measurement;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Order, RangeEnd};
-use allhands_scheduler::{Action, Event, TaskStatus, Located};
+use allhands_scheduler::{Action, Event, TaskStatus, OutcomeLocation};
 use bytes::Bytes;
 
 use crate::support::*;
@@ -85,7 +85,7 @@ fn blocked_parent_is_rerun_when_its_worker_is_lost() {
     leader.call(1, (0..2).map(|number| call(parent, attempt(0), number)).collect());
     leader.tell(1, attempt(0), parent, blocked(&[kept]));
     let rerun = leader.live(&[2], 2100);
-    assert_eq!(leader.state.batches[&batch(0)].exception(0).losses, 0, "it did not run");
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).losses, 0, "it did not run");
     let theirs = given_out(&rerun).into_iter().find(|(id, ..)| *id == batch(0));
     let (.., again) = theirs.expect("the parent is run again");
     let opened = leader.state.batches.len();
@@ -148,7 +148,7 @@ fn children_of_a_failed_task_keep_running() {
     leader.tell(1, attempt(0), parent, ran(error(panic()), range(0, 1)));
     let on = child(parent, 0);
     assert!(
-        !leader.state.batches[&on.batch].over(),
+        !leader.state.batches[&on.batch].is_over(),
         "an execution nobody awaits runs all the same"
     );
     leader.done(1, attempt(1), on);
@@ -320,7 +320,7 @@ fn task_cannot_read_the_results_of_another_user() {
     assert_eq!(responses(&leader.worker(1, poll.clone())), refused);
     assert_eq!(responses(&leader.done(1, attempt(0), anns)), [], "she does not wait for it");
     assert_eq!(responses(&leader.worker(1, poll)), refused);
-    let Located::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else { panic!() };
+    let OutcomeLocation::Failed(failed) = leader.state.locate(of(anns), Some("eve")) else { panic!() };
     assert!(failed.cause.to_string().contains("another identity"), "{}", failed.cause);
 }
 

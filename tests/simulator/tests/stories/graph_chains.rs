@@ -47,7 +47,7 @@ fn sequence_of_dependent_tasks_is_dispatched_and_reported_as_one_unit() {
     let next = leader.end(1, first, 1, range(0, 4), made(values(range(0, 4)), range(0, 4)));
     assert_eq!(runs(&next), []);
     let batch = &leader.state.batches[&batch(1)];
-    assert_eq!((batch.over(), batch.outcome_segments()), (true, 1));
+    assert_eq!((batch.is_over(), batch.outcome_segments()), (true, 1));
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn result_computed_from_a_superseded_attempt_of_its_dependency_is_discarded() {
     assert!(!leader.state.batches[&batch(1)].has_ended(1), "it has seen another value of task 0");
     leader.end(2, second, 1, rest, made(values(rest), rest));
     leader.commit();
-    assert!(leader.state.batches[&batch(1)].over());
+    assert!(leader.state.batches[&batch(1)].is_over());
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn worker_may_report_the_results_of_a_chain_of_dependent_tasks_in_parts() {
     for part in [range(0, 2), range(2, 3), range(3, 4)] {
         leader.end(1, first, 1, part, made(values(part), part));
     }
-    assert!(leader.state.batches[&batch(1)].over());
+    assert!(leader.state.batches[&batch(1)].is_over());
 }
 
 #[test]

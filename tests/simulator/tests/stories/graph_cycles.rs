@@ -4,7 +4,7 @@ use allhands_common::execution::DependencyKind;
 use allhands_common::failure::Cause;
 use allhands_common::id::TaskId;
 use allhands_common::resources::Resources;
-use allhands_scheduler::Located;
+use allhands_scheduler::OutcomeLocation;
 
 use crate::support::*;
 
@@ -41,7 +41,7 @@ fn last_task_added_to_a_dependency_cycle_fails_with_a_cycle_error() {
     leader.kept(0, 3, &[value(0, task(0, 1)), value(1, task(0, 2)), value(2, task(0, 0))]);
     assert!(is_circle(&leader, task(0, 2)));
     assert_eq!(leader.root(task(0, 0)), Some(task(0, 2)));
-    assert!(leader.state.batches[&batch(0)].over());
+    assert!(leader.state.batches[&batch(0)].is_over());
     leader.kept(1, 1, &[names(0, task(1, 0), DependencyKind::End)]);
     assert!(is_circle(&leader, task(1, 0)), "it names itself");
 }
@@ -61,7 +61,7 @@ fn two_tasks_that_wait_for_each_other_cause_a_cycle_error() {
     let actions = leader.tell(1, attempt(1), task(0, 1), blocked(&[task(0, 0)]));
     assert_eq!(gives(&actions), [(1, task(0, 0))]);
     let located = leader.state.locate(of(task(0, 0)), None);
-    let Located::Failed(failed) = located else { panic!("{located:?}") };
+    let OutcomeLocation::Failed(failed) = located else { panic!("{located:?}") };
     assert!(matches!(failed.cause, Cause::Cycle { .. }));
     // That opens the circle: the first gets what the second makes of it.
     leader.tell(1, attempt(1), task(0, 1), allhands_common::wire::worker::RangeEnd::Resumed);
@@ -110,7 +110,7 @@ fn task_that_returns_the_handle_of_a_task_waiting_for_it_causes_a_cycle_error() 
     let actions = leader.tell(1, attempt(1), task(0, 1), forwarded(1, task(0, 0)));
     assert_eq!(gives(&actions), [(1, task(0, 1))]);
     let located = leader.state.locate(of(task(0, 1)), None);
-    assert!(matches!(located, Located::Failed(_)), "{located:?}");
+    assert!(matches!(located, OutcomeLocation::Failed(_)), "{located:?}");
 }
 
 #[test]

@@ -4,14 +4,14 @@ use allhands_common::execution::{Awaited, Dependency, DependencyKind};
 use allhands_common::id::{BatchId, JobId, SegmentId, TaskId};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::RangeEnd;
-use allhands_scheduler::{Command, Ending, Explanation, TaskStatus, Located, State};
+use allhands_scheduler::{Command, TaskEnd, Explanation, TaskStatus, OutcomeLocation, State};
 
 use crate::support::*;
 
 /// A leader that keeps one ended call whole, and a task that has made three, all of which have ended.
 fn with_ended_calls() -> (Leader, TaskId, [TaskId; 3]) {
     let mut leader = Leader::with_workers(1, 1);
-    leader.state.keep_whole(1);
+    leader.state.set_unshrunk_max(1);
     leader.kept(0, 1, &[]);
     let parent = task(0, 0);
     let calls = [0, 1, 2].map(|number| child(parent, number));
@@ -31,7 +31,7 @@ fn is_whole(leader: &Leader, task: TaskId) -> bool {
 fn segment_of(leader: &Leader, task: TaskId) -> SegmentId {
     let of = Awaited { task, follow: true };
     match leader.state.locate(of, None) {
-        Located::Row { segment, row: 0 } => segment,
+        OutcomeLocation::Row { segment, row: 0 } => segment,
         other => panic!("{other:?}"),
     }
 }
@@ -44,11 +44,11 @@ fn leader_compacts_the_records_of_finished_child_calls_but_keeps_their_results()
         assert_eq!(leader.state.task_status(on), TaskStatus::Value);
         assert!(leader.segments.contains_key(&segment_of(&leader, on)), "its value is there");
         let ended = leader.dispatcher.explain(leader.now, &leader.state, on);
-        assert!(matches!(ended, Explanation::Ended { ending: Ending::Value, .. }), "{ended:?}");
+        assert!(matches!(ended, Explanation::Ended { ending: TaskEnd::Value, .. }), "{ended:?}");
     }
     let located = leader.state.locate(Awaited::segment(calls[0].batch, 0), None);
     let segment = segment_of(&leader, calls[0]);
-    assert_eq!(located, Located::Rows { segment, rows: range(0, 1), first: 0 });
+    assert_eq!(located, OutcomeLocation::Rows { segment, rows: range(0, 1), first: 0 });
     assert_eq!(leader.state.task_status(Awaited::segment(calls[0].batch, 1).task), TaskStatus::Unknown);
     let job = leader.dispatcher.job(&leader.state, JobId(0)).unwrap();
     assert_eq!((job.summary.tasks, job.summary.ended, job.omitted), (4, 3, 2));

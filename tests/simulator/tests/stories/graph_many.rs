@@ -7,7 +7,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, InventoryEntry, RangeEnd};
-use allhands_scheduler::{Action, Located};
+use allhands_scheduler::{Action, OutcomeLocation};
 
 use crate::support::*;
 
@@ -40,7 +40,7 @@ fn segment_id(parent: TaskId, number: u32) -> TaskId {
 /// Which tasks are in a segment.
 fn located(leader: &Leader, of: TaskId) -> TaskRange {
     match leader.state.locate(Awaited { task: of, follow: false }, None) {
-        Located::Rows { rows, first, .. } => TaskRange::new(first, first + rows.len()),
+        OutcomeLocation::Rows { rows, first, .. } => TaskRange::new(first, first + rows.len()),
         other => panic!("{other:?}"),
     }
 }
@@ -100,7 +100,7 @@ fn parent_waiting_for_more_results_of_a_stopped_batch_gets_an_error() {
 fn batch_of_child_tasks_can_be_cancelled_directly_or_through_its_parent() {
     let open = |leader: &Leader, parent, call| {
         let batch_state = leader.state.batches.get(&child(parent, call).batch);
-        batch_state.is_some_and(|batch| !batch.over())
+        batch_state.is_some_and(|batch| !batch.is_over())
     };
     let (mut leader, parent, _) = with_many(8, Policy::default());
     leader.call(1, vec![many(parent, 1, 8, Policy::default())]);

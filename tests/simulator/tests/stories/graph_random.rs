@@ -180,7 +180,7 @@ impl World {
     fn settle(&mut self) -> bool {
         for _ in 0..ROUNDS_MAX {
             while self.end(0, None) {}
-            if self.leader.state.batches[&batch(0)].over() {
+            if self.leader.state.batches[&batch(0)].is_over() {
                 return true;
             }
             let actions = self.leader.wait(50);

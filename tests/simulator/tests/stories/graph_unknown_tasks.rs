@@ -88,7 +88,7 @@ fn task_running_on_a_reconnected_worker_finishes_even_if_its_input_was_deleted()
         leader.wait(1000);
         leader.heartbeat(1, second, 0, vec![held.clone()]);
     }
-    assert!(!leader.state.batches[&batch(1)].over());
+    assert!(!leader.state.batches[&batch(1)].is_over());
     leader.done(1, attempt(1), task(1, 0));
     assert_eq!(leader.cause(task(1, 0)), None);
 }

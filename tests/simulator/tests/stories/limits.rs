@@ -74,7 +74,7 @@ fn thread_counts_given_to_the_workers_add_up_to_exactly_n_jobs() {
 fn draining_and_disconnected_workers_get_no_share_of_the_n_jobs_threads() {
     let mut leader = Leader::with_workers(3, 2);
     leader.worker(2, FromWorker::Draining);
-    leader.step(Event::WorkerGone { worker: WorkerId(3) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(3) });
     assert_eq!(threads(&leader.submit(0, 100_000, threaded(4))), [(1, 4)].into());
 }
 
@@ -257,7 +257,7 @@ fn queue_timeout_ends_queued_tasks_but_not_running_ones() {
     let actions = leader.end(1, attempt(1), 0, range(1, 2), RangeEnd::Returned);
     assert_eq!((delivered(&actions), runs(&actions)), (vec![(1, range(1, 2))], vec![]));
     assert_eq!(asked_back(&leader.live(&[1], 2000)), [attempt(0); 2], "the question may be lost");
-    assert!(!leader.state.batches[&batch(0)].over());
+    assert!(!leader.state.batches[&batch(0)].is_over());
     assert_eq!(delivered(&leader.finish(1, attempt(0), 0, range(0, 1))), [(2, range(0, 1))]);
 }
 
@@ -331,7 +331,7 @@ fn worker_hands_back_all_unstarted_tasks_at_their_queue_timeout() {
     worker.step(leader.now, taken(1, range(4, 8)));
     let actions = worker.settle(&mut leader, Vec::new());
     assert_eq!(delivered(&actions), [(0, range(1, 4)), (1, range(4, 8))]);
-    assert!(!leader.state.batches[&batch(0)].over(), "the one that runs survives");
+    assert!(!leader.state.batches[&batch(0)].is_over(), "the one that runs survives");
 }
 
 #[test]

@@ -349,9 +349,9 @@ fn data_locality_hints_of_a_client_are_bounded_and_removed_with_its_session() {
     let events: Vec<Event> = events.collect();
     leader.dispatcher.handle(leader.now, &leader.state, events, &mut Vec::new());
     leader.dispatcher.check(&leader.state).unwrap();
-    assert_eq!(leader.dispatcher.needs_runs(), 1 << 16);
+    assert_eq!(leader.dispatcher.chunk_needs_count(), 1 << 16);
     leader.client(FromClient::Detach);
-    assert_eq!(leader.dispatcher.needs_runs(), 0);
+    assert_eq!(leader.dispatcher.chunk_needs_count(), 0);
 }
 
 #[test]
@@ -360,14 +360,14 @@ fn data_locality_hints_are_removed_with_their_tasks() {
     let mut machines = Machines::default();
     let actions = submit(&mut leader, 0, 8, slices(8));
     machines.run(&mut leader, 0, &actions, 1);
-    assert_eq!(leader.dispatcher.needs_runs(), 0);
+    assert_eq!(leader.dispatcher.chunk_needs_count(), 0);
     submit(&mut leader, 1, 8, slices(8));
     leader.cancel(1);
-    assert_eq!(leader.dispatcher.needs_runs(), 0);
+    assert_eq!(leader.dispatcher.chunk_needs_count(), 0);
     // One that is refused was never there.
     say(&mut leader, 2, slices(3));
     leader.submit(2, 3, Policy { n_jobs: 0, ..Policy::default() });
-    leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     leader.client(FromClient::Detach);
-    assert_eq!(leader.dispatcher.needs_runs(), 0);
+    assert_eq!(leader.dispatcher.chunk_needs_count(), 0);
 }

@@ -103,7 +103,7 @@ fn log_lines_over_the_limit_are_dropped_and_counted() {
 #[test]
 fn disconnected_client_gets_no_log_lines() {
     let mut leader = running();
-    leader.step(allhands_scheduler::Event::ClientGone { session: SESSION });
+    leader.step(allhands_scheduler::Event::ClientDisconnected { session: SESSION });
     assert_eq!(says(&mut leader, 1, vec![line("a")]), []);
     assert_eq!(stored_notes(&leader).0, ["a"]);
 }
@@ -111,7 +111,7 @@ fn disconnected_client_gets_no_log_lines() {
 #[test]
 fn client_that_comes_back_gets_the_findings_before_the_outcomes() {
     let mut leader = running();
-    leader.step(allhands_scheduler::Event::ClientGone { session: SESSION });
+    leader.step(allhands_scheduler::Event::ClientDisconnected { session: SESSION });
     says(&mut leader, 1, vec![line("a"), finding("config")]);
     leader.finish(1, attempt(0), 0, range(0, 1));
     let actions = leader.attach(&[(batch(0), 0)]);

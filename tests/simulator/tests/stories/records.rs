@@ -15,7 +15,7 @@ use crate::support::*;
 
 /// All pages of a job's record as one.
 fn record_of(leader: &Leader, job: u64) -> Page {
-    let ask = |from| leader.dispatcher.record(leader.now, &leader.state, JobId(job), from).unwrap();
+    let ask = |from| leader.dispatcher.record_page(leader.now, &leader.state, JobId(job), from).unwrap();
     let mut all = ask(0);
     while let Some(from) = all.next {
         let page = ask(from);
@@ -287,7 +287,7 @@ fn timeline_outlives_its_job_and_is_bounded() {
     assert_eq!((page.dropped_stretches, page.stretches.len()), (904, 4096));
     assert_eq!((first, page.stretches.last().unwrap().range), (range(904, 905), range(4999, 5000)));
     assert!(
-        leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap().next.is_some()
+        leader.dispatcher.record_page(leader.now, &leader.state, JobId(0), 0).unwrap().next.is_some()
     );
 
     leader.client(FromClient::Acknowledge(vec![(batch(0), DONE_WITH_BATCH)]));
@@ -295,7 +295,7 @@ fn timeline_outlives_its_job_and_is_bounded() {
     assert!(leader.state.jobs.is_empty() && leader.state.batches.is_empty());
     let page = record(&leader);
     assert_eq!((page.stretches.len(), page.batches[0].function.as_str()), (4096, "f"));
-    assert!(leader.dispatcher.record(leader.now, &leader.state, JobId(1), 0).is_none());
+    assert!(leader.dispatcher.record_page(leader.now, &leader.state, JobId(1), 0).is_none());
 }
 
 #[test]

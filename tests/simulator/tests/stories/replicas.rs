@@ -6,7 +6,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::worker::RangeEnd;
-use allhands_scheduler::{Charge, Command, Effect, Entry, State};
+use allhands_scheduler::{RerunReason, Command, Effect, Entry, State};
 use proptest::prelude::*;
 
 use crate::support::*;
@@ -24,7 +24,7 @@ fn command() -> impl Strategy<Value = Command> {
             ..Policy::default()
         };
         // Some batches are kept: their tasks name others of the few, and return them.
-        let kept = sequence > 0;
+        let keeps_outcomes = sequence > 0;
         let on = match detail % 4 {
             0 => task(sequence, first),
             1 => child(task(1, first), 0),
@@ -33,7 +33,7 @@ fn command() -> impl Strategy<Value = Command> {
         let need = [DependencyKind::Value, DependencyKind::End, DependencyKind::Handle][usize::from(detail % 3)];
         let named = |from: u32| {
             let some = if detail > 100 { vec![names(from, on, need)] } else { Vec::new() };
-            some.into_iter().filter(|_| kept).collect::<Vec<_>>()
+            some.into_iter().filter(|_| keeps_outcomes).collect::<Vec<_>>()
         };
         match kind {
             0 => Command::OpenSession { session: SESSION, owner: "ann".into() },
@@ -41,10 +41,10 @@ fn command() -> impl Strategy<Value = Command> {
             1 | 2 => Command::OpenJob {
                 session: SESSION,
                 request: RequestId(u64::from(detail % 2)),
-                low: RequestId(0),
+                low_water_mark: RequestId(0),
                 program: program(),
                 name: "job".into(),
-                detached: None,
+                detached_retention_ms: None,
             },
             3 => Command::OpenBatch {
                 session: SESSION,
@@ -57,7 +57,7 @@ fn command() -> impl Strategy<Value = Command> {
                 tasks: if detail < 30 { tasks } else { 0 },
                 segment: arguments(TaskRange::new(0, tasks)).into(),
                 sealed: detail < 15,
-                kept,
+                keeps_outcomes,
                 dependencies: named(0),
             },
             4 | 5 => Command::Append {
@@ -69,7 +69,7 @@ fn command() -> impl Strategy<Value = Command> {
             },
             6 => Command::Seal { batch: id, tasks: first },
             7 => Command::Acknowledge(vec![(id, if detail < 60 { u32::MAX } else { tasks })]),
-            8 if detail < 40 => Command::Stop { batch: id, rest: failed(panic()) },
+            8 if detail < 40 => Command::Stop { batch: id, remaining_failure: failed(panic()) },
             8 | 9 => Command::Finish {
                 batch: id,
                 attempt: tried,
@@ -106,11 +106,11 @@ fn command() -> impl Strategy<Value = Command> {
                     is_held: true,
                 }
             }
-            10 => Command::Charge {
+            10 => Command::CountTry {
                 batch: id,
                 index: first,
                 attempt: tried,
-                charge: Charge::Failure,
+                reason: RerunReason::Failure,
                 not_before: ClusterTime(u64::from(detail)),
             },
             _ => Command::Start { batch: id, attempt: tried, worker, range },
@@ -130,8 +130,8 @@ fn apply(log: &[Command]) -> State {
         state.check().unwrap();
         for effect in effects {
             match effect {
-                Effect::Keep { segment, .. } => assert!(kept.insert(segment), "kept once"),
-                Effect::Drop { segment } => assert!(kept.remove(&segment), "dropped once"),
+                Effect::StoreSegment { segment, .. } => assert!(kept.insert(segment), "kept once"),
+                Effect::DeleteSegment { segment } => assert!(kept.remove(&segment), "dropped once"),
                 _ => {}
             }
         }
@@ -189,7 +189,7 @@ proptest! {
                 continue;
             };
             prop_assert_eq!(batch.tasks, other.tasks);
-            prop_assert_eq!(batch.ended(), other.ended());
+            prop_assert_eq!(batch.ended_count(), other.ended_count());
             prop_assert_eq!(batch.stopped(), other.stopped());
         }
     }

@@ -9,13 +9,13 @@ use allhands_common::segment::{RESIDENT, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::resident::Value;
 use allhands_common::wire::worker::FromWorker;
-use allhands_scheduler::{Action, Command, Place, State};
+use allhands_scheduler::{Action, Command, ValueLocation, State};
 
 use crate::support::*;
 
 fn cluster(workers: u64) -> Leader {
     let mut leader = Leader::with_workers(workers, 1);
-    leader.apply(vec![Command::Raise { protocol: RESIDENT_VERSION }]);
+    leader.apply(vec![Command::RaiseProtocol { protocol: RESIDENT_VERSION }]);
     leader
 }
 
@@ -66,10 +66,10 @@ fn value_goes_when_its_handle_is_dropped_and_its_last_user_has_ended() {
     let mut leader = with_value([1, 2]);
     let (worker, attempt, _) = runs(&leader.kept(1, 1, &[value(0, task(0, 0))]))[0];
     leader.client(FromClient::Dropped { batch: batch(0), tasks: vec![range(0, 1)] });
-    assert_eq!(leader.state.places().count(), 1);
+    assert_eq!(leader.state.value_locations().count(), 1);
     assert_eq!(State::from_snapshot(&leader.state.to_snapshot()).unwrap(), leader.state);
     leader.done(worker, attempt, task(1, 0));
-    assert_eq!(leader.state.places().count(), 0);
+    assert_eq!(leader.state.value_locations().count(), 0);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn new_leader_has_the_last_copy_of_a_value_stored() {
     let asked = Action::WantValues { worker: WorkerId(2), ids: vec![first_value()] };
     assert!(actions.contains(&asked), "{actions:?}");
     leader.worker(2, FromWorker::Value(Value::new(first_value(), Some("bytes".into()))));
-    let Some(Place::Stored(_, segment)) = leader.state.places().next() else { panic!() };
+    let Some(ValueLocation::Stored(_, segment)) = leader.state.value_locations().next() else { panic!() };
     assert_eq!(leader.segments[segment], "bytes");
 }
 

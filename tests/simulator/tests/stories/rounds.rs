@@ -55,14 +55,14 @@ fn recurrent_task_reruns_after_its_delay_until_it_has_a_result() {
     }
     let actions = leader.done(1, attempt(9), task(0, 0));
     assert_eq!(delivered(&actions), [(0, range(0, 1))]);
-    assert!(leader.state.batches[&batch(0)].over());
+    assert!(leader.state.batches[&batch(0)].is_over());
 }
 
 #[test]
 fn recurring_task_that_asks_to_run_again_is_not_recorded_as_failed() {
     let mut leader = in_its_first_round(recurrent());
     leader.tell(1, attempt(0), task(0, 0), again());
-    let page = leader.dispatcher.record(leader.now, &leader.state, JobId(0), 0).unwrap();
+    let page = leader.dispatcher.record_page(leader.now, &leader.state, JobId(0), 0).unwrap();
     let [round] = page.stretches.as_slice() else { panic!("{page:?}") };
     assert_eq!((round.end, round.rounds, round.failed), (Some(EndReason::Ran), 1, 0));
 }
@@ -99,7 +99,7 @@ fn duplicate_report_of_a_recurrent_task_does_not_count_as_another_run() {
     leader.tell(1, attempt(0), task(0, 0), again());
     leader.tell(1, attempt(0), task(0, 0), again());
     leader.commit();
-    assert_eq!(leader.state.batches[&batch(0)].exception(0).rounds, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).rounds, 1);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn late_report_of_an_earlier_repetition_does_not_cancel_a_running_recurrent_task
     assert!(!orders(&actions).contains(&(runs_on, Order::Cancel { attempt: next })));
     assert_eq!(runs(&actions), []);
     leader.done(runs_on, next, task(0, 0));
-    assert!(leader.state.batches[&batch(0)].over());
+    assert!(leader.state.batches[&batch(0)].is_over());
     assert_eq!(leader.cause(task(0, 0)), None, "it has its value");
 }
 
@@ -185,7 +185,7 @@ fn only_the_retryable_tasks_of_an_assignment_are_retried() {
     let how = ran(segment.finish(), range(0, 4));
     let actions = leader.end(1, attempt(0), 0, range(0, 4), how);
     assert_eq!(delivered(&actions), [(0, range(0, 1)), (1, range(3, 4))]);
-    let exception = |index| leader.state.batches[&batch(0)].exception(index);
+    let exception = |index| leader.state.batches[&batch(0)].try_counts(index);
     assert_eq!((exception(1).rounds, exception(1).failures), (1, 0));
     assert_eq!((exception(2).rounds, exception(2).failures), (0, 1));
 }

@@ -122,6 +122,6 @@ fn batch_pauses_until_its_client_reads_results() {
     let limit = UNREAD_BYTES_MAX >> 20;
     assert!((limit..limit + 8).contains(&made), "{made}");
     let explained = leader.dispatcher.explain(leader.now, &leader.state, task(0, 299));
-    assert!(matches!(explained, Explanation::Unread { .. }), "{explained:?}");
+    assert!(matches!(explained, Explanation::ResultsUnread { .. }), "{explained:?}");
     assert!(!runs(&leader.acknowledge(0, sent)).is_empty(), "it goes on");
 }

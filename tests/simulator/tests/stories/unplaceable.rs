@@ -32,7 +32,7 @@ fn task_that_no_worker_can_run_fails_soon_and_names_the_missing_resource() {
         lacks(&leader, 2),
         "worker host1: has 0 gpu, the task needs 1; worker host2: has 0 gpu, the task needs 1"
     );
-    assert!(leader.state.batches[&batch(0)].over());
+    assert!(leader.state.batches[&batch(0)].is_over());
     leader.submit(1, 1, needs_a_gpu());
     assert_eq!(delivered(&leader.live(&[1, 2], 5100)), [(0, range(0, 1))], "the next one as well");
 }

@@ -85,5 +85,5 @@ fn timeout_error_with_a_stack_trace_stays_readable_by_older_releases() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy { retries: 1, ..Policy::default() });
     leader.end(1, attempt(0), 0, range(0, 1), ended[0].how.clone());
-    assert_eq!(leader.state.batches[&batch(0)].exception(0).failures, 1);
+    assert_eq!(leader.state.batches[&batch(0)].try_counts(0).failures, 1);
 }

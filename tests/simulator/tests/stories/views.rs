@@ -36,7 +36,7 @@ fn open(session: SessionId, job: u64, sequence: u32, tasks: u32) -> Command {
         tasks,
         segment: empty(),
         sealed: tasks == 0,
-        kept: false,
+        keeps_outcomes: false,
         dependencies: Vec::new(),
     }
 }
@@ -48,10 +48,10 @@ fn job(number: u64) -> (SessionId, [Command; 2]) {
     let open = Command::OpenJob {
         session,
         request,
-        low: request,
+        low_water_mark: request,
         program: program(),
         name,
-        detached: None,
+        detached_retention_ms: None,
     };
     (session, [Command::OpenSession { session, owner: long() }, open])
 }

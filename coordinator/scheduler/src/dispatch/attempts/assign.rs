@@ -14,12 +14,12 @@ use allhands_common::time::ClusterTime;
 use allhands_common::wire::worker::{Order, Run, WorkerBatch};
 use bytes::Bytes;
 
-use super::report::Origin;
-use super::{Attempt, Hold, UNSENT};
+use super::report::ReportOrigin;
+use super::{Attempt, ResourceHold, UNSENT};
 use crate::dispatch::backlog::ActiveBatch;
-use crate::dispatch::graph::{outcome_bytes, unfilled};
+use crate::dispatch::graph::{outcome_bytes, outcome_placeholder};
 use crate::dispatch::handlers::AttemptHandler;
-use crate::dispatch::place::limits::ends_in;
+use crate::dispatch::place::limits::time_until_deadlines;
 use crate::dispatch::place::size::Cost;
 use crate::dispatch::place::spread;
 use crate::dispatch::place::threads::Assignment;
@@ -39,20 +39,20 @@ const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 const RUN_BYTES: usize = 4 * 120;
 
 /// Weighted overhead of an outcome that is sent with a range.
-const GIVEN_BYTES: usize = 4 * 30;
+const INPUT_OVERHEAD_BYTES: usize = 4 * 30;
 
 /// Maximum bytes of the outcomes that a range is given, unless its first task takes more.
-const GIVEN_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
+const INPUT_BYTES_MAX: usize = BUNDLE_BYTES_MAX;
 
 /// Maximum number of earlier failed calls that are listed with a retried range. Further ones keep their outcome and are not made again.
 const FAILED_CALLS_MAX: usize = 4096;
 
 /// How long a task is postponed while it is unknown whether the values of its earlier calls still exist.
-const DOUBT_MS: u64 = 100;
+const VALUE_RECHECK_MS: u64 = 100;
 
 impl AttemptHandler<'_> {
     /// Cuts a range from the pending tasks `within`, and starts an attempt for it.
-    pub(in crate::dispatch) fn give(
+    pub(in crate::dispatch) fn assign(
         &mut self,
         assignment: Assignment,
         short: bool,
@@ -66,23 +66,23 @@ impl AttemptHandler<'_> {
         let Some(total) = self.workers.get(&worker).map(|worker| worker.total.clone()) else {
             return;
         };
-        let learned = self.backlog.learned(self.state, batch);
+        let learned_cost = self.backlog.learned_cost(self.state, batch);
         let (cost, wanted) =
             (self.backlog.cost(self.state, id, batch), slots / self.config.ranges_max);
         let width =
             self.workers.get(&worker).map_or(1, |it| spread::width(batch, cost, it, wanted));
-        let maps = self.blobs.needs.has(id);
+        let maps_blobs = self.blobs.needs.contains(id);
         let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
-        let sizing = Sizing { learned, slots, threads, idle_threads, maps, width };
-        let cut = cut(self.state, id, batch, active, sizing, within);
-        let Some(Cut { range, chained }) = cut else {
+        let sizing = SizingInputs { learned_cost, slots, threads, idle_threads, maps_blobs, width };
+        let cut = cut_next_range(self.state, id, batch, active, sizing, within);
+        let Some(NextRange { range, chained }) = cut else {
             // All pending tasks have ended in the meantime.
             return self.task_handler().requeue(id);
         };
         // A task that runs again is told which calls to make anew, so it waits until that is known.
         let is_in_doubt = |value| self.values.is_in_doubt(self.state, value);
-        if calls_of(batch, range).any(|(_, call)| self.state.residents_of(call).any(is_in_doubt)) {
-            let until = ClusterTime(self.records.now.0 / 1000).after(DOUBT_MS);
+        if earlier_calls(batch, range).any(|(_, call)| self.state.residents_of(call).any(is_in_doubt)) {
+            let until = ClusterTime(self.records.now.0 / 1000).after(VALUE_RECHECK_MS);
             return self.task_handler().postpone(id, range, until);
         }
         active.pending.remove(range);
@@ -92,16 +92,16 @@ impl AttemptHandler<'_> {
                 .for_each(|(task, value)| self.values.note_use(worker, task, value));
         }
         active.consumers.remove(range);
-        let mut short = short;
+        let mut is_short = short;
         if chained {
-            active.wait_no_more(range);
+            active.forget_dependencies(range);
             // `short` was estimated for the one pending task only.
-            short &= active.cost.or(learned).is_short(range.len());
+            is_short &= active.cost.or(learned_cost).is_short(range.len());
         }
-        active.held.insert(range);
-        self.blobs.needs_given(worker, id, range);
+        active.assigned.insert(range);
+        self.blobs.note_chunks_assigned(worker, id, range);
         let width = if chained { 1 } else { width.min(range.len()) };
-        let mut need = occupied(policy, &total);
+        let mut need = occupied_resources(policy, &total);
         need.cpus *= width;
         let attempt = self.attempts.new_id();
         if let Some(active) = self.backlog.get_mut(&id) {
@@ -117,16 +117,16 @@ impl AttemptHandler<'_> {
                 open: RangeSet::of(range),
                 blocked: RangeSet::new(),
                 copied: RangeSet::new(),
-                hold: Hold::All,
+                hold: ResourceHold::All,
                 unreported: RangeSet::new(),
-                settling: RangeSet::new(),
-                sent: UNSENT,
+                committing: RangeSet::new(),
+                sent_in_message: UNSENT,
                 running: false,
-                retract_sent: None,
-                move_deferred: None,
+                retract_sent_at: None,
+                move_deferred_since: None,
                 has_cancelled_tasks: false,
-                since: self.now,
-                short,
+                assigned_at: self.now,
+                is_short,
                 chained,
                 threads,
                 width,
@@ -135,10 +135,10 @@ impl AttemptHandler<'_> {
         );
         let placement =
             SpanPlacement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
-        let origin = Origin { batch: id, attempt, worker };
-        self.records.assigned(origin, batch, range, placement, 0);
-        self.workers.assign(worker, attempt, &need, if short { 0 } else { width });
-        self.task_handler().count_range(batch.job, id, width, true);
+        let origin = ReportOrigin { batch: id, attempt, worker };
+        self.records.note_assigned(origin, batch, range, placement, 0);
+        self.workers.assign(worker, attempt, &need, if is_short { 0 } else { width });
+        self.task_handler().adjust_range_count(batch.job, id, width, true);
         if policy.idempotent || crate::planted("run_before_commit") {
             self.send_run(attempt, range);
             if width > 1 {
@@ -178,7 +178,7 @@ impl AttemptHandler<'_> {
                 keeps_outcomes: batch.kept,
             };
             let context = batch.progress().is_some_and(|progress| progress.context.is_some());
-            let bytes = 4 * head_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
+            let bytes = 4 * spec_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
             self.workers.order_sized(to, Order::Batch(Box::new(shared)), bytes);
         }
         // Tasks of one segment may differ in length, so whole segments are the upper bound.
@@ -186,12 +186,12 @@ impl AttemptHandler<'_> {
         let mut bytes = arguments.sum::<usize>() + RUN_BYTES;
         // Values passed within a chain are already on the worker.
         let is_there = |task: &TaskId| chained && task.batch == id && range.contains(task.index);
-        let given = given_to(self.state, batch, range).filter(|of| !is_there(&of.task));
+        let given = input_outcomes(self.state, batch, range).filter(|of| !is_there(&of.task));
         // An outcome that several tasks take is sent once.
         let given: SortedSet<Awaited> = given.collect();
         bytes +=
-            given.iter().map(|of| GIVEN_BYTES + outcome_bytes(self.state, of.task)).sum::<usize>();
-        let previous_tries = earlier_of(self.state, batch, range);
+            given.iter().map(|of| INPUT_OVERHEAD_BYTES + outcome_bytes(self.state, of.task)).sum::<usize>();
+        let previous_tries = earlier_tries(self.state, batch, range);
         bytes += 4 * previous_tries.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
         let run = Run {
             attempt,
@@ -200,30 +200,30 @@ impl AttemptHandler<'_> {
             // The shell puts them in.
             segments: Vec::new(),
             threads,
-            is_isolated: batch.exception(range.start).suspect,
+            is_isolated: batch.try_counts(range.start).suspect,
             chained,
             task_ns,
-            input_outcomes: given.into_iter().map(unfilled).collect(),
+            input_outcomes: given.into_iter().map(outcome_placeholder).collect(),
             previous_tries,
-            deadlines: ends_in(batch, range, ClusterTime(self.records.now.0 / 1000)),
+            deadlines: time_until_deadlines(batch, range, ClusterTime(self.records.now.0 / 1000)),
         };
         self.workers.order_sized(to, Order::Run(run), bytes);
-        let number = self.workers.get(&to).map(Worker::open_message);
+        let number = self.workers.get(&to).map(Worker::current_message_number);
         if let (Some(attempt), Some(number)) = (self.attempts.by_id.get_mut(&attempt), number) {
-            attempt.sent = number;
+            attempt.sent_in_message = number;
         }
     }
 
     /// Sends a non-idempotent range, now that its start is committed.
-    pub(in crate::dispatch) fn started(
+    pub(in crate::dispatch) fn on_start_committed(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let Origin { attempt, worker, .. } = origin;
+        let ReportOrigin { attempt, worker, .. } = origin;
         let Some(attempt_state) =
-            self.attempts.get(&attempt).filter(|attempt_state| attempt_state.sent == UNSENT)
+            self.attempts.get(&attempt).filter(|attempt_state| attempt_state.sent_in_message == UNSENT)
         else {
             return;
         };
@@ -241,7 +241,7 @@ impl AttemptHandler<'_> {
 }
 
 /// The calls that earlier tries of the tasks `range` have made, each with its caller.
-fn calls_of(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, BatchId)> {
+fn earlier_calls(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, BatchId)> {
     let callers = batch
         .links()
         .into_iter()
@@ -250,22 +250,22 @@ fn calls_of(batch: &Batch, range: TaskRange) -> impl Iterator<Item = (u32, Batch
 }
 
 /// What the tasks `range` have to know of their earlier tries.
-fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierTries> {
+fn earlier_tries(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierTries> {
     let Some(progress) = batch.progress() else { return Vec::new() };
 
     let mut earlier = SortedMap::<u32, (u32, Vec<BatchId>)>::new();
     if batch.spec.policy.recurs.is_some() {
         let tried = progress
-            .exceptions
+            .try_counts
             .range(range.start..range.end)
             .filter(|(_, exception)| exception.rounds > 0);
         earlier.extend(tried.map(|(index, exception)| (*index, (exception.rounds, Vec::new()))));
     }
-    let in_vain = |(_, id): &(u32, BatchId)| {
-        state.batches.get(id).is_some_and(Batch::may_be_called_anew)
+    let must_be_repeated = |(_, id): &(u32, BatchId)| {
+        state.batches.get(id).is_some_and(Batch::is_repeated_on_retry)
             || state.residents_of(*id).any(|it| state.is_lost(it))
     };
-    for (index, id) in calls_of(batch, range).filter(in_vain).take(FAILED_CALLS_MAX) {
+    for (index, id) in earlier_calls(batch, range).filter(must_be_repeated).take(FAILED_CALLS_MAX) {
         earlier.entry(index).or_default().1.push(id);
     }
     let retried = earlier.into_iter().map(|(index, (round, mut failed))| {
@@ -277,7 +277,7 @@ fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<EarlierTrie
 
 /// The outcomes that go with the tasks of `range`: those that they take, and the values of executions whose end they have
 /// waited for. A task would otherwise block to read such a value.
-fn given_to<'a>(
+fn input_outcomes<'a>(
     state: &'a State,
     batch: &'a Batch,
     range: TaskRange,
@@ -287,26 +287,26 @@ fn given_to<'a>(
     named.flat_map(move |(_, named)| {
         let mut bytes = 0;
         named.iter().filter_map(move |&(task, need)| {
-            let is_ahead = need == DependencyKind::End && state.task_status(task) == TaskStatus::Value && {
-                bytes += GIVEN_BYTES + outcome_bytes(state, task);
-                bytes <= GIVEN_BYTES_MAX
+            let is_prefetched = need == DependencyKind::End && state.task_status(task) == TaskStatus::Value && {
+                bytes += INPUT_OVERHEAD_BYTES + outcome_bytes(state, task);
+                bytes <= INPUT_BYTES_MAX
             };
-            (need.takes_value() || is_ahead).then_some(Awaited { task, follow: need.takes_value() })
+            (need.takes_value() || is_prefetched).then_some(Awaited { task, follow: need.takes_value() })
         })
     })
 }
 
 /// The end of `range` that keeps the outcomes that go with it within their limit.
-fn end_within_given(state: &State, batch: &Batch, range: TaskRange) -> u32 {
+fn end_within_input_limit(state: &State, batch: &Batch, range: TaskRange) -> u32 {
     let (mut bytes, mut large) = (0, SortedSet::new());
     for index in range.start..range.end {
-        for of in given_to(state, batch, TaskRange::new(index, index + 1)) {
+        for of in input_outcomes(state, batch, TaskRange::new(index, index + 1)) {
             // Only large outcomes are worth deduplicating.
             let more = outcome_bytes(state, of.task);
             bytes +=
-                if more < DIRECT_BYTES_MIN || large.insert(of) { GIVEN_BYTES + more } else { 0 };
+                if more < DIRECT_BYTES_MIN || large.insert(of) { INPUT_OVERHEAD_BYTES + more } else { 0 };
         }
-        if bytes > GIVEN_BYTES_MAX && index > range.start {
+        if bytes > INPUT_BYTES_MAX && index > range.start {
             return index;
         }
     }
@@ -314,7 +314,7 @@ fn end_within_given(state: &State, batch: &Batch, range: TaskRange) -> u32 {
 }
 
 /// Approximate encoded size of a specification.
-fn head_bytes(spec: &BatchSpec) -> usize {
+fn spec_bytes(spec: &BatchSpec) -> usize {
     let functions = spec.functions.iter().map(|function| 32 + function.label.len());
     let custom = spec.policy.resources.custom.keys().map(|name| 16 + name.len());
     512 + spec.name.len() + spec.options.bytes_max() + functions.chain(custom).sum::<usize>()
@@ -322,7 +322,7 @@ fn head_bytes(spec: &BatchSpec) -> usize {
 
 /// What a range occupies on a worker with `total`. A process occupies what one task needs. Threads occupy all slots, because
 /// they are the worker's one executor.
-pub(super) fn occupied(policy: &Policy, total: &Resources) -> Resources {
+pub(super) fn occupied_resources(policy: &Policy, total: &Resources) -> Resources {
     match policy.prefer {
         Prefer::Processes => policy.resources.clone(),
         Prefer::Threads => Resources { cpus: total.cpus, ..policy.resources.clone() },
@@ -330,46 +330,46 @@ pub(super) fn occupied(policy: &Policy, total: &Resources) -> Resources {
 }
 
 /// The tasks of one new attempt.
-struct Cut {
+struct NextRange {
     range: TaskRange,
     /// Whether it is a chain (`chains`).
     chained: bool,
 }
 
 /// The inputs to a range's length that are not part of its batch.
-struct Sizing {
+struct SizingInputs {
     /// The run time of the function in other batches.
-    learned: Cost,
+    learned_cost: Cost,
     /// Slots of the cluster.
     slots: u32,
     threads: u16,
     idle_threads: u32,
     /// Whether the tasks map blobs.
-    maps: bool,
+    maps_blobs: bool,
     /// Slots that share the range.
     width: u32,
 }
 
 /// Cuts the next range of a batch.
-fn cut(
+fn cut_next_range(
     state: &State,
     id: BatchId,
     batch: &Batch,
     active: &ActiveBatch,
-    sizing: Sizing,
+    sizing: SizingInputs,
     within: TaskRange,
-) -> Option<Cut> {
-    let Sizing { learned, slots, threads, idle_threads, maps, width } = sizing;
+) -> Option<NextRange> {
+    let SizingInputs { learned_cost, slots, threads, idle_threads, maps_blobs, width } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
     // Threads share a range, so its length is multiplied by their number.
     let lanes = u32::from(threads);
     let one = TaskRange::new(first.start, first.start + 1);
-    if batch.exception(first.start).suspect {
-        return Some(Cut { range: one, chained: false });
+    if batch.try_counts(first.start).suspect {
+        return Some(NextRange { range: one, chained: false });
     }
-    let unfinished = || pending.len().saturating_add(active.held.len());
+    let unfinished = || pending.len().saturating_add(active.assigned.len());
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
         // There is a thread for each task, so none must queue behind others, which may wait for it.
@@ -377,42 +377,42 @@ fn cut(
         // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
         // Workers do not split such ranges, and each task may take seconds.
-        None if !policy.resources.is_plain() && active.cost.or(learned).task_ns.is_none() => lanes,
+        None if !policy.resources.is_plain() && active.cost.or(learned_cost).task_ns.is_none() => lanes,
         None => {
             let slots = slots.max(lanes);
             let tasks = match batch.sealed || batch.kept || active.cost.task_ns.is_none() {
-                true => active.cost.range_tasks(pending.len(), slots, learned),
-                false => active.cost.streamed_range_tasks(unfinished(), slots, learned),
+                true => active.cost.range_tasks(pending.len(), slots, learned_cost),
+                false => active.cost.streamed_range_tasks(unfinished(), slots, learned_cost),
             };
             tasks.saturating_mul(lanes * width)
         }
     };
     let mut range = TaskRange::new(first.start, first.end.min(first.start.saturating_add(tasks)));
-    if range.len() == 1 && !maps && !active.has_blocked {
-        range.end = active.chain_end(id, batch, range.start, active.cost.or(learned));
+    if range.len() == 1 && !maps_blobs && !active.has_blocked {
+        range.end = active.chain_end(id, batch, range.start, active.cost.or(learned_cost));
     }
     if let Some(progress) = batch.progress() {
-        let mut suspects = progress.exceptions.range(range.start..range.end);
+        let mut suspects = progress.try_counts.range(range.start..range.end);
         if let Some((index, _)) = suspects.find(|(_, exception)| exception.suspect) {
             range.end = *index;
         }
     }
-    let most = if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
-    range.end = range.end.min(end_within_bytes(batch, range, most));
+    let bytes_max = if policy.batch_size.is_some() { FIXED_RANGE_BYTES_MAX } else { RANGE_BYTES_MAX };
+    range.end = range.end.min(end_within_bytes(batch, range, bytes_max));
     if batch.links().is_some_and(|links| !links.dependencies.is_empty()) {
-        range.end = end_within_given(state, batch, range);
+        range.end = end_within_input_limit(state, batch, range);
     }
     let chained = range.end > first.end;
-    Some(Cut { range, chained })
+    Some(NextRange { range, chained })
 }
 
 /// The index at which `range` must end so that its arguments stay within `bytes_max`. The tasks of one segment are assumed to be of equal size.
-fn end_within_bytes(batch: &Batch, range: TaskRange, most: u64) -> u32 {
+fn end_within_bytes(batch: &Batch, range: TaskRange, bytes_max: u64) -> u32 {
     let mut bytes = 0u64;
     for argument in batch.arguments_of(range) {
         let part = argument.tasks.intersection(range);
         let each = u64::from(argument.bytes).div_ceil(u64::from(argument.tasks.len().max(1)));
-        let fit = (most - bytes) / each.max(1);
+        let fit = (bytes_max - bytes) / each.max(1);
         if u64::from(part.len()) > fit {
             let end = part.start + u32::try_from(fit).unwrap_or(u32::MAX);
             return end.max(range.start + 1);

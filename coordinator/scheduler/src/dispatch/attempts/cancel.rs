@@ -20,32 +20,32 @@ use crate::{Action, Command, State};
 
 impl Attempts {
     /// Asks workers to return the unstarted tasks among `late`. Returns when to ask again.
-    pub(in crate::dispatch) fn ask_back(
+    pub(in crate::dispatch) fn retract_overdue(
         &mut self,
         workers: &mut Workers,
         backlog: &Backlog,
         now: Instant,
         id: BatchId,
-        late: &RangeSet,
+        overdue: &RangeSet,
     ) -> Option<Instant> {
         let attempts: Vec<AttemptId> = backlog.get(&id)?.attempts.iter().copied().collect();
-        let mut again = None;
+        let mut retry_at = None;
         for attempt in attempts {
             let Some(attempt_state) = self.by_id.get_mut(&attempt) else { continue };
-            if attempt_state.open.iter().all(|open| late.intersection(open).next().is_none()) {
+            if attempt_state.open.iter().all(|open| overdue.intersection(open).next().is_none()) {
                 continue;
             }
-            let ask = attempt_state.sent != UNSENT && attempt_state.may_retract(now);
-            if ask {
-                attempt_state.retract_sent = Some(now);
+            let should_retract = attempt_state.sent_in_message != UNSENT && attempt_state.may_retract(now);
+            if should_retract {
+                attempt_state.retract_sent_at = Some(now);
             }
             let worker = attempt_state.worker;
-            again = again.max(Some(attempt_state.next_retract(now)));
-            if ask && !crate::planted("late_not_asked_back") {
+            retry_at = retry_at.max(Some(attempt_state.next_retract_at(now)));
+            if should_retract && !crate::planted("late_not_asked_back") {
                 workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
             }
         }
-        again
+        retry_at
     }
 }
 
@@ -59,16 +59,16 @@ impl AttemptHandler<'_> {
         for attempt in attempts.unwrap_or_default() {
             let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) else { continue };
             let parts: Vec<TaskRange> = attempt_state
-                .on_worker()
+                .tasks_on_worker()
                 .map(|it| it.intersection(range))
                 .filter(|it| !it.is_empty())
                 .collect();
             if parts.is_empty() {
                 continue;
             }
-            if attempt_state.sent != UNSENT {
+            if attempt_state.sent_in_message != UNSENT {
                 attempt_state.has_cancelled_tasks = true;
-                attempt_state.retract_sent = None;
+                attempt_state.retract_sent_at = None;
                 self.stop_cancelled(attempt);
                 continue;
             }
@@ -77,7 +77,7 @@ impl AttemptHandler<'_> {
             if parts.iter().map(|part| part.len()).sum::<u32>() == attempt_state.open.len() {
                 for part in parts {
                     self.withdraw(attempt, part, false);
-                    self.task_handler().put_back(id, part);
+                    self.task_handler().return_to_pending(id, part);
                 }
             }
         }
@@ -97,19 +97,19 @@ impl AttemptHandler<'_> {
             .attempts
             .by_id
             .get_mut(&id)
-            .filter(|attempt_state| attempt_state.has_cancelled_tasks && attempt_state.sent != UNSENT)
+            .filter(|attempt_state| attempt_state.has_cancelled_tasks && attempt_state.sent_in_message != UNSENT)
         else {
             return;
         };
         let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
-        let wanted: u32 = attempt.on_worker().map(|range| batch.unfinished(range).len()).sum();
+        let wanted: u32 = attempt.tasks_on_worker().map(|range| batch.unfinished(range).len()).sum();
         let order = if wanted == attempt.open.len() + attempt.copied.len() {
             attempt.has_cancelled_tasks = false;
             return;
         } else if wanted == 0 {
             Order::Cancel { attempt: id }
         } else if attempt.may_retract(self.now) {
-            attempt.retract_sent = Some(self.now);
+            attempt.retract_sent_at = Some(self.now);
             Order::Retract { attempt: id, tasks: ALL_TASKS }
         } else {
             return;
@@ -119,14 +119,14 @@ impl AttemptHandler<'_> {
     }
 
     /// Cancels all attempts of a batch.
-    pub(in crate::dispatch) fn call_back(&mut self, id: BatchId) {
+    pub(in crate::dispatch) fn cancel_batch_attempts(&mut self, id: BatchId) {
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
             let Some(attempt_state) = self.attempts.get(&attempt) else { continue };
             let (worker, open) = (attempt_state.worker, attempt_state.open.clone());
-            if attempt_state.sent == UNSENT {
+            if attempt_state.sent_in_message == UNSENT {
                 open.iter().for_each(|range| self.withdraw(attempt, range, false));
-            } else if attempt_state.on_worker().next().is_some() {
+            } else if attempt_state.tasks_on_worker().next().is_some() {
                 self.workers.order(worker, Order::Cancel { attempt });
             }
         }

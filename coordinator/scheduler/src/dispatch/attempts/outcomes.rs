@@ -14,20 +14,20 @@ use allhands_common::segment::{
 use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
-use super::report::{Origin, RunInfo, propose_finish};
+use super::report::{ReportOrigin, RunInfo, propose_finish};
 use crate::dispatch::handlers::AttemptHandler;
-use crate::dispatch::health::Function;
+use crate::dispatch::health::FunctionHealth;
 use crate::dispatch::place::affinity::affinity;
-use crate::dispatch::place::retries::Tried;
-use crate::state::{Batch, error};
-use crate::{Action, Charge};
+use crate::dispatch::place::retries::TryHistory;
+use crate::state::{Batch, describe_error};
+use crate::{Action, RerunReason};
 
 /// A task that is run again instead of ending.
 #[derive(Debug, Clone, Copy)]
 struct Retry {
     index: u32,
     /// Whether this very failure was counted before.
-    counted: bool,
+    is_already_charged: bool,
     reason: RetryReason,
 }
 
@@ -37,25 +37,25 @@ enum RetryReason {
     /// The task itself failed.
     Failed,
     /// Its worker could not provide its data. The retry is delayed, in case no other worker can take it.
-    Unlent,
+    DataUnavailable,
     /// A blob that it maps is lost and is being recomputed.
-    Lost(BlobId),
+    BlobLost(BlobId),
     /// A recurring task needs another round.
-    Round,
+    NextRound,
 }
 
 /// Delay of the retry when a worker could not provide a task's data. It is multiplied by the number of failures.
-const UNLENT_WAIT_MS: u64 = 500;
+const DATA_UNAVAILABLE_DELAY_MS: u64 = 500;
 
 /// Delay of the retry while a lost blob is recomputed.
-const LOST_WAIT_MS: u64 = 1_000;
+const BLOB_LOST_DELAY_MS: u64 = 1_000;
 
 impl AttemptHandler<'_> {
     /// Charges the tasks that will be retried, and proposes the other outcomes.
-    pub(in crate::dispatch) fn outcomes(
+    pub(in crate::dispatch) fn handle_outcomes(
         &mut self,
         batch_state: &Batch,
-        origin: Origin,
+        origin: ReportOrigin,
         range: TaskRange,
         bytes: Bytes,
         info: RunInfo<'_>,
@@ -68,44 +68,44 @@ impl AttemptHandler<'_> {
                 "the coordinator cannot decode the results that the worker sent; if both run the \
                  same release, this is a bug in allhands"
                     .into();
-            self.unsettle(origin, range);
+            self.discard_outcomes(origin, range);
             return self.fail(origin, range, Cause::Program { message }, out);
         };
         // Results of kept batches are fetched only on demand, so they are not counted.
         if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !batch_state.kept) {
-            active.unfetched.note(range, &segment);
+            active.unfetched.add(range, &segment);
         }
-        let (segment, for_good) = strip_for_good_tags(range, segment);
-        let segment = with_tries(batch_state, range, &segment).unwrap_or(segment);
+        let (segment, non_retryable) = strip_non_retryable_tags(range, segment);
+        let segment = with_corrected_tries(batch_state, range, &segment).unwrap_or(segment);
         self.records.note_outcomes(batch_state, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == RUN_AGAIN { &mut rounds } else { &mut failed }) += rows.len();
         }
         if failed + rounds > 0 {
-            self.records.without_value(origin.attempt, range, failed, rounds);
+            self.records.note_failures_and_rounds(origin.attempt, range, failed, rounds);
         }
         if failed < range.len() {
-            self.note_success(batch_state, origin, values(&segment, range), failed);
+            self.note_success(batch_state, origin, ranges_with_values(&segment, range), failed);
         } else {
             let task = TaskId { batch, index: range.start };
-            let error = error(task, batch_state.spec.label(), &segment, 0).cause;
+            let error = describe_error(task, batch_state.spec.label(), &segment, 0).cause;
             self.note_failures(batch_state, origin, (task, error), failed);
         }
         if batch_state.unfinished(range).is_empty() {
-            self.unsettle(origin, range);
-            return self.task_handler().put_back(batch, range);
+            self.discard_outcomes(origin, range);
+            return self.task_handler().return_to_pending(batch, range);
         }
-        let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
-        let has_exclusions = self.health.of(batch_state).is_some_and(Function::has_exclusions);
-        let spoiled = has_exclusions.then_some(|index| self.spoiled(batch_state, origin, index));
-        let again =
-            to_try_again(batch_state, origin, range, &segment, &for_good, is_made_again, spoiled);
-        if again.is_empty() {
+        let is_being_recomputed = |blob: &BlobId| self.blobs.recomputing_session(blob).is_some();
+        let has_exclusions = self.health.get(batch_state).is_some_and(FunctionHealth::has_exclusions);
+        let excluded_tries = has_exclusions.then_some(|index| self.excluded_tries(batch_state, origin, index));
+        let to_retry =
+            tasks_to_retry(batch_state, origin, range, &segment, &non_retryable, is_being_recomputed, excluded_tries);
+        if to_retry.is_empty() {
             return propose_finish(origin, range, segment.bytes().clone(), info, out);
         }
         let mut start = range.start;
-        for index in again.iter().map(|again| again.index).chain([range.end]) {
+        for index in to_retry.iter().map(|to_retry| to_retry.index).chain([range.end]) {
             let part = TaskRange::new(start, index);
             let rows = TaskRange::new(part.start - range.start, part.end - range.start);
             if !part.is_empty()
@@ -115,26 +115,26 @@ impl AttemptHandler<'_> {
             }
             start = index + 1;
         }
-        for Retry { index, counted, reason } in again {
+        for Retry { index, is_already_charged, reason } in to_retry {
             let one = TaskRange::new(index, index + 1);
-            self.unsettle(origin, one);
-            if counted {
-                self.task_handler().put_back(batch, one);
+            self.discard_outcomes(origin, one);
+            if is_already_charged {
+                self.task_handler().return_to_pending(batch, one);
                 continue;
             }
-            let failures = batch_state.exception(index).failures + 1;
+            let failures = batch_state.try_counts(index).failures + 1;
             let backoff = batch_state.spec.policy.backoff.spread(failures, TaskId { batch, index });
             let (charge, wait) = match reason {
-                RetryReason::Failed => (Charge::Failure, backoff),
-                RetryReason::Unlent => {
-                    self.blobs.needs_not_there(origin.worker, origin.batch, index);
-                    (Charge::Failure, backoff.max(UNLENT_WAIT_MS * u64::from(failures)))
+                RetryReason::Failed => (RerunReason::Failure, backoff),
+                RetryReason::DataUnavailable => {
+                    self.blobs.note_chunks_unavailable(origin.worker, origin.batch, index);
+                    (RerunReason::Failure, backoff.max(DATA_UNAVAILABLE_DELAY_MS * u64::from(failures)))
                 }
-                RetryReason::Lost(blob) => {
+                RetryReason::BlobLost(blob) => {
                     self.blobs.note_missed(blob);
-                    (Charge::Return, LOST_WAIT_MS)
+                    (RerunReason::ReturnedUnstarted, BLOB_LOST_DELAY_MS)
                 }
-                RetryReason::Round => (Charge::Round, batch_state.spec.policy.round_wait_ms()),
+                RetryReason::NextRound => (RerunReason::NextRound, batch_state.spec.policy.round_wait_ms()),
             };
             self.charge(origin, index, charge, wait, out);
         }
@@ -142,40 +142,40 @@ impl AttemptHandler<'_> {
 
     /// How many of the workers on which a task has failed, now included, are excluded. Those tries do not count, unless no other
     /// worker could have had them.
-    pub(super) fn spoiled(&self, batch: &Batch, origin: Origin, index: u32) -> u32 {
-        let Some(function) = self.health.of(batch) else { return 0 };
+    pub(super) fn excluded_tries(&self, batch: &Batch, origin: ReportOrigin, index: u32) -> u32 {
+        let Some(function) = self.health.get(batch) else { return 0 };
         let tried = self.backlog.get(&origin.batch).and_then(|active| active.tries.get(index));
-        let earlier = tried.into_iter().flat_map(Tried::workers).filter(|it| *it != origin.worker);
-        let spoiled = earlier.chain([origin.worker]).filter(|it| function.is_excluded(*it)).count();
+        let earlier = tried.into_iter().flat_map(TryHistory::workers).filter(|it| *it != origin.worker);
+        let excluded_tries = earlier.chain([origin.worker]).filter(|it| function.is_excluded(*it)).count();
         let has_other = || {
             let job = self.state.job_of(batch)?;
             let class = self.workers.known_class(&job.program, &batch.spec.policy.resources)?;
-            self.workers.class(class)?.below(u32::MAX).find(|id| !function.is_excluded(*id))
+            self.workers.class(class)?.workers_below_load(u32::MAX).find(|id| !function.is_excluded(*id))
         };
-        let may_move = spoiled > 0 && affinity(self.state, origin.batch).is_none();
-        if may_move && has_other().is_some() { spoiled as u32 } else { 0 }
+        let may_move = excluded_tries > 0 && affinity(self.state, origin.batch).is_none();
+        if may_move && has_other().is_some() { excluded_tries as u32 } else { 0 }
     }
 
     /// Drops reported outcomes without committing them, and tells the worker that it may do so too.
-    fn unsettle(&mut self, origin: Origin, range: TaskRange) {
-        let Origin { attempt, worker, .. } = origin;
+    fn discard_outcomes(&mut self, origin: ReportOrigin, range: TaskRange) {
+        let ReportOrigin { attempt, worker, .. } = origin;
         if let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) {
-            attempt_state.settling.remove(range);
+            attempt_state.committing.remove(range);
         }
-        self.forget_if_over(attempt);
+        self.remove_if_finished(attempt);
         self.workers.order(worker, Order::Committed { attempt, range });
     }
 
     /// Handles the commit of an attempt's outcomes. Its worker may drop them.
-    pub(in crate::dispatch) fn settled(&mut self, origin: Origin, range: TaskRange) {
-        let Origin { batch, attempt, worker } = origin;
+    pub(in crate::dispatch) fn on_outcomes_committed(&mut self, origin: ReportOrigin, range: TaskRange) {
+        let ReportOrigin { batch, attempt, worker } = origin;
         if let Some(attempt_state) = self.attempts.by_id.get_mut(&attempt) {
-            let decided: Vec<TaskRange> = attempt_state.settling.intersection(range).collect();
-            attempt_state.settling.remove(range);
-            self.records.committed(attempt, range);
-            self.forget_if_over(attempt);
+            let decided: Vec<TaskRange> = attempt_state.committing.intersection(range).collect();
+            attempt_state.committing.remove(range);
+            self.records.note_committed(attempt, range);
+            self.remove_if_finished(attempt);
             // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
-            decided.into_iter().for_each(|part| self.task_handler().put_back(batch, part));
+            decided.into_iter().for_each(|part| self.task_handler().return_to_pending(batch, part));
             self.backlog.deactivate(self.state, batch);
         }
         self.workers.order(worker, Order::Committed { attempt, range });
@@ -183,7 +183,7 @@ impl AttemptHandler<'_> {
 }
 
 /// The runs of tasks in `range` whose outcomes in `segment` are values.
-pub(in crate::dispatch) fn values(
+pub(in crate::dispatch) fn ranges_with_values(
     segment: &Segment,
     range: TaskRange,
 ) -> impl Iterator<Item = TaskRange> + '_ {
@@ -193,8 +193,8 @@ pub(in crate::dispatch) fn values(
 
 /// Corrects the try counts in the errors of retried tasks, because an executor knows only its own try. `None` if there is
 /// nothing to correct, as is usual.
-fn with_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
-    let mut tried = batch.progress()?.exceptions.range(range.start..range.end);
+fn with_corrected_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
+    let mut tried = batch.progress()?.try_counts.range(range.start..range.end);
     tried.next()?;
     segment.runs().find(|(tag, _)| *tag == ERROR)?;
     let mut builder = SegmentBuilder::new(segment.codec());
@@ -215,15 +215,15 @@ fn with_tries(batch: &Batch, range: TaskRange, segment: &Segment) -> Option<Segm
 
 /// Replaces the `*_FOR_GOOD` tags with the plain ones that the log stores. Also returns the tasks that had them, which must
 /// not be retried.
-fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
-    let mut for_good = RangeSet::new();
+fn strip_non_retryable_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
+    let mut non_retryable = RangeSet::new();
     for (tag, rows) in segment.runs() {
         if tag == FAILED_NO_RETRY || tag == ERROR_NO_RETRY {
-            for_good.insert(TaskRange::new(range.start + rows.start, range.start + rows.end));
+            non_retryable.insert(TaskRange::new(range.start + rows.start, range.start + rows.end));
         }
     }
-    if for_good.is_empty() {
-        return (segment, for_good);
+    if non_retryable.is_empty() {
+        return (segment, non_retryable);
     }
     let mut builder = SegmentBuilder::new(segment.codec());
     for row in 0..range.len() {
@@ -236,34 +236,34 @@ fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet
         };
         builder.push(tag, strings[..arity].iter().copied());
     }
-    (Segment::parse(builder.finish()).unwrap_or(segment), for_good)
+    (Segment::parse(builder.finish()).unwrap_or(segment), non_retryable)
 }
 
 /// The tasks of a segment that are run again. Own failures are retried as the policy says, and `Unlent` at least
 /// [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit. `spoiled` counts a task's tries on
 /// excluded workers, if there are any such workers.
-fn to_try_again(
+fn tasks_to_retry(
     batch: &Batch,
-    origin: Origin,
+    origin: ReportOrigin,
     range: TaskRange,
     segment: &Segment,
-    for_good: &RangeSet,
-    is_made_again: impl Fn(&BlobId) -> bool,
-    spoiled: Option<impl Fn(u32) -> u32>,
+    non_retryable: &RangeSet,
+    is_being_recomputed: impl Fn(&BlobId) -> bool,
+    excluded_tries: Option<impl Fn(u32) -> u32>,
 ) -> Vec<Retry> {
     let policy = &batch.spec.policy;
-    let mut again = Vec::new();
+    let mut to_retry = Vec::new();
     let retries_of = |cause: &Cause| match cause {
-        Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::Unlent),
-        Cause::BlobLost { blob: Some(blob), .. } if is_made_again(blob) => {
-            (u32::MAX, RetryReason::Lost(*blob))
+        Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::DataUnavailable),
+        Cause::BlobLost { blob: Some(blob), .. } if is_being_recomputed(blob) => {
+            (u32::MAX, RetryReason::BlobLost(*blob))
         }
         cause if cause.is_users() => (policy.retries, RetryReason::Failed),
         _ => (0, RetryReason::Failed),
     };
     for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
         let is_tried =
-            policy.idempotent && (tag != FAILED || policy.retries > 0 || spoiled.is_some());
+            policy.idempotent && (tag != FAILED || policy.retries > 0 || excluded_tries.is_some());
         if (tag != RUN_AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
             continue;
         }
@@ -272,8 +272,8 @@ fn to_try_again(
         for row in rows.start..rows.end {
             let index = range.start + row;
             let (retries, reason) = match (tag, segment.value(row)) {
-                (RUN_AGAIN, _) => (u32::MAX, RetryReason::Round),
-                _ if for_good.contains(index) => (0, RetryReason::Failed),
+                (RUN_AGAIN, _) => (u32::MAX, RetryReason::NextRound),
+                _ if non_retryable.contains(index) => (0, RetryReason::Failed),
                 (FAILED, _) => (policy.retries, RetryReason::Failed),
                 (ERROR, Some((_, text))) => {
                     if last.0 != text {
@@ -285,15 +285,15 @@ fn to_try_again(
                 }
                 _ => (0, RetryReason::Failed),
             };
-            let spoiled = spoiled.as_ref().filter(|_| !for_good.contains(index));
-            let retries = retries.saturating_add(spoiled.map_or(0, |spoiled| spoiled(index)));
-            let exception = batch.exception(index);
-            let counted = retries > 0 && exception.charged >= origin.attempt;
-            if !batch.has_ended(index) && (counted || exception.failures < retries) {
-                again.push(Retry { index, counted, reason });
+            let excluded_tries = excluded_tries.as_ref().filter(|_| !non_retryable.contains(index));
+            let retries = retries.saturating_add(excluded_tries.map_or(0, |excluded_tries| excluded_tries(index)));
+            let exception = batch.try_counts(index);
+            let is_already_charged = retries > 0 && exception.last_charged >= origin.attempt;
+            if !batch.has_ended(index) && (is_already_charged || exception.failures < retries) {
+                to_retry.push(Retry { index, is_already_charged, reason });
             }
         }
     }
-    again.sort_unstable_by_key(|again| again.index);
-    again
+    to_retry.sort_unstable_by_key(|to_retry| to_retry.index);
+    to_retry
 }

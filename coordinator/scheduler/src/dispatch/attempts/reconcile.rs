@@ -13,9 +13,9 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::history::QueueReason;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, InventoryEntry, Order};
 
-use super::assign::occupied;
-use super::report::Origin;
-use super::{Attempt, Hold};
+use super::assign::occupied_resources;
+use super::report::ReportOrigin;
+use super::{Attempt, ResourceHold};
 use crate::Action;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::history_buffer::SpanPlacement;
@@ -31,13 +31,13 @@ impl AttemptHandler<'_> {
     ) {
         self.reconcile_originals(id, inventory);
         let Some(worker) = self.workers.get(&id) else { return };
-        let listed: HashMap<AttemptId, RangeSet> = list(inventory);
+        let listed: HashMap<AttemptId, RangeSet> = tasks_by_attempt(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
         for attempt in &worker.attempts {
             let Some(attempt_state) = self
                 .attempts
                 .get(attempt)
-                .filter(|attempt_state| attempt_state.sent <= processed.unwrap_or(0))
+                .filter(|attempt_state| attempt_state.sent_in_message <= processed.unwrap_or(0))
             else {
                 continue;
             };
@@ -51,7 +51,7 @@ impl AttemptHandler<'_> {
         }
         for (attempt, range) in missing.into_iter().filter(|_| !crate::planted("no_reconciliation"))
         {
-            self.lost_on_the_way(id, attempt, range, out);
+            self.on_lost_in_transit(id, attempt, range, out);
         }
         for held in inventory {
             let batch = self.state.batches.get(&held.batch);
@@ -61,21 +61,21 @@ impl AttemptHandler<'_> {
                 Some(attempt) if !unwanted => {
                     if held.running && !attempt.running {
                         attempt.running = true;
-                        self.records.runs(held.attempt);
+                        self.records.note_running(held.attempt);
                     }
-                    self.take_blocked(id, held);
+                    self.sync_blocked_tasks(id, held);
                 }
-                Some(_) | None => self.disown(id, held, processed.is_none()),
+                Some(_) | None => self.drop_unwanted_attempt(id, held, processed.is_none()),
             }
         }
     }
 
     /// Handles an attempt that runs, according to a heartbeat without an inventory.
-    pub(in crate::dispatch) fn pulse(&mut self, worker: WorkerId, id: AttemptId) {
+    pub(in crate::dispatch) fn on_heartbeat(&mut self, worker: WorkerId, id: AttemptId) {
         match self.attempts.by_id.get_mut(&id).filter(|attempt| attempt.worker == worker) {
             Some(attempt) => {
                 if !core::mem::replace(&mut attempt.running, true) {
-                    self.records.runs(id);
+                    self.records.note_running(id);
                 }
                 self.stop_cancelled(id);
             }
@@ -84,7 +84,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Takes an attempt's set of blocked tasks from the inventory.
-    fn take_blocked(&mut self, worker: WorkerId, held: &InventoryEntry) {
+    fn sync_blocked_tasks(&mut self, worker: WorkerId, held: &InventoryEntry) {
         let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
         let mut blocked = RangeSet::new();
         for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
@@ -98,7 +98,7 @@ impl AttemptHandler<'_> {
             attempt.blocked.iter().flat_map(|was| blocked.gaps(was).collect::<Vec<_>>()).collect();
         attempt.blocked = blocked;
         gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
-        self.occupy(held.attempt);
+        self.update_hold(held.attempt);
         for Blocked { index, awaited, .. } in &held.blocked {
             let there =
                 self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
@@ -110,7 +110,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles a sent range that the worker does not have. The order or the report was lost.
-    fn lost_on_the_way(
+    fn on_lost_in_transit(
         &mut self,
         worker: WorkerId,
         attempt: AttemptId,
@@ -127,19 +127,19 @@ impl AttemptHandler<'_> {
             .is_some_and(|batch_state| !batch_state.spec.policy.idempotent)
         {
             // It may have been started, and there is no way to tell.
-            self.fail(Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
+            self.fail(ReportOrigin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
-            self.task_handler().put_back(batch, range);
+            self.task_handler().return_to_pending(batch, range);
         }
     }
 
     /// Tells a worker to drop an unwanted attempt. Its unacknowledged outcomes were already reported and decided, unless the worker has `just_registered`, in which case the report follows.
-    fn disown(&mut self, worker: WorkerId, held: &InventoryEntry, just_come: bool) {
+    fn drop_unwanted_attempt(&mut self, worker: WorkerId, held: &InventoryEntry, just_registered: bool) {
         if !held.open.is_empty() {
             self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
         for range in &held.unacknowledged {
-            let batch = self.state.batches.get(&held.batch).filter(|_| just_come);
+            let batch = self.state.batches.get(&held.batch).filter(|_| just_registered);
             let wanted = batch.is_some_and(|batch| {
                 batch.stopped().is_none() && !batch.unfinished(*range).is_empty()
             });
@@ -174,11 +174,11 @@ impl AttemptHandler<'_> {
             };
             let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
-            let (need, class) = (occupied(policy, &total), self.workers.class_of(job, policy));
+            let (need, class) = (occupied_resources(policy, &total), self.workers.class_of(job, policy));
             let has_room = self
                 .workers
                 .get(&worker)
-                .is_some_and(|worker_state| worker_state.has_custom(&need));
+                .is_some_and(|worker_state| worker_state.has_custom_resources(&need));
             if !held.open.is_empty() && !has_room {
                 continue;
             }
@@ -193,11 +193,11 @@ impl AttemptHandler<'_> {
                 let mut free = RangeSet::new();
                 for range in ranges {
                     for part in batch.unfinished(*range).iter() {
-                        active.held.gaps(part).for_each(|part| free.insert(part));
+                        active.assigned.gaps(part).for_each(|part| free.insert(part));
                     }
                 }
                 others.iter().for_each(|range| free.remove(*range));
-                free.iter().for_each(|part| active.hold(part));
+                free.iter().for_each(|part| active.mark_assigned(part));
                 free
             };
             let (open, unreported) = (take(&held.open), take(&held.unacknowledged));
@@ -205,7 +205,7 @@ impl AttemptHandler<'_> {
                 continue;
             }
             let listed: u32 = held.open.iter().map(|range| range.len()).sum();
-            let behind = !open.is_empty() && open.len() < listed;
+            let must_retract = !open.is_empty() && open.len() < listed;
             active.attempts.insert(held.attempt);
             let mut blocked = RangeSet::new();
             for index in held.blocked.iter().map(|blocked| blocked.index) {
@@ -222,39 +222,39 @@ impl AttemptHandler<'_> {
                 open,
                 blocked,
                 copied: RangeSet::new(),
-                hold: Hold::Nothing,
+                hold: ResourceHold::Nothing,
                 unreported,
-                settling: RangeSet::new(),
-                sent: 0,
+                committing: RangeSet::new(),
+                sent_in_message: 0,
                 running: held.running,
-                retract_sent: behind.then_some(self.now),
-                move_deferred: None,
+                retract_sent_at: must_retract.then_some(self.now),
+                move_deferred_since: None,
                 has_cancelled_tasks: false,
-                since: self.now,
-                short: false,
+                assigned_at: self.now,
+                is_short: false,
                 // The worker knows whether it is a chain, and returns a chain only as a whole.
                 chained: false,
-                threads: threads(policy, roster),
+                threads: estimate_threads(policy, roster),
                 width: 1,
                 need,
             };
             let placement = SpanPlacement { queued_for: QueueReason::Slot, slots: attempt.need.cpus };
             let parts = attempt.open.iter().chain(attempt.unreported.iter());
             for range in parts {
-                let origin = Origin { batch: held.batch, attempt: held.attempt, worker };
-                self.records.assigned(origin, batch, range, placement, held.age_us);
+                let origin = ReportOrigin { batch: held.batch, attempt: held.attempt, worker };
+                self.records.note_assigned(origin, batch, range, placement, held.age_us);
             }
             for Blocked { index, awaited, waited_us } in &held.blocked {
-                self.records.blocked(held.attempt, *index, awaited, *waited_us, None);
+                self.records.note_blocked(held.attempt, *index, awaited, *waited_us, None);
             }
             self.attempts.by_id.insert(held.attempt, attempt.into());
-            if behind {
+            if must_retract {
                 // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
                 // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
                 let (attempt, tasks) = (held.attempt, ALL_TASKS);
                 self.workers.order(worker, Order::Retract { attempt, tasks });
             }
-            self.occupy(held.attempt);
+            self.update_hold(held.attempt);
             self.task_handler().requeue(held.batch);
         }
     }
@@ -265,7 +265,7 @@ impl AttemptHandler<'_> {
             let Some(progress) = batch.progress() else { continue };
             for started in &progress.started {
                 let held =
-                    self.backlog.get(id).map(|active| active.held.clone()).unwrap_or_default();
+                    self.backlog.get(id).map(|active| active.assigned.clone()).unwrap_or_default();
                 let unfinished = batch.unfinished(started.range);
                 let gone: Vec<TaskRange> = unfinished
                     .iter()
@@ -273,7 +273,7 @@ impl AttemptHandler<'_> {
                     .collect();
                 for part in gone {
                     let origin =
-                        Origin { batch: *id, attempt: started.attempt, worker: started.worker };
+                        ReportOrigin { batch: *id, attempt: started.attempt, worker: started.worker };
                     self.fail(origin, part, Cause::Abandoned, out);
                 }
             }
@@ -282,7 +282,7 @@ impl AttemptHandler<'_> {
 }
 
 /// Upper estimate of the threads that an earlier leader gave each of `workers` workers. Inventories do not report them.
-fn threads(policy: &Policy, workers: u32) -> u16 {
+fn estimate_threads(policy: &Policy, workers: u32) -> u16 {
     match (policy.prefer, u32::try_from(policy.n_jobs)) {
         (Prefer::Threads, Ok(wanted)) => {
             u16::try_from(wanted.div_ceil(workers)).unwrap_or(u16::MAX)
@@ -292,7 +292,7 @@ fn threads(policy: &Policy, workers: u32) -> u16 {
 }
 
 /// Everything that an inventory lists, by attempt.
-fn list(inventory: &[InventoryEntry]) -> HashMap<AttemptId, RangeSet> {
+fn tasks_by_attempt(inventory: &[InventoryEntry]) -> HashMap<AttemptId, RangeSet> {
     let mut listed: HashMap<AttemptId, RangeSet> = HashMap::default();
     listed.reserve(inventory.len());
     for held in inventory {

@@ -21,19 +21,19 @@ use allhands_common::wire::worker::{RangeReport, Order, RangeEnd};
 use bytes::Bytes;
 
 use super::Attempt;
-use super::outcomes::values;
+use super::outcomes::ranges_with_values;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::place::retries::PROVEN_WORKER_TIMEOUT;
 use crate::state::{Batch, large_values};
-use crate::{Action, Charge, Command};
+use crate::{Action, RerunReason, Command};
 
 /// The most deaths that do not count. The log counts a task's deaths in a byte.
-const SPOILED_MAX: u32 = 100;
+const EXCUSED_DEATHS_MAX: u32 = 100;
 
 /// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::dispatch) struct Origin {
+pub(in crate::dispatch) struct ReportOrigin {
     pub(in crate::dispatch) batch: BatchId,
     pub(in crate::dispatch) attempt: AttemptId,
     pub(in crate::dispatch) worker: WorkerId,
@@ -49,23 +49,23 @@ struct LateReport<'a> {
 
 impl AttemptHandler<'_> {
     /// Handles one item of a worker's report.
-    pub(in crate::dispatch) fn report(
+    pub(in crate::dispatch) fn handle_report(
         &mut self,
         worker: WorkerId,
         ended: RangeReport,
         out: &mut Vec<Action>,
     ) {
         let RangeReport { attempt, batch, range, how } = ended;
-        let origin = Origin { batch, attempt, worker };
+        let origin = ReportOrigin { batch, attempt, worker };
         if self.attempts.get(&attempt).is_some_and(|it| it.worker == worker) {
             self.forget_originals(attempt, range);
         }
         match how {
             RangeEnd::Blocked { on, run_us } => {
-                return self.blocked(origin, range.start, on, run_us);
+                return self.on_blocked(origin, range.start, on, run_us);
             }
-            RangeEnd::Resumed => return self.resumed(origin, range.start),
-            RangeEnd::Delivering => return self.delivering(origin, range),
+            RangeEnd::Resumed => return self.on_resumed(origin, range.start),
+            RangeEnd::Delivering => return self.on_delivering(origin, range),
             RangeEnd::Ran { .. }
             | RangeEnd::Returned
             | RangeEnd::Cancelled
@@ -78,26 +78,26 @@ impl AttemptHandler<'_> {
             attempt_state.worker == worker && attempt_state.batch == batch
         };
         let mine = self.attempts.get(&attempt).filter(is_mine);
-        let (is_held, mut news, mut duplicates) =
+        let (is_known_attempt, mut newly_ended, mut duplicates) =
             (mine.is_some(), RangeSet::new(), RangeSet::new());
         if let Some(mine) = mine {
             let here = mine.open.intersection(range).chain(mine.unreported.intersection(range));
-            here.for_each(|part| news.insert(part));
-            let known_here = news.iter().chain(mine.settling.intersection(range));
+            here.for_each(|part| newly_ended.insert(part));
+            let known_here = newly_ended.iter().chain(mine.committing.intersection(range));
             known_here.for_each(|part| duplicates.insert(part));
         }
         if let RangeEnd::Ran { segment, dependencies, run_us } = &how {
-            let info = RunInfo { is_held, ..RunInfo::new(dependencies, *run_us, range) };
+            let info = RunInfo { is_known_attempt, ..RunInfo::new(dependencies, *run_us, range) };
             let late: Vec<TaskRange> = duplicates.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
-            late.into_iter().for_each(|part| self.late(origin, report, part, out));
+            late.into_iter().for_each(|part| self.handle_late_outcomes(origin, report, part, out));
             // A worker remembers only so many forgotten batches.
             if !self.state.batches.contains_key(&batch) {
                 self.workers.order(worker, Order::Forget { batch });
             }
         }
-        for part in news.iter() {
-            self.handle_end(origin, part, part_of(&how, range, part), out);
+        for part in newly_ended.iter() {
+            self.handle_end(origin, part, restrict_report(&how, range, part), out);
         }
         self.stop_cancelled(attempt);
     }
@@ -105,15 +105,15 @@ impl AttemptHandler<'_> {
     /// Handles the end of tasks that the attempt still has.
     fn handle_end(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         range: TaskRange,
         how: RangeEnd,
         out: &mut Vec<Action>,
     ) {
-        let Origin { batch, attempt, worker } = origin;
+        let ReportOrigin { batch, attempt, worker } = origin;
         // Tasks that come back unasked were held up by an earlier task, or the worker does not know their batch.
         let unasked = |attempt_state: &Attempt| {
-            attempt_state.retract_sent.is_none() && !attempt_state.chained
+            attempt_state.retract_sent_at.is_none() && !attempt_state.chained
         };
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, RangeEnd::Ran { .. });
@@ -126,7 +126,7 @@ impl AttemptHandler<'_> {
             }
             return;
         };
-        self.note_end(attempt, range, &how);
+        self.record_end(attempt, range, &how);
         self.withdraw(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, dependencies } => {
@@ -136,13 +136,13 @@ impl AttemptHandler<'_> {
                 let large = kept.iter().flat_map(large_values).map(|(_, bytes, _)| bytes as usize);
                 let bytes = large.fold(Stub::real_bytes(&segment.bytes), usize::saturating_add);
                 self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
-                self.blobs.needs_there(worker, batch, range);
+                self.blobs.note_chunks_present(worker, batch, range);
                 if let Some(CacheStep::Upload { .. }) = batch_state.spec.cache_step() {
                     self.blobs.note_uploads(worker, &segment.bytes);
                 }
                 self.workers.note_warm(worker, batch_state.job);
                 let info = RunInfo::new(&dependencies, run_us, range);
-                self.outcomes(batch_state, origin, range, segment.bytes, info, out);
+                self.handle_outcomes(batch_state, origin, range, segment.bytes, info, out);
             }
             // `report` has handled these.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
@@ -161,16 +161,16 @@ impl AttemptHandler<'_> {
                 self.fail(origin, range, Cause::Abandoned, out);
             }
             // Go through the log, so that the task's calls and cancels are committed before its retry.
-            RangeEnd::Interrupted if batch_state.has_called(range) => {
+            RangeEnd::Interrupted if batch_state.has_children(range) => {
                 (range.start..range.end).for_each(|index| {
-                    self.charge(origin, index, Charge::Return, 0, out);
+                    self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
                 });
             }
             RangeEnd::Cancelled | RangeEnd::Interrupted => {
-                self.task_handler().put_back(batch, range)
+                self.task_handler().return_to_pending(batch, range)
             }
             RangeEnd::Bystander => (range.start..range.end).for_each(|index| {
-                self.charge(origin, index, Charge::Suspicion, 0, out);
+                self.charge(origin, index, RerunReason::SuspectedOfCrash, 0, out);
             }),
             RangeEnd::Killed { cause } => {
                 // That a task is too large is recorded only if it fails.
@@ -185,39 +185,39 @@ impl AttemptHandler<'_> {
                     );
                 }
                 for index in range.start..range.end {
-                    self.killed(batch_state, origin, index, cause.clone(), out);
+                    self.on_killed(batch_state, origin, index, cause.clone(), out);
                 }
             }
             // The program cannot send their files, to any worker.
             RangeEnd::Refused { cause: cause @ Cause::Unlent { .. } } => {
                 self.fail(origin, range, cause, out);
             }
-            RangeEnd::Refused { cause } => self.refused(batch_state, origin, range, cause, out),
+            RangeEnd::Refused { cause } => self.on_refused(batch_state, origin, range, cause, out),
         }
     }
 
     /// Removes `range` from an attempt's open and unreported tasks. If `has_outcomes` is set, they move to `committing`.
-    pub(in crate::dispatch) fn withdraw(&mut self, id: AttemptId, range: TaskRange, come: bool) {
+    pub(in crate::dispatch) fn withdraw(&mut self, id: AttemptId, range: TaskRange, has_outcomes: bool) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
         attempt.blocked.remove(range);
         attempt.unreported.remove(range);
-        attempt.retract_sent = None;
-        self.messages.ended(attempt.job, batch, range);
-        if come {
-            attempt.settling.insert(range);
+        attempt.retract_sent_at = None;
+        self.messages.forget_progress(attempt.job, batch, range);
+        if has_outcomes {
+            attempt.committing.insert(range);
         } else {
-            self.records.given_up(id, range);
+            self.records.note_given_up(id, range);
         }
         self.graph.unblock(batch, range);
-        self.occupy(id);
-        self.forget_if_over(id);
+        self.update_hold(id);
+        self.remove_if_finished(id);
         self.backlog.deactivate(self.state, batch);
     }
 
     /// Adds the end of tasks to the record.
-    fn note_end(&mut self, id: AttemptId, range: TaskRange, how: &RangeEnd) {
+    fn record_end(&mut self, id: AttemptId, range: TaskRange, how: &RangeEnd) {
         let (end, run_us) = match how {
             RangeEnd::Ran { run_us, .. } => (EndReason::Ran, *run_us),
             RangeEnd::Returned => (EndReason::Returned, 0),
@@ -230,12 +230,12 @@ impl AttemptHandler<'_> {
         let lanes =
             self.attempts.get(&id).map_or(1, |attempt| attempt.width.max(attempt.threads.into()));
         let lanes = lanes.min(range.len()).into();
-        self.records.ended(id, range, end, run_us, lanes);
+        self.records.note_ended(id, range, end, run_us, lanes);
     }
 
     /// Handles a task that has blocked, which frees its slot.
-    fn blocked(&mut self, origin: Origin, index: u32, on: Vec<Awaited>, run_us: Option<u64>) {
-        let Origin { batch, attempt, worker } = origin;
+    fn on_blocked(&mut self, origin: ReportOrigin, index: u32, on: Vec<Awaited>, run_us: Option<u64>) {
+        let ReportOrigin { batch, attempt, worker } = origin;
         let mine = self
             .attempts
             .by_id
@@ -249,14 +249,14 @@ impl AttemptHandler<'_> {
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.has_blocked = true;
         }
-        self.records.blocked(attempt, index, &on, 0, run_us);
-        self.occupy(attempt);
+        self.records.note_blocked(attempt, index, &on, 0, run_us);
+        self.update_hold(attempt);
         self.task_handler().block(worker, TaskId { batch, index }, on);
     }
 
     /// Handles a blocked task that has resumed, even if the worker's slots are all taken.
-    fn resumed(&mut self, origin: Origin, index: u32) {
-        let Origin { batch, attempt, worker } = origin;
+    fn on_resumed(&mut self, origin: ReportOrigin, index: u32) {
+        let ReportOrigin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
         let mine = self
             .attempts
@@ -265,14 +265,14 @@ impl AttemptHandler<'_> {
             .filter(|attempt_state| attempt_state.worker == worker);
         let Some(attempt_state) = mine else { return };
         attempt_state.blocked.remove(one);
-        self.records.resumed(attempt, index);
+        self.records.note_resumed(attempt, index);
         self.graph.unblock(batch, one);
-        self.occupy(attempt);
+        self.update_hold(attempt);
     }
 
     /// Handles tasks that have run, and whose outcomes are on their way to the client. That frees their slot.
-    fn delivering(&mut self, origin: Origin, range: TaskRange) {
-        let Origin { batch, attempt, worker } = origin;
+    fn on_delivering(&mut self, origin: ReportOrigin, range: TaskRange) {
+        let ReportOrigin { batch, attempt, worker } = origin;
         let mine = self
             .attempts
             .by_id
@@ -285,13 +285,13 @@ impl AttemptHandler<'_> {
             attempt_state.unreported.insert(part);
             self.graph.unblock(batch, part);
         }
-        attempt_state.retract_sent = None;
-        self.occupy(attempt);
+        attempt_state.retract_sent_at = None;
+        self.update_hold(attempt);
     }
 
     /// An attempt with nothing left is forgotten.
-    pub(super) fn forget_if_over(&mut self, id: AttemptId) {
-        if !self.attempts.get(&id).is_some_and(Attempt::is_over) {
+    pub(super) fn remove_if_finished(&mut self, id: AttemptId) {
+        if !self.attempts.get(&id).is_some_and(Attempt::is_finished) {
             return;
         }
         let Some(attempt) = self.attempts.by_id.remove(&id) else { return };
@@ -303,15 +303,15 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles outcomes of `part`, whose tasks the attempt does not have (any more).
-    fn late(
+    fn handle_late_outcomes(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         report: LateReport<'_>,
         part: TaskRange,
         out: &mut Vec<Action>,
     ) {
         let LateReport { range, bytes, info } = report;
-        let Origin { batch, attempt, worker } = origin;
+        let ReportOrigin { batch, attempt, worker } = origin;
         let live_batch =
             self.state.batches.get(&batch).filter(|batch_state| batch_state.stopped().is_none());
         let wanted = live_batch.map(|batch_state| batch_state.unfinished(part)).unwrap_or_default();
@@ -320,7 +320,7 @@ impl AttemptHandler<'_> {
             && segment.tasks() == range.len()
         {
             for values in
-                values(&segment, range).flat_map(|run| wanted.intersection(run).collect::<Vec<_>>())
+                ranges_with_values(&segment, range).flat_map(|run| wanted.intersection(run).collect::<Vec<_>>())
             {
                 let rows = TaskRange::new(values.start - range.start, values.end - range.start);
                 if let Ok(slice) = segment.slice(rows) {
@@ -335,36 +335,36 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles a task that killed its executor, or whose executor had to be killed.
-    fn killed(
+    fn on_killed(
         &mut self,
         batch: &Batch,
-        origin: Origin,
+        origin: ReportOrigin,
         index: u32,
         cause: Cause,
         out: &mut Vec<Action>,
     ) {
         let policy = &batch.spec.policy;
-        let exception = batch.exception(index);
+        let exception = batch.try_counts(index);
         let one = TaskRange::new(index, index + 1);
-        let spoiled = self.spoiled(batch, origin, index);
-        let retries = policy.retries.saturating_add(spoiled);
+        let excluded_tries = self.excluded_tries(batch, origin, index);
+        let retries = policy.retries.saturating_add(excluded_tries);
         if cause.is_users() && policy.idempotent && exception.failures < retries {
             let task = TaskId { batch: origin.batch, index };
             let wait = policy.backoff.spread(exception.failures + 1, task);
-            return self.charge(origin, index, Charge::Failure, wait, out);
+            return self.charge(origin, index, RerunReason::Failure, wait, out);
         }
         let deaths = exception.deaths.saturating_add(1);
         let cause = match cause {
             Cause::ExecutorDied { signal, exit, stderr_tail, .. } => {
                 if policy.idempotent
-                    && u32::from(deaths) < u32::from(EXECUTOR_DEATHS_MAX) + spoiled.min(SPOILED_MAX)
+                    && u32::from(deaths) < u32::from(EXECUTOR_DEATHS_MAX) + excluded_tries.min(EXCUSED_DEATHS_MAX)
                 {
-                    return self.charge(origin, index, Charge::Death, 0, out);
+                    return self.charge(origin, index, RerunReason::KilledExecutor, 0, out);
                 }
                 Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
             }
-            Cause::Unplaceable { .. } if self.try_larger(origin, index) => {
-                return self.charge(origin, index, Charge::Return, 0, out);
+            Cause::Unplaceable { .. } if self.try_larger_worker(origin, index) => {
+                return self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
             }
             cause => cause,
         };
@@ -372,10 +372,10 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits them.
-    fn refused(
+    fn on_refused(
         &mut self,
         batch: &Batch,
-        origin: Origin,
+        origin: ReportOrigin,
         range: TaskRange,
         cause: Cause,
         out: &mut Vec<Action>,
@@ -383,8 +383,8 @@ impl AttemptHandler<'_> {
         let Some(job) = self.state.job_of(batch) else { return };
         let (program, need) = (&job.program, &batch.spec.policy.resources);
         self.workers.note_refusal(self.now, origin.worker, program.id, cause.clone());
-        if self.workers.any_suits(need, program) {
-            self.task_handler().put_back(origin.batch, range);
+        if self.workers.any_can_run(need, program) {
+            self.task_handler().return_to_pending(origin.batch, range);
         } else {
             self.fail(origin, range, cause, out);
         }
@@ -393,62 +393,62 @@ impl AttemptHandler<'_> {
     /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record their return.
     pub(in crate::dispatch) fn put_back_unstarted(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
         let batch_state = self.state.batches.get(&origin.batch);
         if batch_state.is_some_and(|batch| !batch.spec.policy.idempotent) {
             for index in range.start..range.end {
-                self.charge(origin, index, Charge::Return, 0, out);
+                self.charge(origin, index, RerunReason::ReturnedUnstarted, 0, out);
             }
         } else {
-            self.task_handler().put_back(origin.batch, range);
+            self.task_handler().return_to_pending(origin.batch, range);
         }
     }
 
     /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from now.
     pub(in crate::dispatch) fn charge(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         index: u32,
-        charge: Charge,
+        reason: RerunReason,
         wait_ms: u64,
         out: &mut Vec<Action>,
     ) {
-        let Origin { batch, attempt, worker } = origin;
+        let ReportOrigin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
-        active.held.remove(one);
+        active.assigned.remove(one);
         let unfinished = self.state.batches.get(&batch).filter(|it| !it.has_ended(index));
         let Some(batch_state) = unfinished else { return };
-        active.deciding.insert(one);
-        match charge {
-            Charge::Failure | Charge::Death => {
-                let streak = self.health.watch(batch_state).and_then(|it| it.streak(worker));
-                active.tries.note(index).on(worker, streak, self.now + PROVEN_WORKER_TIMEOUT);
+        active.awaiting_commit.insert(one);
+        match reason {
+            RerunReason::Failure | RerunReason::KilledExecutor => {
+                let streak = self.health.track(batch_state).and_then(|it| it.streak_number(worker));
+                active.tries.mark_tried(index).record_try(worker, streak, self.now + PROVEN_WORKER_TIMEOUT);
             }
-            Charge::Round => active.tries.end(one),
-            Charge::Loss | Charge::Suspicion | Charge::Return => {}
+            RerunReason::NextRound => active.tries.remove(one),
+            RerunReason::WorkerLost | RerunReason::SuspectedOfCrash | RerunReason::ReturnedUnstarted => {}
         }
         let not_before = self.timers.cluster_time(self.now).after(wait_ms);
-        let command = Command::Charge { batch, index, attempt, charge, not_before };
+        let command = Command::CountTry { batch, index, attempt, reason, not_before };
         out.push(Action::Propose(command));
     }
 
     /// Proposes to fail tasks.
     pub(in crate::dispatch) fn fail(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         range: TaskRange,
         cause: Cause,
         out: &mut Vec<Action>,
     ) {
-        let Origin { batch, attempt, worker } = origin;
+        let ReportOrigin { batch, attempt, worker } = origin;
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
         if let Some(active) = self.backlog.get_mut(&batch) {
-            active.held.remove(range);
-            batch_state.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
+            active.assigned.remove(range);
+            batch_state.unfinished(range).iter().for_each(|part| active.awaiting_commit.insert(part));
         }
         let tries = batch_state.next_try(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };
@@ -456,26 +456,26 @@ impl AttemptHandler<'_> {
     }
 
     /// Makes a task pending or delayed after its charge was applied.
-    pub(in crate::dispatch) fn charge_applied(&mut self, batch: BatchId, index: u32) {
+    pub(in crate::dispatch) fn on_charge_applied(&mut self, batch: BatchId, index: u32) {
         let Some(batch_state) = self.state.batches.get(&batch) else { return };
-        let not_before = batch_state.exception(index).not_before;
+        let not_before = batch_state.try_counts(index).not_before;
         let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(self.now));
         let at = self.timers.instant_of(not_before);
         let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
-        if !active.deciding.contains(index) || batch_state.has_ended(index) {
+        if !active.awaiting_commit.contains(index) || batch_state.has_ended(index) {
             return;
         }
-        active.deciding.remove(one);
+        active.awaiting_commit.remove(one);
         if not_before <= time {
             active.pending.insert(one);
-            self.task_handler().depend(batch, one);
+            self.task_handler().register_dependencies(batch, one);
             self.timers.check_queue_timeout(batch_state, batch);
         } else {
             active.delayed.insert(index, not_before);
             self.timers.set(at, Timer::Batch(batch));
         }
         let ready = self.records.now.max(self.timers.moment(at));
-        self.records.became_ready(batch, one, ready);
+        self.records.note_ready(batch, one, ready);
         self.task_handler().requeue(batch);
     }
 }
@@ -487,7 +487,7 @@ pub(in crate::dispatch) struct RunInfo<'a> {
     /// Mean run time of a task, in microseconds.
     task_us: u32,
     /// Whether the leader knows the attempt, on that worker.
-    is_held: bool,
+    is_known_attempt: bool,
 }
 
 impl<'a> RunInfo<'a> {
@@ -495,18 +495,18 @@ impl<'a> RunInfo<'a> {
     fn new(dependencies: &'a [Dependency], run_us: u64, range: TaskRange) -> Self {
         let task_us = run_us / u64::from(range.len().max(1));
         let task_us = u32::try_from(task_us).unwrap_or(u32::MAX);
-        Self { dependencies, task_us, is_held: true }
+        Self { dependencies, task_us, is_known_attempt: true }
     }
 }
 
 pub(in crate::dispatch) fn propose_finish(
-    origin: Origin,
+    origin: ReportOrigin,
     range: TaskRange,
     segment: Bytes,
-    RunInfo { dependencies, task_us, is_held }: RunInfo<'_>,
+    RunInfo { dependencies, task_us, is_known_attempt }: RunInfo<'_>,
     out: &mut Vec<Action>,
 ) {
-    let Origin { batch, attempt, worker } = origin;
+    let ReportOrigin { batch, attempt, worker } = origin;
     let segment = segment.into();
     let dependencies = dependencies.iter().filter(|m| range.contains(m.index)).copied().collect();
     // The shell fills in the wall-clock time.
@@ -520,12 +520,12 @@ pub(in crate::dispatch) fn propose_finish(
         dependencies,
         task_us,
         at_ms,
-        is_held,
+        is_held: is_known_attempt,
     }));
 }
 
 /// Restricts a report about `range` to `part`.
-fn part_of(how: &RangeEnd, range: TaskRange, part: TaskRange) -> RangeEnd {
+fn restrict_report(how: &RangeEnd, range: TaskRange, part: TaskRange) -> RangeEnd {
     match how {
         RangeEnd::Ran { segment, run_us, dependencies } if part != range => {
             let rows = TaskRange::new(part.start - range.start, part.end - range.start);

@@ -14,7 +14,7 @@ use allhands_common::wire::admin::truncate_name;
 use allhands_common::wire::worker::{ALL_TASKS, InventoryEntry};
 
 use super::Attempt;
-use super::report::Origin;
+use super::report::ReportOrigin;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::handlers::AttemptHandler;
@@ -51,10 +51,10 @@ impl Dispatcher {
             self.retract_from(now, state, worker, Some(job));
             let speculates = batch.spec.options.speculates || self.workers.disk_hangs(worker);
             if !speculates || !batch.spec.policy.idempotent {
-                self.advise(now, state, worker, &straggler);
+                self.suggest_speculation(now, state, worker, &straggler);
             } else if !self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
                 idle_slots -=
-                    u32::from(self.attempt_handler(now, state).copy(batch, worker, &straggler));
+                    u32::from(self.attempt_handler(now, state).start_speculative_copy(batch, worker, &straggler));
             }
         }
     }
@@ -70,7 +70,7 @@ impl Dispatcher {
         let held = self.workers.get(&worker).into_iter().flat_map(|worker| &worker.attempts);
         let may_move = |it: &Attempt| {
             job.is_none_or(|job| it.job == job)
-                && it.occupies()
+                && it.occupies_slots()
                 && it.may_retract(now)
                 && affinity(state, it.batch).is_none()
         };
@@ -90,12 +90,12 @@ impl Dispatcher {
     }
 
     /// Tells a program, once, that its job waits only for stragglers.
-    fn advise(&mut self, now: Instant, state: &State, worker: WorkerId, straggler: &Straggler) {
+    fn suggest_speculation(&mut self, now: Instant, state: &State, worker: WorkerId, straggler: &Straggler) {
         let Straggler { job, task, attempt, ref call, age_ms, peers_us } = *straggler;
-        if self.usages.is_advised(job) || !self.has_only_stragglers(now, state, job) {
+        if self.usages.was_warned(job) || !self.has_only_stragglers(now, state, job) {
             return;
         }
-        self.usages.note_advised(job);
+        self.usages.mark_warned(job);
         let (name, call) = (state.worker_name(worker), truncate_name(call));
         let (age_s, peers_s) = (age_ms / 1000, peers_us as f64 / 1e6);
         let text = format!(
@@ -103,18 +103,18 @@ impl Dispatcher {
              others took {peers_s:.1} s. `allhands stack {job}` shows what it does. If the machine is \
              the cause, the option `speculate` starts such calls again on another"
         );
-        self.messages.notice(job, task, attempt, &text);
+        self.messages.queue_notice(job, task, attempt, &text);
     }
 
     fn has_only_stragglers(&self, now: Instant, state: &State, job: JobId) -> bool {
-        let ranges = self.backlog.queues().running().get(&job).copied().unwrap_or(0);
+        let ranges = self.backlog.queues().running_ranges().get(&job).copied().unwrap_or(0);
         self.straggling_ranges(now, state, job).is_some_and(|slow| slow >= ranges as usize)
     }
 }
 
 impl AttemptHandler<'_> {
     /// Makes a straggler pending for other workers. Returns `false` if it is too early for another copy.
-    fn copy(&mut self, batch: &Batch, worker: WorkerId, straggler: &Straggler) -> bool {
+    fn start_speculative_copy(&mut self, batch: &Batch, worker: WorkerId, straggler: &Straggler) -> bool {
         let Straggler { task, attempt, age_ms, .. } = *straggler;
         let one = TaskRange::new(task.index, task.index + 1);
         let attempts = self.backlog.get(&task.batch).into_iter().flat_map(|it| &it.attempts);
@@ -124,18 +124,18 @@ impl AttemptHandler<'_> {
             return false;
         }
         // The worker will appear idle once the original is cancelled. Recording a failure keeps further copies away from it.
-        let origin = Origin { batch: task.batch, attempt, worker };
+        let origin = ReportOrigin { batch: task.batch, attempt, worker };
         self.note_failures(batch, origin, (task, "it ran far longer than its peers".into()), 1);
-        let streak = self.health.of(batch).and_then(|function| function.streak(worker));
+        let streak = self.health.get(batch).and_then(|function| function.streak_number(worker));
         if let Some(active) = self.backlog.get_mut(&task.batch) {
             active.has_copies = true;
-            active.tries.note(task.index).on(worker, streak, self.now);
+            active.tries.mark_tried(task.index).record_try(worker, streak, self.now);
         }
         if let Some(attempt) = self.attempts.by_id.get_mut(&attempt) {
             attempt.copied.insert(one);
         }
         self.withdraw(attempt, one, false);
-        self.task_handler().put_back(task.batch, one);
+        self.task_handler().return_to_pending(task.batch, one);
         true
     }
 
@@ -148,8 +148,8 @@ impl AttemptHandler<'_> {
         };
         attempt.copied.remove(range);
         let batch = attempt.batch;
-        self.occupy(id);
-        self.forget_if_over(id);
+        self.update_hold(id);
+        self.remove_if_finished(id);
         self.backlog.deactivate(self.state, batch);
     }
 

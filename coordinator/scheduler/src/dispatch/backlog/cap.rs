@@ -17,7 +17,7 @@ pub(in crate::dispatch) type CallId = (JobId, u32);
 
 /// The batches of a call that has a cap.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Capped {
+pub(in crate::dispatch) struct CappedCall {
     batches: SortedSet<BatchId>,
     /// The batches that prefer threads.
     threaded: SortedSet<BatchId>,
@@ -31,7 +31,7 @@ pub(in crate::dispatch) struct CallUsage {
     /// Ranges that run in processes, one task at a time each.
     pub(in crate::dispatch) ranges: u32,
     /// Threads at each worker.
-    pub(in crate::dispatch) lanes: SortedMap<WorkerId, u32>,
+    pub(in crate::dispatch) threads_by_worker: SortedMap<WorkerId, u32>,
 }
 
 const fn call_of(batch: &Batch) -> CallId {
@@ -40,10 +40,10 @@ const fn call_of(batch: &Batch) -> CallId {
 
 impl Backlog {
     /// Notes a batch that has a cap.
-    pub(in crate::dispatch) fn cap(&mut self, id: BatchId, batch: &Batch) {
+    pub(in crate::dispatch) fn register_cap(&mut self, id: BatchId, batch: &Batch) {
         let policy = &batch.spec.policy;
         if policy.n_jobs != -1 {
-            let capped = self.capped.entry(call_of(batch)).or_default();
+            let capped = self.capped_calls.entry(call_of(batch)).or_default();
             capped.batches.insert(id);
             if policy.prefer == Prefer::Threads {
                 capped.threaded.insert(id);
@@ -53,12 +53,12 @@ impl Backlog {
 
     /// The usage of the call that a capped batch belongs to.
     pub(in crate::dispatch) fn call_usage(&self, attempts: &Attempts, batch: &Batch) -> CallUsage {
-        let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
-        let mut out = CallUsage { ranges: capped.ranges, lanes: SortedMap::new() };
+        let Some(capped) = self.capped_calls.get(&call_of(batch)) else { return CallUsage::default() };
+        let mut out = CallUsage { ranges: capped.ranges, threads_by_worker: SortedMap::new() };
         let threaded = capped.threaded.iter().filter_map(|id| self.get(id));
         // Only one of a call's ranges runs on a worker at a time. The others are queued.
-        for (worker, threads) in threaded.flat_map(|active| attempts.lanes(active)) {
-            let lanes = out.lanes.entry(worker).or_default();
+        for (worker, threads) in threaded.flat_map(|active| attempts.threads_in_use(active)) {
+            let lanes = out.threads_by_worker.entry(worker).or_default();
             *lanes = (*lanes).max(threads);
         }
         out
@@ -76,17 +76,17 @@ impl Backlog {
             return false;
         }
         let cap = policy.concurrency_limit(slots);
-        let CallUsage { ranges, lanes } = self.call_usage(attempts, batch);
+        let CallUsage { ranges, threads_by_worker } = self.call_usage(attempts, batch);
         // Processes cannot outnumber the slots, so their ranges may queue at workers. Threads can.
-        let binds = cap < slots || !lanes.is_empty();
+        let binds = cap < slots || !threads_by_worker.is_empty();
         let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
-        binds && ranges + lanes.values().sum::<u32>() >= most
+        binds && ranges + threads_by_worker.values().sum::<u32>() >= most
     }
 
     /// Whether a batch is registered as capped, and its call's range count is right.
     pub(super) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
-        let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
-        let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.ranges);
+        let Some(capped) = self.capped_calls.get(&call_of(batch)) else { return false };
+        let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.running_ranges);
         let counted = capped
             .batches
             .iter()
@@ -99,9 +99,9 @@ impl Backlog {
 
 impl TaskHandler<'_> {
     /// Removes a batch that had `ranges` assigned, and requeues the other batches of its call.
-    pub(super) fn uncap(&mut self, id: BatchId, call: CallId, ranges: u32) {
+    pub(super) fn unregister_cap(&mut self, id: BatchId, call: CallId, ranges: u32) {
         // A batch without a cap may share its call with batches that have one.
-        let Some(capped) = self.backlog.capped.get_mut(&call) else { return };
+        let Some(capped) = self.backlog.capped_calls.get_mut(&call) else { return };
         if !capped.batches.remove(&id) {
             return;
         }
@@ -109,51 +109,51 @@ impl TaskHandler<'_> {
             capped.ranges -= ranges;
         }
         if capped.batches.is_empty() {
-            self.backlog.capped.remove(&call);
+            self.backlog.capped_calls.remove(&call);
         } else {
-            self.requeue_all_of(call);
+            self.requeue_call(call);
         }
     }
 
     /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
     /// crossed.
-    pub(in crate::dispatch) fn count_range(
+    pub(in crate::dispatch) fn adjust_range_count(
         &mut self,
         job: JobId,
         id: BatchId,
         width: u32,
-        more: bool,
+        increment: bool,
     ) {
-        self.backlog.queues.count(job, width, more);
+        self.backlog.queues.adjust_running_ranges(job, width, increment);
         let Some(active) = self.backlog.get_mut(&id) else { return };
-        active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
+        active.running_ranges = if increment { active.running_ranges + 1 } else { active.running_ranges.saturating_sub(1) };
         let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
         let (call, cap) = (call_of(batch), batch.spec.policy.concurrency_limit(self.workers.slots()));
         let capped =
-            self.backlog.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
+            self.backlog.capped_calls.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(id) };
         let threaded = !capped.threaded.is_empty();
         if batch.spec.policy.prefer == Prefer::Processes {
-            capped.ranges = if more { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
+            capped.ranges = if increment { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
         }
         // The cap was just reached or left.
-        let turns = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
-        if turns && capped.batches.len() > 1 {
-            self.requeue_all_of(call);
+        let crossed_cap = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
+        if crossed_cap && capped.batches.len() > 1 {
+            self.requeue_call(call);
         } else {
             self.requeue(id);
         }
     }
 
-    fn requeue_all_of(&mut self, call: CallId) {
-        let all = self.backlog.capped.get(&call).into_iter().flat_map(|capped| &capped.batches);
+    fn requeue_call(&mut self, call: CallId) {
+        let all = self.backlog.capped_calls.get(&call).into_iter().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
         all.into_iter().for_each(|id| self.requeue(id));
     }
 
     /// Requeues all capped batches, because caps depend on the number of slots.
     pub(in crate::dispatch) fn requeue_capped(&mut self) {
-        let all = self.backlog.capped.values().flat_map(|capped| &capped.batches);
+        let all = self.backlog.capped_calls.values().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
         all.into_iter().for_each(|id| self.requeue(id));
     }

@@ -12,11 +12,11 @@ use crate::dispatch::Dispatcher;
 use crate::state::Batch;
 
 /// The parts in which a task's share of a worker is counted.
-const PARTS: u128 = 1 << 32;
+const PARTS_PER_WORKER: u128 = 1 << 32;
 
 /// The tasks of a batch that could run now.
 #[derive(Default)]
-struct Runnable {
+struct RunnableTasks {
     running: u64,
     waiting: u64,
 }
@@ -50,13 +50,13 @@ impl Dispatcher {
                 continue;
             }
             if !need.fits(offer) {
-                if class.able.is_empty() {
+                if class.eligible.is_empty() {
                     demand.unmet.get_or_insert_with(|| need.clone());
                 }
                 continue;
             }
             // Beside an idle worker they wait for a certain other one.
-            if class.below(1).next().is_some() {
+            if class.workers_below_load(1).next().is_some() {
                 continue;
             }
             let mut waiting = tasks.waiting;
@@ -65,18 +65,18 @@ impl Dispatcher {
                 *used += waiting;
             }
             demand.tasks += waiting;
-            parts += u128::from(waiting) * PARTS / u128::from(at_once(need, offer));
+            parts += u128::from(waiting) * PARTS_PER_WORKER / u128::from(tasks_per_worker(need, offer));
         }
-        demand.workers = u64::try_from(parts.div_ceil(PARTS)).unwrap_or(u64::MAX);
+        demand.workers = u64::try_from(parts.div_ceil(PARTS_PER_WORKER)).unwrap_or(u64::MAX);
         demand
     }
 
-    fn runnable(&self, state: &State) -> BTreeMap<BatchId, Runnable> {
+    fn runnable(&self, state: &State) -> BTreeMap<BatchId, RunnableTasks> {
         // The tasks of a `batch_size` run one after the other.
-        let side_by_side = |batch: &Batch, tasks: u32| {
+        let concurrency = |batch: &Batch, tasks: u32| {
             u64::from(tasks.div_ceil(batch.spec.policy.batch_size.unwrap_or(1).max(1)))
         };
-        let mut all = BTreeMap::<BatchId, Runnable>::new();
+        let mut all = BTreeMap::<BatchId, RunnableTasks>::new();
         // More slots raise the cap of a negative `n_jobs`.
         let at_cap = self.backlog.iter().map(|(id, _)| *id).filter(|id| {
             let is_at_cap =
@@ -86,16 +86,16 @@ impl Dispatcher {
         for id in self.backlog.queues.batches().chain(at_cap) {
             let Some(batch) = state.batches.get(&id) else { continue };
             let pending = self.backlog.get(&id).map_or(batch.tasks, |active| active.pending.len());
-            all.entry(id).or_default().waiting = side_by_side(batch, pending);
+            all.entry(id).or_default().waiting = concurrency(batch, pending);
         }
         // Workers are given more ranges than they have slots, and run the oldest.
         for worker in self.workers.values() {
             let mut free = worker.total.clone();
             let attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
-            for attempt in attempts.filter(|attempt| attempt.occupies()) {
+            for attempt in attempts.filter(|attempt| attempt.occupies_slots()) {
                 let Some(batch) = state.batches.get(&attempt.batch) else { continue };
                 let open = attempt.open.len().saturating_sub(attempt.blocked.len());
-                let open = if attempt.chained { 1 } else { side_by_side(batch, open) };
+                let open = if attempt.chained { 1 } else { concurrency(batch, open) };
                 let mut running = 0;
                 if attempt.need.fits(&free) {
                     free.subtract(&attempt.need);
@@ -111,7 +111,7 @@ impl Dispatcher {
 }
 
 /// How many tasks of `need`, which fits, a worker with `offer` runs at once.
-fn at_once(need: &Resources, offer: &Resources) -> u64 {
+fn tasks_per_worker(need: &Resources, offer: &Resources) -> u64 {
     let counted = need
         .custom
         .iter()

@@ -23,7 +23,7 @@ impl Backlog {
         for (id, attempt) in attempts.all() {
             let set = held.entry(attempt.batch).or_default();
             for range in
-                attempt.open.iter().chain(attempt.unreported.iter()).chain(attempt.settling.iter())
+                attempt.open.iter().chain(attempt.unreported.iter()).chain(attempt.committing.iter())
             {
                 if set.intersection(range).next().is_some() {
                     let what = format!("{range} of {}, also in attempt {id}", attempt.batch);
@@ -49,8 +49,8 @@ impl Backlog {
                 let places = [
                     active.pending.contains(task),
                     active.delayed.contains_key(&task),
-                    active.waits(task),
-                    active.deciding.contains(task),
+                    active.has_unmet_dependencies(task),
+                    active.awaiting_commit.contains(task),
                     active.awaiting_cache.contains(task),
                     with_attempts.contains(task),
                 ];
@@ -61,7 +61,7 @@ impl Backlog {
                     );
                     return violated("an unfinished task is in one place", what);
                 }
-                if with_attempts.contains(task) != active.held.contains(task) {
+                if with_attempts.contains(task) != active.assigned.contains(task) {
                     return violated("held is what attempts have", format!("task {id}:{task}"));
                 }
             }
@@ -78,19 +78,19 @@ impl Backlog {
     /// Checks the range counts of batches and jobs against the attempts.
     pub(in crate::dispatch) fn check_ranges(&self, attempts: &Attempts) -> Result<(), Violation> {
         let (mut ranges, mut jobs) = (SortedMap::new(), SortedMap::new());
-        for attempt in attempts.all().values().filter(|attempt| attempt.occupies()) {
+        for attempt in attempts.all().values().filter(|attempt| attempt.occupies_slots()) {
             *ranges.entry(attempt.batch).or_insert(0) += 1;
             *jobs.entry(attempt.job).or_insert(0) += attempt.width;
         }
         for (id, active) in self.iter() {
             let count = ranges.get(id).copied().unwrap_or(0);
-            if count != active.ranges {
-                let what = format!("{id}: {count}, books say {}", active.ranges);
+            if count != active.running_ranges {
+                let what = format!("{id}: {count}, books say {}", active.running_ranges);
                 return violated("a batch's ranges are those of its attempts", what);
             }
         }
-        if jobs != *self.queues.running() {
-            let what = format!("{jobs:?}, books say {:?}", self.queues.running());
+        if jobs != *self.queues.running_ranges() {
+            let what = format!("{jobs:?}, books say {:?}", self.queues.running_ranges());
             return violated("a job's ranges are those of its attempts", what);
         }
         Ok(())

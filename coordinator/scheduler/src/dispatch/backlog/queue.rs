@@ -20,56 +20,56 @@ pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) job: JobId,
     /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to a batch that `has_consumers` of large values, then to the one with fewer ranges `running`, then to the lower `sequence`.
     pub(in crate::dispatch) depth: Reverse<u32>,
-    pub(in crate::dispatch) consumes: Reverse<bool>,
+    pub(in crate::dispatch) has_consumers: Reverse<bool>,
     pub(in crate::dispatch) running: u32,
     pub(in crate::dispatch) sequence: u32,
 }
 
 /// Batches of one priority and class, by job.
-type Line = SortedMap<JobId, BTreeSet<Waiting>>;
+type ClassQueue = SortedMap<JobId, BTreeSet<QueueKey>>;
 
 /// The sort key of a batch within its job: depth, consumers, assigned ranges, age.
-type Waiting = (Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
+type QueueKey = (Reverse<u32>, Reverse<bool>, u32, u32, BatchId);
 
 /// All queued batches.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Queues {
-    lines: SortedMap<(Reverse<i16>, ClassId), Line>,
+    class_queues: SortedMap<(Reverse<i16>, ClassId), ClassQueue>,
     /// Number of assigned ranges per job.
-    running: SortedMap<JobId, u32>,
+    running_ranges: SortedMap<JobId, u32>,
 }
 
 impl Queues {
     pub(in crate::dispatch) fn insert(&mut self, place: QueuePosition, batch: BatchId) {
-        self.lines
+        self.class_queues
             .entry((Reverse(place.priority), place.class))
             .or_default()
             .entry(place.job)
             .or_default()
-            .insert((place.depth, place.consumes, place.running, place.sequence, batch));
+            .insert((place.depth, place.has_consumers, place.running, place.sequence, batch));
     }
 
     pub(in crate::dispatch) fn remove(&mut self, place: QueuePosition, batch: BatchId) {
         let key = (Reverse(place.priority), place.class);
-        let Some(line) = self.lines.get_mut(&key) else { return };
+        let Some(line) = self.class_queues.get_mut(&key) else { return };
         let Some(batches) = line.get_mut(&place.job) else { return };
-        batches.remove(&(place.depth, place.consumes, place.running, place.sequence, batch));
+        batches.remove(&(place.depth, place.has_consumers, place.running, place.sequence, batch));
         if batches.is_empty() {
             line.remove(&place.job);
             if line.is_empty() {
-                self.lines.remove(&key);
+                self.class_queues.remove(&key);
             }
         }
     }
 
     pub(in crate::dispatch) fn contains(&self, place: QueuePosition, batch: BatchId) -> bool {
-        self.lines
+        self.class_queues
             .get(&(Reverse(place.priority), place.class))
             .and_then(|line| line.get(&place.job))
             .is_some_and(|batches| {
                 batches.contains(&(
                     place.depth,
-                    place.consumes,
+                    place.has_consumers,
                     place.running,
                     place.sequence,
                     batch,
@@ -83,13 +83,13 @@ impl Queues {
         &self,
         rank: Option<impl Fn(JobId) -> R>,
         full: &[(ClassId, Option<JobId>)],
-        passed: &[BatchId],
+        skipped: &[BatchId],
     ) -> Option<(ClassId, JobId, BatchId)> {
-        let held = |job: &JobId| self.running.get(job).copied().unwrap_or(0);
-        let first = |batches: &BTreeSet<Waiting>| {
-            batches.iter().map(|(.., batch)| *batch).find(|batch| !passed.contains(batch))
+        let held = |job: &JobId| self.running_ranges.get(job).copied().unwrap_or(0);
+        let first = |batches: &BTreeSet<QueueKey>| {
+            batches.iter().map(|(.., batch)| *batch).find(|batch| !skipped.contains(batch))
         };
-        let lines = self.lines.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
+        let lines = self.class_queues.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
         // The first batch of each job in each line, by priority.
         let mut all = lines.flat_map(|(&(priority, class), line)| {
             let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
@@ -106,8 +106,8 @@ impl Queues {
     }
 
     /// Removes a batch that never had an attempt.
-    pub(super) fn forget_untouched(&mut self, job: JobId, sequence: u32, batch: BatchId) {
-        self.lines.retain(|_, line| {
+    pub(super) fn remove_never_assigned(&mut self, job: JobId, sequence: u32, batch: BatchId) {
+        self.class_queues.retain(|_, line| {
             if let Some(batches) = line.get_mut(&job) {
                 batches.remove(&(Reverse(0), Reverse(false), 0, sequence, batch));
                 if batches.is_empty() {
@@ -120,34 +120,34 @@ impl Queues {
 
     /// Removes all batches of a job.
     pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
-        self.lines.retain(|_, line| {
+        self.class_queues.retain(|_, line| {
             line.remove(&job);
             !line.is_empty()
         });
     }
 
     /// Counts one range of a job more or fewer, once for each slot that it is spread over.
-    pub(in crate::dispatch) fn count(&mut self, job: JobId, width: u32, more: bool) {
-        let running = self.running.entry(job).or_insert(0);
-        *running = if more { *running + width } else { running.saturating_sub(width) };
+    pub(in crate::dispatch) fn adjust_running_ranges(&mut self, job: JobId, width: u32, increment: bool) {
+        let running = self.running_ranges.entry(job).or_insert(0);
+        *running = if increment { *running + width } else { running.saturating_sub(width) };
         if *running == 0 {
-            self.running.remove(&job);
+            self.running_ranges.remove(&job);
         }
     }
 
     /// Number of assigned ranges of each job that has any.
-    pub(in crate::dispatch) const fn running(&self) -> &SortedMap<JobId, u32> {
-        &self.running
+    pub(in crate::dispatch) const fn running_ranges(&self) -> &SortedMap<JobId, u32> {
+        &self.running_ranges
     }
 
     /// The jobs that have batches waiting, once for each priority and class.
     pub(in crate::dispatch) fn jobs(&self) -> impl Iterator<Item = (ClassId, JobId)> + '_ {
-        self.lines.iter().flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
+        self.class_queues.iter().flat_map(|((_, class), line)| line.keys().map(|job| (*class, *job)))
     }
 
     /// Every batch that waits, in no order.
     pub(in crate::dispatch) fn batches(&self) -> impl Iterator<Item = BatchId> + '_ {
-        self.lines.values().flat_map(|line| line.values().flatten()).map(|(.., batch)| *batch)
+        self.class_queues.values().flat_map(|line| line.values().flatten()).map(|(.., batch)| *batch)
     }
 
     /// The batches that wait of one class.
@@ -155,7 +155,7 @@ impl Queues {
         &self,
         class: ClassId,
     ) -> impl Iterator<Item = BatchId> + '_ {
-        let lines = self.lines.iter().filter(move |((_, of), _)| *of == class);
+        let lines = self.class_queues.iter().filter(move |((_, of), _)| *of == class);
         lines.flat_map(|(_, line)| line.values().flatten()).map(|(.., batch)| *batch)
     }
 }

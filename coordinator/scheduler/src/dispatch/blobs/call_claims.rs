@@ -19,13 +19,13 @@ use crate::{Action, State};
 
 impl Blobs {
     pub(super) fn is_offered_by(&self, session: SessionId, blob: &BlobId) -> bool {
-        self.directory.get(blob).is_some_and(|entry| entry.offered.contains(&session))
+        self.directory.get(blob).is_some_and(|entry| entry.offered_by.contains(&session))
     }
 
     /// Adds one call's claim on a blob. Returns the number of calls that claim it.
     fn claim_for_call(&mut self, holder: Option<SessionId>, blob: BlobRef) -> u32 {
         let claims = &mut self.claims_on(blob).claims;
-        let claim = claims.entry(Owner::Calls(holder)).or_insert(Claim::replicas(0));
+        let claim = claims.entry(Owner::Calls(holder)).or_insert(Claim::with_replicas(0));
         claim.calls += 1;
         claim.calls
     }
@@ -33,7 +33,7 @@ impl Blobs {
 
 impl BlobHandler<'_> {
     /// Restores the claims of calls for a new leader. Replicas are chosen once holders register.
-    pub(in crate::dispatch) fn claim_for_all_calls(&mut self, state: &State) {
+    pub(in crate::dispatch) fn restore_call_claims(&mut self, state: &State) {
         let mut orders = KeepOrders::default();
         for (holder, blob) in state.arrays_of_calls() {
             self.blobs.claim_for_call(holder, *blob);
@@ -44,7 +44,7 @@ impl BlobHandler<'_> {
 
     /// Handles a call that a task on `worker` made with handles on `arrays`. Each array comes with whether the worker has
     /// all of it. `new` is false for a repeated call.
-    pub(in crate::dispatch) fn called_with(
+    pub(in crate::dispatch) fn on_call_with_arrays(
         &mut self,
         holder: Option<SessionId>,
         worker: WorkerId,
@@ -61,37 +61,37 @@ impl BlobHandler<'_> {
                 held.extend(holder.filter(is_held).map(|_| *id));
             }
             if *whole {
-                self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, new, &mut orders);
+                self.make_holder_a_replica(worker, BlobRef { id: *id, bytes: *bytes }, new, &mut orders);
             }
             self.plan_replicas(*id, &mut orders);
         }
         self.send_keep_orders(orders);
-        self.tell_holder(holder, &held, ToClient::Hold, out);
+        self.notify_holder(holder, &held, ToClient::Hold, out);
     }
 
     /// Makes a worker with the complete blob a replica if too few replicas have it, even if the worker has not reported the blob. Replicas that are still fetching do not count: they may find no source. For a repeated call no replica counts, because its caller may be running again after a replica has died unnoticed.
-    fn keep_where_it_is(
+    fn make_holder_a_replica(
         &mut self,
         worker: WorkerId,
         blob: BlobRef,
         new: bool,
         orders: &mut KeepOrders,
     ) {
-        let wanted = self.blobs.wanted(&blob.id);
+        let wanted = self.blobs.wanted_replicas(&blob.id);
         let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
         let has = |(id, replica_state): &(&WorkerId, &ReplicaState)| {
-            new && **replica_state == ReplicaState::Has
-                && self.workers.get(id).is_some_and(|worker_state| worker_state.usable())
+            new && **replica_state == ReplicaState::Complete
+                && self.workers.get(id).is_some_and(|worker_state| worker_state.is_usable())
         };
         if kept.replicas.iter().filter(has).count() < wanted && !kept.replicas.contains_key(&worker) {
-            kept.unable.remove(&worker);
-            self.blobs.add_replica(worker, blob.id, ReplicaState::Has);
+            kept.refused_by.remove(&worker);
+            self.blobs.add_replica(worker, blob.id, ReplicaState::Complete);
             orders.add(worker, blob);
         }
     }
 
     /// Releases the claims of a finished call on `arrays`.
-    pub(in crate::dispatch) fn calls_ended(
+    pub(in crate::dispatch) fn release_call_claims(
         &mut self,
         holder: Option<SessionId>,
         arrays: &[BlobId],
@@ -109,12 +109,12 @@ impl BlobHandler<'_> {
             self.unclaim(*blob, Owner::Calls(holder), &mut orders);
         }
         self.send_keep_orders(orders);
-        self.tell_holder(holder, &free, ToClient::Release, out);
+        self.notify_holder(holder, &free, ToClient::Release, out);
     }
 
     /// Reconciles a session's offer with the claims of calls. `holds` says whether the session holds the blob on a leader's
     /// order; it is corrected if needed. While the session holds the blob, no worker needs to keep it.
-    pub(super) fn holder_has_come(
+    pub(super) fn reconcile_offer(
         &mut self,
         session: SessionId,
         blob: BlobId,
@@ -125,31 +125,31 @@ impl BlobHandler<'_> {
         let is_for_calls =
             kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Calls(Some(session))));
         match (is_for_calls, holds) {
-            (true, false) => self.tell_holder(Some(session), &[blob], ToClient::Hold, out),
-            (false, true) => self.tell_holder(Some(session), &[blob], ToClient::Release, out),
+            (true, false) => self.notify_holder(Some(session), &[blob], ToClient::Hold, out),
+            (false, true) => self.notify_holder(Some(session), &[blob], ToClient::Release, out),
             (true, true) | (false, false) => {}
         }
         if is_for_calls {
-            self.plan_one(blob);
+            self.replan_blob(blob);
         }
     }
 
     /// Handles a session's withdrawal of offers.
-    pub(in crate::dispatch) fn withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn on_offers_withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
         self.blobs.remove_offers(session, blobs);
         let is_for_calls =
-            |blob: &&BlobId| self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_for_calls);
+            |blob: &&BlobId| self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_claimed_by_calls);
         let lent: Vec<BlobId> = blobs.iter().filter(is_for_calls).copied().collect();
-        lent.into_iter().for_each(|blob| self.plan_one(blob));
+        lent.into_iter().for_each(|blob| self.replan_blob(blob));
     }
 
-    fn plan_one(&mut self, blob: BlobId) {
+    fn replan_blob(&mut self, blob: BlobId) {
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
         self.send_keep_orders(orders);
     }
 
-    fn tell_holder(
+    fn notify_holder(
         &mut self,
         holder: Option<SessionId>,
         blobs: &[BlobId],
@@ -158,7 +158,7 @@ impl BlobHandler<'_> {
     ) {
         let Some(session) = holder else { return };
         for some in blobs.chunks(BLOB_UPDATES_MAX) {
-            self.clients.tell(session, message(some.to_vec()), out);
+            self.clients.send(session, message(some.to_vec()), out);
         }
     }
 }

@@ -35,14 +35,14 @@ pub(super) struct Claim {
     /// Number of workers that should keep the blob. Unused for the cache and for calls.
     pub(super) replicas: u8,
     /// Whether the owner can have the blob recomputed.
-    pub(super) again: bool,
+    pub(super) is_recomputable: bool,
     /// Number of calls that need the blob.
     pub(super) calls: u32,
 }
 
 impl Claim {
-    pub(super) const fn replicas(replicas: u8) -> Self {
-        Self { replicas, again: false, calls: 0 }
+    pub(super) const fn with_replicas(replicas: u8) -> Self {
+        Self { replicas, is_recomputable: false, calls: 0 }
     }
 }
 
@@ -65,20 +65,20 @@ impl ClaimedBlob {
     }
 
     /// Whether calls made by tasks claim the blob.
-    pub(super) fn is_for_calls(&self) -> bool {
+    pub(super) fn is_claimed_by_calls(&self) -> bool {
         self.claims.keys().any(|owner| matches!(owner, Owner::Calls(_)))
     }
 }
 
 impl Blobs {
     /// How many workers are to keep a blob.
-    pub(super) fn wanted(&self, blob: &BlobId) -> usize {
+    pub(super) fn wanted_replicas(&self, blob: &BlobId) -> usize {
         let Some(kept) = self.claimed.get(blob) else { return 0 };
         let wanted = kept.claims.iter().map(|(owner, claim)| match owner {
             Owner::Job(_) | Owner::Session(_) => usize::from(claim.replicas.min(REPLICAS_MAX)),
             Owner::Calls(Some(program)) if self.is_offered_by(*program, blob) => 0,
             Owner::Calls(_) => usize::from(!crate::planted("arrays_of_calls_not_kept")),
-            Owner::Cache => CACHED_REPLICAS.saturating_sub(kept.unable.len()),
+            Owner::Cache => CACHED_REPLICAS.saturating_sub(kept.refused_by.len()),
         });
         wanted.max().unwrap_or(0)
     }

@@ -16,7 +16,7 @@ use crate::dispatch::clients::Clients;
 use crate::dispatch::workers::Workers;
 
 impl Blobs {
-    pub(in crate::dispatch) fn check(
+    pub(in crate::dispatch) fn check_invariants(
         &self,
         state: &State,
         workers: &Workers,
@@ -25,7 +25,7 @@ impl Blobs {
         self.check_directory(workers, clients)?;
         self.check_claims_of_jobs(state)?;
         self.check_claims_of_calls(state)?;
-        self.needs.check(clients)
+        self.needs.check_invariants(clients)
     }
 
     /// Checks that the indexes by blob, worker and session agree and are bounded.
@@ -40,15 +40,15 @@ impl Blobs {
                 return wrong(format!("nobody has to do with {blob}"));
             }
             let store = |id| self.stores.get(id);
-            let mut holders = entry.whole.iter().chain(&entry.part);
+            let mut holders = entry.complete_holders.iter().chain(&entry.partial_holders);
             if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
                 return wrong(format!("a holder of {blob} does not hold it"));
             }
-            if entry.wanting.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
+            if entry.wanting_workers.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
                 return wrong(format!("a worker that wants {blob} does not"));
             }
             let offers = |id| self.offers.get(id);
-            let offering = || entry.offered.iter().chain(entry.changed.keys());
+            let offering = || entry.offered_by.iter().chain(entry.changed_files.keys());
             if offering().any(|id| offers(id).is_none_or(|o| !o.blobs.contains(blob))) {
                 return wrong(format!("a session that offers {blob} does not"));
             }
@@ -56,18 +56,18 @@ impl Blobs {
             if entry.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
                 return wrong(format!("a session that wants {blob} does not"));
             }
-            if entry.changed.keys().any(|id| entry.offered.contains(id)) {
+            if entry.changed_files.keys().any(|id| entry.offered_by.contains(id)) {
                 return wrong(format!("a session offers {blob}, and has it not any more"));
             }
-            let holds = |id| entry.whole.contains(id) || entry.part.contains(id);
+            let holds = |id| entry.complete_holders.contains(id) || entry.partial_holders.contains(id);
             if !entry.distrusted.iter().all(holds) {
                 return wrong(format!("one that has nothing of {blob} is distrusted for it"));
             }
-            if entry.part.iter().any(|id| entry.whole.contains(id)) {
+            if entry.partial_holders.iter().any(|id| entry.complete_holders.contains(id)) {
                 return wrong(format!("a worker holds {blob}, and a part of it"));
             }
-            held += entry.whole.len() + entry.part.len();
-            wanted += entry.wanting.len();
+            held += entry.complete_holders.len() + entry.partial_holders.len();
+            wanted += entry.wanting_workers.len();
             offered += offering().count();
             awaited += entry.wanting_sessions.len();
         }
@@ -81,7 +81,7 @@ impl Blobs {
             let by_blob = (held, wanted, offered, awaited);
             return wrong(format!("{counts:?} by holder, {by_blob:?} by blob"));
         }
-        self.check_keeps(clients)?;
+        self.check_claims(clients)?;
         let full = self.stores.values().any(|store| {
             store.blobs.len() > WORKER_BLOBS_MAX || store.wants.len() > WORKER_WANTS_MAX
         });
@@ -89,10 +89,10 @@ impl Blobs {
         if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
             return wrong("somebody has more than its share".into());
         }
-        if let Some(session) = self.offers.keys().find(|id| !clients.knows(id)) {
+        if let Some(session) = self.offers.keys().find(|id| !clients.contains(id)) {
             return wrong(format!("session {session} is not known"));
         }
-        if let Some(what) = self.locations.fault(|worker| self.stores.contains_key(&worker)) {
+        if let Some(what) = self.locations.find_violation(|worker| self.stores.contains_key(&worker)) {
             return wrong(what);
         }
         let attached = |id| clients.is_attached(id);
@@ -103,7 +103,7 @@ impl Blobs {
     }
 
     /// Checks that the claims by blob, session and worker agree and are bounded.
-    fn check_keeps(&self, clients: &Clients) -> Result<(), Violation> {
+    fn check_claims(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what: String| violated("what is kept for sessions is of one piece", what);
         let (mut by, mut at) = (0, 0);
         for (blob, kept) in &self.claimed {
@@ -119,7 +119,7 @@ impl Blobs {
             if !kept.replicas.keys().all(told) {
                 return wrong(format!("a worker that keeps {blob} was not told"));
             }
-            if kept.replicas.keys().any(|id| kept.unable.contains(id)) {
+            if kept.replicas.keys().any(|id| kept.refused_by.contains(id)) {
                 return wrong(format!("a worker that keeps {blob} cannot"));
             }
             by += kept.sessions().count();
@@ -136,11 +136,11 @@ impl Blobs {
             return wrong("a session has more than its share".into());
         }
         if self.claimed.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
-            != self.cached
+            != self.cache_claim_count
         {
             return wrong("cached results need more of it, or less".into());
         }
-        match self.session_claims.keys().find(|id| !clients.knows(id)) {
+        match self.session_claims.keys().find(|id| !clients.contains(id)) {
             Some(session) => wrong(format!("session {session} is not known")),
             None => Ok(()),
         }
@@ -154,7 +154,7 @@ impl Blobs {
             for (blob, wanted) in blobs {
                 let kept = self.claimed.get(blob);
                 let kept = kept.and_then(|kept| kept.claims.get(&Owner::Job(*id)));
-                if kept != Some(&Claim::replicas(wanted.replicas())) {
+                if kept != Some(&Claim::with_replicas(wanted.replicas())) {
                     let what = format!("{blob} of job {id}: {kept:?}, not {wanted:?}");
                     return violated("workers keep what jobs need", what);
                 }

@@ -19,20 +19,20 @@ use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
 #[derive(Debug, Default)]
-pub(super) struct Persistence {
+pub(super) struct PersistenceWaiters {
     /// The last placement that was sent to each client.
-    told: SortedMap<SessionId, Option<Placement>>,
+    last_sent: SortedMap<SessionId, Option<Placement>>,
     /// The last reason why a worker could not keep the blob.
     refusal: Option<String>,
 }
 
-impl Persistence {
+impl PersistenceWaiters {
     pub(super) fn is_empty(&self) -> bool {
-        self.told.is_empty()
+        self.last_sent.is_empty()
     }
 
     /// Notes that a worker could not keep the blob.
-    pub(super) fn refused(&mut self, why: String) {
+    pub(super) fn note_refusal(&mut self, why: String) {
         if !self.is_empty() {
             self.refusal = Some(why);
         }
@@ -41,16 +41,16 @@ impl Persistence {
 
 impl BlobHandler<'_> {
     /// Restores the claims of jobs for a new leader. Replicas are chosen once workers register.
-    pub(in crate::dispatch) fn claim_for_all_jobs(&mut self, state: &State) {
+    pub(in crate::dispatch) fn restore_job_claims(&mut self, state: &State) {
         for (id, job) in &state.jobs {
             let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
             let blobs: Vec<BlobId> = needed.map(|(blob, _)| *blob).collect();
-            self.claim_for_job(state, *id, &blobs);
+            self.update_job_claims(state, *id, &blobs);
         }
     }
 
     /// Updates a job's claims on `blobs` from the state.
-    pub(in crate::dispatch) fn claim_for_job(
+    pub(in crate::dispatch) fn update_job_claims(
         &mut self,
         state: &State,
         job: JobId,
@@ -62,7 +62,7 @@ impl BlobHandler<'_> {
             let needed = detached.and_then(|detached| detached.blobs.get(blob));
             if let Some(needed) = needed {
                 let kept = self.blobs.claims_on(BlobRef { id: *blob, bytes: needed.bytes });
-                kept.claims.insert(Owner::Job(job), Claim::replicas(needed.replicas()));
+                kept.claims.insert(Owner::Job(job), Claim::with_replicas(needed.replicas()));
                 self.plan_replicas(*blob, &mut orders);
             } else {
                 self.unclaim(*blob, Owner::Job(job), &mut orders);
@@ -72,7 +72,7 @@ impl BlobHandler<'_> {
     }
 
     /// Handles blobs that a client wants workers to persist. The client is told about their placement.
-    pub(in crate::dispatch) fn persisted(
+    pub(in crate::dispatch) fn on_persist_committed(
         &mut self,
         state: &State,
         session: SessionId,
@@ -82,22 +82,22 @@ impl BlobHandler<'_> {
     ) {
         let detached = state.jobs.get(&job).and_then(|job_state| job_state.detached.as_ref());
         let is_needed = |blob: &BlobId| detached.is_some_and(|d| d.blobs.get(blob).is_some());
-        let (needed, beyond): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
-        self.claim_for_job(state, job, &needed);
+        let (needed, over_limit): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
+        self.update_job_claims(state, job, &needed);
         for blob in needed {
             if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-                kept.persistence.told.insert(session, None);
+                kept.persistence.last_sent.insert(session, None);
                 self.blobs.replanned.insert(blob);
             }
         }
-        if !beyond.is_empty() {
-            let beyond = beyond.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
-            self.clients.tell(session, ToClient::Placements(beyond), out);
+        if !over_limit.is_empty() {
+            let over_limit = over_limit.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
+            self.clients.send(session, ToClient::Placements(over_limit), out);
         }
     }
 
     /// Plans an under-replicated blob again after a client has offered it.
-    pub(super) fn source_has_come(&mut self, blob: BlobId) {
+    pub(super) fn on_source_available(&mut self, blob: BlobId) {
         if self.blobs.under_replicated.contains(&blob) {
             let mut orders = KeepOrders::default();
             self.plan_replicas(blob, &mut orders);
@@ -106,22 +106,22 @@ impl BlobHandler<'_> {
     }
 
     /// Sends clients the placements of persisted blobs that changed in this step.
-    pub(in crate::dispatch) fn tell_placements(&mut self, out: &mut Vec<Action>) {
+    pub(in crate::dispatch) fn send_placements(&mut self, out: &mut Vec<Action>) {
         let mut news: SortedMap<SessionId, Vec<(BlobId, Placement)>> = SortedMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
             let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
-            kept.persistence.told.retain(|session, told| {
+            kept.persistence.last_sent.retain(|session, told| {
                 if told.as_ref() != Some(&placement) {
                     *told = Some(placement.clone());
                     news.entry(*session).or_default().push((blob, placement.clone()));
                 }
-                placement != Placement::Kept && self.clients.knows(session)
+                placement != Placement::Kept && self.clients.contains(session)
             });
         }
         for (session, news) in news {
             for some in news.chunks(BLOB_UPDATES_MAX) {
-                self.clients.tell(session, ToClient::Placements(some.to_vec()), out);
+                self.clients.send(session, ToClient::Placements(some.to_vec()), out);
             }
         }
     }
@@ -131,8 +131,8 @@ impl BlobHandler<'_> {
         let kept = self.blobs.claimed.get(&blob)?;
         let keeping = kept.replicas.iter().filter(|(id, _)| self.workers.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
-            keeping.partition(|(_, replica_state)| **replica_state == ReplicaState::Has);
-        let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted(&blob);
+            keeping.partition(|(_, replica_state)| **replica_state == ReplicaState::Complete);
+        let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted_replicas(&blob);
         let can_be_reached = || {
             let mut stores = self.blobs.stores.iter();
             stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())

@@ -14,91 +14,91 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_common::sorted::SortedMap;
 
 /// Maximum number of blobs tracked per worker.
-pub(super) const SEEN_BLOBS_MAX: usize = 256;
+pub(super) const TRACKED_BLOBS_MAX: usize = 256;
 
 /// Maximum number of chunk runs per worker and blob. At both limits a worker takes 2 MiB.
-pub(super) const SEEN_RUNS_MAX: usize = 1024;
+pub(super) const TRACKED_RUNS_MAX: usize = 1024;
 
 /// Maximum number of entries in `ChunkLocations::last`: about 5 MiB.
-pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
+pub(super) const LAST_ASSIGNED_RUNS_MAX: usize = 1 << 16;
 
 /// Which worker has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkLocations {
-    pub(super) seen: SortedMap<WorkerId, SortedMap<BlobId, Seen>>,
+    pub(super) by_worker: SortedMap<WorkerId, SortedMap<BlobId, WorkerChunks>>,
     /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
-    pub(super) last: SortedMap<(BlobId, u32), (u32, WorkerId)>,
+    pub(super) last_assigned: SortedMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
 /// Chunks of one blob at one worker.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    pub(super) here: ChunkSet,
+pub(super) struct WorkerChunks {
+    pub(super) present: ChunkSet,
     /// Chunks that assigned tasks need.
-    pub(super) coming: ChunkSet,
+    pub(super) incoming: ChunkSet,
 }
 
 impl ChunkLocations {
     /// Notes that a worker was assigned tasks that need these chunks.
-    pub(super) fn send(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
-        let blobs = self.seen.entry(worker).or_default();
-        if !blobs.contains_key(&blob) && blobs.len() >= SEEN_BLOBS_MAX {
+    pub(super) fn note_assigned(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        let blobs = self.by_worker.entry(worker).or_default();
+        if !blobs.contains_key(&blob) && blobs.len() >= TRACKED_BLOBS_MAX {
             return;
         }
         let seen = blobs.entry(blob).or_default();
-        if seen.coming.iter().count() < SEEN_RUNS_MAX {
-            seen.coming.insert(chunks);
+        if seen.incoming.iter().count() < TRACKED_RUNS_MAX {
+            seen.incoming.insert(chunks);
         }
-        self.note_last(worker, blob, chunks);
+        self.set_last_assignee(worker, blob, chunks);
     }
 
     /// Notes that tasks that need these chunks ran on a worker.
-    pub(super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
-        self.change(worker, blob, |seen| {
-            seen.coming.remove(chunks);
-            if seen.here.iter().count() < SEEN_RUNS_MAX {
-                seen.here.insert(chunks);
+    pub(super) fn note_arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        self.update(worker, blob, |seen| {
+            seen.incoming.remove(chunks);
+            if seen.present.iter().count() < TRACKED_RUNS_MAX {
+                seen.present.insert(chunks);
             }
         });
     }
 
     /// Notes that tasks that need these chunks were returned unstarted.
     pub(super) fn unassign(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
-        self.change(worker, blob, |seen| seen.coming.remove(chunks));
+        self.update(worker, blob, |seen| seen.incoming.remove(chunks));
     }
 
     /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for that worker.
     pub(super) fn count(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
-        let seen = self.seen.get(&worker)?.get(blob)?;
+        let seen = self.by_worker.get(&worker)?.get(blob)?;
         let count =
             |set: &ChunkSet, of: ChunkRange| set.intersection(of).map(|run| run.len()).sum();
-        let here: u32 = count(&seen.here, chunks);
-        let others = seen.here.gaps(chunks).map(|gap| count(&seen.coming, gap)).sum::<u32>();
+        let here: u32 = count(&seen.present, chunks);
+        let others = seen.present.gaps(chunks).map(|gap| count(&seen.incoming, gap)).sum::<u32>();
         Some(here + others)
     }
 
     /// The workers that were last assigned these chunks, in chunk order.
-    pub(super) fn last_of(
+    pub(super) fn last_assignees(
         &self,
         blob: BlobId,
         chunks: ChunkRange,
     ) -> impl Iterator<Item = WorkerId> + '_ {
-        let before = self.last.range((blob, 0)..(blob, chunks.start)).next_back();
+        let before = self.last_assigned.range((blob, 0)..(blob, chunks.start)).next_back();
         let before = before.filter(move |(_, (end, _))| *end > chunks.start);
-        let within = self.last.range((blob, chunks.start)..(blob, chunks.end));
+        let within = self.last_assigned.range((blob, chunks.start)..(blob, chunks.end));
         before.into_iter().chain(within).map(|(_, (_, worker))| *worker)
     }
 
     /// Stops tracking a blob for a worker that has all of it or none.
     pub(in crate::dispatch) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
-        let Some(blobs) = self.seen.get_mut(&worker) else { return };
+        let Some(blobs) = self.by_worker.get_mut(&worker) else { return };
         if blobs.remove(&blob).is_none() {
             return;
         }
         if blobs.is_empty() {
-            self.seen.remove(&worker);
+            self.by_worker.remove(&worker);
         }
-        self.forget_last(blob, |last| last == worker);
+        self.forget_last_assignees(blob, |last| last == worker);
     }
 
     /// Keeps tracking only those blobs of a worker for which `is_there` holds.
@@ -107,19 +107,19 @@ impl ChunkLocations {
         worker: WorkerId,
         is_there: impl Fn(&BlobId) -> bool,
     ) {
-        let Some(blobs) = self.seen.get(&worker) else { return };
+        let Some(blobs) = self.by_worker.get(&worker) else { return };
         let gone: Vec<BlobId> = blobs.keys().filter(|blob| !is_there(blob)).copied().collect();
         gone.into_iter().for_each(|blob| self.forget(worker, blob));
     }
 
     /// Describes a broken invariant, if there is one.
-    pub(super) fn fault(&self, is_known: impl Fn(WorkerId) -> bool) -> Option<String> {
-        if let Some(worker) = self.seen.keys().find(|worker| !is_known(**worker)) {
+    pub(super) fn find_violation(&self, is_known: impl Fn(WorkerId) -> bool) -> Option<String> {
+        if let Some(worker) = self.by_worker.keys().find(|worker| !is_known(**worker)) {
             return Some(format!("chunks are recorded for the unknown worker {worker}"));
         }
-        for (worker, blobs) in &self.seen {
-            let empty = |seen: &Seen| seen.here.is_empty() && seen.coming.is_empty();
-            if blobs.is_empty() || blobs.len() > SEEN_BLOBS_MAX || blobs.values().any(empty) {
+        for (worker, blobs) in &self.by_worker {
+            let empty = |seen: &WorkerChunks| seen.present.is_empty() && seen.incoming.is_empty();
+            if blobs.is_empty() || blobs.len() > TRACKED_BLOBS_MAX || blobs.values().any(empty) {
                 return Some(format!(
                     "the record of which chunks worker {worker} holds ({} blobs) is empty, too \
                      long, or has an empty entry",
@@ -128,7 +128,7 @@ impl ChunkLocations {
             }
         }
         let mut end = None;
-        for ((blob, first), (behind, worker)) in &self.last {
+        for ((blob, first), (behind, worker)) in &self.last_assigned {
             let overlaps = end.is_some_and(|(of, end)| of == *blob && end > *first);
             if overlaps || behind <= first || !is_known(*worker) {
                 return Some(format!(
@@ -139,27 +139,27 @@ impl ChunkLocations {
             }
             end = Some((*blob, *behind));
         }
-        (self.last.len() > LAST_RUNS_MAX).then(|| {
+        (self.last_assigned.len() > LAST_ASSIGNED_RUNS_MAX).then(|| {
             "the leader's table of chunks assigned to workers exceeds its size limit".into()
         })
     }
 
-    fn change(&mut self, worker: WorkerId, blob: BlobId, change: impl FnOnce(&mut Seen)) {
-        let Some(blobs) = self.seen.get_mut(&worker) else { return };
+    fn update(&mut self, worker: WorkerId, blob: BlobId, change: impl FnOnce(&mut WorkerChunks)) {
+        let Some(blobs) = self.by_worker.get_mut(&worker) else { return };
         let Some(seen) = blobs.get_mut(&blob) else { return };
         change(seen);
-        if seen.here.is_empty() && seen.coming.is_empty() {
+        if seen.present.is_empty() && seen.incoming.is_empty() {
             self.forget(worker, blob);
         }
     }
 
     /// Makes `worker` the last assignee of these chunks.
-    fn note_last(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
-        if self.last.len() + 2 > LAST_RUNS_MAX {
+    fn set_last_assignee(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+        if self.last_assigned.len() + 2 > LAST_ASSIGNED_RUNS_MAX {
             return;
         }
         let (mut start, mut end) = (chunks.start, chunks.end);
-        let before = self.last.range((blob, 0)..(blob, start)).next_back();
+        let before = self.last_assigned.range((blob, 0)..(blob, start)).next_back();
         if let Some(((_, first), (behind, who))) = before
             && *behind >= start
         {
@@ -167,34 +167,34 @@ impl ChunkLocations {
             if old == worker {
                 (start, end) = (*first, end.max(old_end));
             } else {
-                self.last.insert((blob, *first), (start, old));
+                self.last_assigned.insert((blob, *first), (start, old));
                 if old_end > end {
-                    self.last.insert((blob, end), (old_end, old));
+                    self.last_assigned.insert((blob, end), (old_end, old));
                 }
             }
         }
-        let covered = self.last.range((blob, start)..=(blob, end));
+        let covered = self.last_assigned.range((blob, start)..=(blob, end));
         let covered: Vec<_> =
             covered.map(|((_, first), (end, who))| (*first, *end, *who)).collect();
         for (first, old_end, old) in covered {
             if old == worker {
                 end = end.max(old_end);
-                self.last.remove(&(blob, first));
+                self.last_assigned.remove(&(blob, first));
             } else if first < end {
-                self.last.remove(&(blob, first));
+                self.last_assigned.remove(&(blob, first));
                 if old_end > end {
-                    self.last.insert((blob, end), (old_end, old));
+                    self.last_assigned.insert((blob, end), (old_end, old));
                 }
             }
         }
-        self.last.insert((blob, start), (end, worker));
+        self.last_assigned.insert((blob, start), (end, worker));
     }
 
-    fn forget_last(&mut self, blob: BlobId, is_gone: impl Fn(WorkerId) -> bool) {
-        let of_blob = self.last.range((blob, 0)..=(blob, u32::MAX));
+    fn forget_last_assignees(&mut self, blob: BlobId, is_gone: impl Fn(WorkerId) -> bool) {
+        let of_blob = self.last_assigned.range((blob, 0)..=(blob, u32::MAX));
         let gone = of_blob.filter(|(_, (_, worker))| is_gone(*worker));
         let gone: Vec<(BlobId, u32)> = gone.map(|(key, _)| *key).collect();
-        gone.iter().for_each(|key| _ = self.last.remove(key));
+        gone.iter().for_each(|key| _ = self.last_assigned.remove(key));
     }
 }
 
@@ -213,15 +213,15 @@ mod tests {
     #[test]
     fn leader_remembers_the_chunks_that_arrived_before_a_transfer_was_cancelled() {
         let mut locations = ChunkLocations::default();
-        locations.send(A, BLOB, range(0, 8));
+        locations.note_assigned(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
-        locations.arrived(A, BLOB, range(0, 4));
+        locations.note_arrived(A, BLOB, range(0, 4));
         locations.unassign(A, BLOB, range(0, 8));
         assert_eq!(locations.count(A, &BLOB, range(0, 8)), Some(4));
         assert_eq!(locations.count(B, &BLOB, range(0, 8)), None);
         locations.forget(A, BLOB);
         assert_eq!(locations.count(A, &BLOB, range(0, 8)), None);
-        assert!(locations.seen.is_empty() && locations.last.is_empty());
+        assert!(locations.by_worker.is_empty() && locations.last_assigned.is_empty());
     }
 
     #[test]
@@ -238,15 +238,15 @@ mod tests {
             let start = next(38);
             let chunks = range(start, start + 1 + next(40 - start - 1).min(9));
             let worker = WorkerId(u64::from(next(3)));
-            locations.send(worker, BLOB, chunks);
+            locations.note_assigned(worker, BLOB, chunks);
             (chunks.start..chunks.end).for_each(|chunk| model[chunk as usize] = Some(worker));
             for chunk in 0..40 {
-                let last: Vec<_> = locations.last_of(BLOB, range(chunk, chunk + 1)).collect();
+                let last: Vec<_> = locations.last_assignees(BLOB, range(chunk, chunk + 1)).collect();
                 let expected: Vec<_> = model[chunk as usize].into_iter().collect();
                 assert_eq!(last, expected, "chunk {chunk}");
             }
             let runs: Vec<_> = locations
-                .last
+                .last_assigned
                 .iter()
                 .map(|((_, start), (end, who))| (*start, *end, *who))
                 .collect();

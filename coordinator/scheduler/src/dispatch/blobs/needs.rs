@@ -24,10 +24,10 @@ const SESSION_RUNS_MAX: usize = 1 << 16;
 
 /// What tasks map.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Needs {
+pub(in crate::dispatch) struct ChunkNeeds {
     batches: SortedMap<BatchId, BatchNeeds>,
     /// Number of runs per session, if it has any.
-    runs_of: SortedMap<SessionId, usize>,
+    run_counts: SortedMap<SessionId, usize>,
 }
 
 /// What the tasks of one batch map.
@@ -35,14 +35,14 @@ pub(in crate::dispatch) struct Needs {
 struct BatchNeeds {
     session: SessionId,
     /// By their first task; they do not overlap.
-    runs: SortedMap<u32, Run>,
+    runs: SortedMap<u32, TaskRun>,
     /// The task at which the next scan starts, if the last one was cut short.
     scan_from: u32,
 }
 
 /// Consecutive tasks that map the same.
 #[derive(Debug)]
-struct Run {
+struct TaskRun {
     end: u32,
     parts: Box<[MappedChunks]>,
 }
@@ -54,14 +54,14 @@ pub(in crate::dispatch) struct MappedChunks {
     pub(in crate::dispatch) chunks: ChunkRange,
 }
 
-impl Needs {
+impl ChunkNeeds {
     /// Whether anything is known of a batch.
-    pub(in crate::dispatch) fn has(&self, batch: BatchId) -> bool {
+    pub(in crate::dispatch) fn contains(&self, batch: BatchId) -> bool {
         self.batches.contains_key(&batch)
     }
 
     /// Splits `range` into pieces whose tasks map the same chunks. Pieces that map nothing are included.
-    pub(in crate::dispatch) fn pieces(
+    pub(in crate::dispatch) fn split_by_chunks(
         &self,
         batch: BatchId,
         range: TaskRange,
@@ -87,13 +87,13 @@ impl Needs {
     }
 
     fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, wire_needs: WireNeeds) {
-        let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
+        let runs_of = self.run_counts.get(&session).copied().unwrap_or(0);
         let batch_state = self.batches.get(&batch);
         let next = batch_state.and_then(|wanted| wanted.runs.iter().next_back());
         // A client may repeat itself over another connection.
-        let again = next.is_some_and(|(_, run)| run.end > first);
+        let is_duplicate = next.is_some_and(|(_, run)| run.end > first);
         let foreign = batch_state.is_some_and(|wanted| wanted.session != session);
-        if again
+        if is_duplicate
             || foreign
             || runs_of + wire_needs.runs.len() > SESSION_RUNS_MAX
             || !wire_needs.is_valid()
@@ -110,20 +110,20 @@ impl Needs {
             };
             let parts: Box<[MappedChunks]> = run.parts.iter().filter_map(part).collect();
             if !parts.is_empty() {
-                runs.push((start, Run { end, parts }));
+                runs.push((start, TaskRun { end, parts }));
             }
             start = end;
         }
         if runs.is_empty() {
             return;
         }
-        self.runs_of.insert(session, runs_of + runs.len());
+        self.run_counts.insert(session, runs_of + runs.len());
         let new = || BatchNeeds { session, runs: SortedMap::new(), scan_from: 0 };
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 
     /// Forgets the needs of tasks that have ended.
-    pub(in crate::dispatch) fn ended(&mut self, batch: BatchId, range: TaskRange) {
+    pub(in crate::dispatch) fn remove_tasks(&mut self, batch: BatchId, range: TaskRange) {
         let Some(wanted) = self.batches.get_mut(&batch) else { return };
         let before = wanted.runs.len();
         let touched = wanted.runs.range(..range.end).rev();
@@ -149,33 +149,33 @@ impl Needs {
         if is_empty {
             self.batches.remove(&batch);
         }
-        self.discount(session, gone);
+        self.subtract_runs(session, gone);
     }
 
     /// Forgets a batch that is over or was refused.
     pub(in crate::dispatch) fn forget(&mut self, batch: BatchId) {
         if let Some(wanted) = self.batches.remove(&batch) {
-            self.discount(wanted.session, wanted.runs.len());
+            self.subtract_runs(wanted.session, wanted.runs.len());
         }
     }
 
     /// Forgets all batches of a session.
     pub(in crate::dispatch) fn forget_session(&mut self, session: SessionId) {
-        if self.runs_of.remove(&session).is_some() {
+        if self.run_counts.remove(&session).is_some() {
             self.batches.retain(|_, wanted| wanted.session != session);
         }
     }
 
-    fn discount(&mut self, session: SessionId, runs: usize) {
-        let Some(count) = self.runs_of.get_mut(&session) else { return };
+    fn subtract_runs(&mut self, session: SessionId, runs: usize) {
+        let Some(count) = self.run_counts.get_mut(&session) else { return };
         *count -= runs;
         if *count == 0 {
-            self.runs_of.remove(&session);
+            self.run_counts.remove(&session);
         }
     }
 
     /// The ranges of `pending` in rotation, starting where the last scan stopped.
-    pub(in crate::dispatch) fn in_turn<'a>(
+    pub(in crate::dispatch) fn scan_order<'a>(
         &'a self,
         batch: BatchId,
         pending: &'a RangeSet,
@@ -208,31 +208,31 @@ impl Blobs {
     }
 
     /// Notes that the chunks of newly assigned tasks are coming to a worker.
-    pub(in crate::dispatch) fn needs_given(
+    pub(in crate::dispatch) fn note_chunks_assigned(
         &mut self,
         worker: WorkerId,
         batch: BatchId,
         range: TaskRange,
     ) {
-        for part in self.needs.pieces(batch, range).flat_map(|(_, parts)| parts) {
+        for part in self.needs.split_by_chunks(batch, range).flat_map(|(_, parts)| parts) {
             let is_whole =
-                self.directory.get(&part.blob).is_some_and(|entry| entry.whole.contains(&worker));
+                self.directory.get(&part.blob).is_some_and(|entry| entry.complete_holders.contains(&worker));
             if !is_whole && self.stores.contains_key(&worker) {
-                self.locations.send(worker, part.blob, part.chunks);
+                self.locations.note_assigned(worker, part.blob, part.chunks);
             }
         }
     }
 
     /// Notes that a worker has the chunks of tasks that ran on it.
-    pub(in crate::dispatch) fn needs_there(
+    pub(in crate::dispatch) fn note_chunks_present(
         &mut self,
         worker: WorkerId,
         batch: BatchId,
         range: TaskRange,
     ) {
-        for (_, parts) in self.needs.pieces(batch, range) {
+        for (_, parts) in self.needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
-            parts.iter().for_each(|part| locations.arrived(worker, part.blob, part.chunks));
+            parts.iter().for_each(|part| locations.note_arrived(worker, part.blob, part.chunks));
         }
     }
 
@@ -243,20 +243,20 @@ impl Blobs {
         batch: BatchId,
         range: TaskRange,
     ) {
-        for (_, parts) in self.needs.pieces(batch, range) {
+        for (_, parts) in self.needs.split_by_chunks(batch, range) {
             let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.unassign(worker, part.blob, part.chunks));
         }
     }
 
     /// Notes that a worker could not provide the chunks of a task.
-    pub(in crate::dispatch) fn needs_not_there(
+    pub(in crate::dispatch) fn note_chunks_unavailable(
         &mut self,
         worker: WorkerId,
         batch: BatchId,
         task: u32,
     ) {
-        for (_, parts) in self.needs.pieces(batch, TaskRange::new(task, task + 1)) {
+        for (_, parts) in self.needs.split_by_chunks(batch, TaskRange::new(task, task + 1)) {
             let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.forget(worker, part.blob));
         }
@@ -265,8 +265,8 @@ impl Blobs {
 
 impl Dispatcher {
     /// Number of stored runs of needs, for monitoring memory.
-    pub fn needs_runs(&self) -> usize {
-        self.blobs.needs.runs_of.values().sum()
+    pub fn chunk_needs_count(&self) -> usize {
+        self.blobs.needs.run_counts.values().sum()
     }
 }
 
@@ -281,8 +281,8 @@ mod tests {
     const SESSION: SessionId = SessionId([2; 16]);
 
     /// Needs with runs of these lengths. Every second run maps nothing.
-    fn needs(runs: &[u32]) -> Needs {
-        let mut needs = Needs::default();
+    fn needs(runs: &[u32]) -> ChunkNeeds {
+        let mut needs = ChunkNeeds::default();
         let run = |(number, tasks): (usize, &u32)| {
             let part = WirePart { blob: 0, chunks: ChunkRange::new(number as u32, 100) };
             let parts = if number % 2 == 0 { vec![part] } else { Vec::new() };
@@ -293,8 +293,8 @@ mod tests {
         needs
     }
 
-    fn pieces(needs: &Needs, start: u32, end: u32) -> Vec<(u32, u32, Option<u32>)> {
-        let pieces = needs.pieces(BATCH, TaskRange::new(start, end));
+    fn pieces(needs: &ChunkNeeds, start: u32, end: u32) -> Vec<(u32, u32, Option<u32>)> {
+        let pieces = needs.split_by_chunks(BATCH, TaskRange::new(start, end));
         let first = |parts: &[MappedChunks]| parts.first().map(|part| part.chunks.start);
         pieces.map(|(piece, parts)| (piece.start, piece.end, first(parts))).collect()
     }
@@ -307,13 +307,13 @@ mod tests {
         assert_eq!(pieces(&needs, 0, 99), all);
         assert_eq!(pieces(&needs, 12, 13), [(12, 13, Some(0))]);
         assert_eq!(pieces(&needs, 14, 14), []);
-        assert_eq!(pieces(&Needs::default(), 3, 9), [(3, 9, None)]);
+        assert_eq!(pieces(&ChunkNeeds::default(), 3, 9), [(3, 9, None)]);
     }
 
     #[test]
     fn leader_forgets_which_chunks_a_task_needs_once_it_has_finished() {
         let mut needs = needs(&[10, 2, 10]);
-        let end = |needs: &mut Needs, start, end| needs.ended(BATCH, TaskRange::new(start, end));
+        let end = |needs: &mut ChunkNeeds, start, end| needs.remove_tasks(BATCH, TaskRange::new(start, end));
         end(&mut needs, 12, 15);
         assert_eq!(pieces(&needs, 10, 20), [(10, 20, Some(0))], "what ends in the middle stays");
         end(&mut needs, 0, 12);
@@ -322,9 +322,9 @@ mod tests {
             pieces(&needs, 0, 40),
             [(0, 12, None), (12, 19, Some(0)), (19, 23, None), (23, 32, Some(2)), (32, 40, None)]
         );
-        assert_eq!(needs.runs_of[&SESSION], 2);
+        assert_eq!(needs.run_counts[&SESSION], 2);
         end(&mut needs, 12, 19);
         end(&mut needs, 20, 40);
-        assert!(needs.batches.is_empty() && needs.runs_of.is_empty());
+        assert!(needs.batches.is_empty() && needs.run_counts.is_empty());
     }
 }

@@ -26,13 +26,13 @@ impl Blobs {
             return false;
         }
         offers.blobs.insert(*blob);
-        let entry = self.know(*reference);
+        let entry = self.get_or_insert(*reference);
         entry.remove_offer(session);
         match changed_path {
-            None => _ = entry.offered.insert(session),
+            None => _ = entry.offered_by.insert(session),
             Some(path) => {
                 let end = path.floor_char_boundary(CHANGED_PATH_BYTES_MAX);
-                entry.changed.insert(session, path[..end].into());
+                entry.changed_files.insert(session, path[..end].into());
             }
         }
         true
@@ -45,12 +45,12 @@ impl Blobs {
             self.offers.remove(&session);
         }
         for blob in blobs {
-            self.change(*blob, |entry| entry.remove_offer(session));
+            self.update_entry(*blob, |entry| entry.remove_offer(session));
         }
     }
 
     /// Tells a worker that the file behind a blob has changed. Returns `false` if it has not, or if a complete copy exists.
-    pub(in crate::dispatch) fn tell_source_changed(
+    pub(in crate::dispatch) fn notify_source_changed(
         &self,
         workers: &Workers,
         worker: WorkerId,
@@ -59,27 +59,27 @@ impl Blobs {
     ) -> bool {
         let Some(entry) = self.directory.get(&blob) else { return false };
         let there = |id: &WorkerId| workers.is_present(*id);
-        if !entry.offered.is_empty() || entry.whole.iter().any(there) {
+        if !entry.offered_by.is_empty() || entry.complete_holders.iter().any(there) {
             return false;
         }
-        let Some(path) = entry.changed.values().next().cloned() else { return false };
+        let Some(path) = entry.changed_files.values().next().cloned() else { return false };
         out.push(Action::SourceChanged { worker, blob, path });
         true
     }
 
     /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may wait for the rest.
-    fn source_changed(&self, workers: &Workers, blob: BlobId, out: &mut Vec<Action>) {
+    fn broadcast_source_changed(&self, workers: &Workers, blob: BlobId, out: &mut Vec<Action>) {
         let Some(entry) = self.directory.get(&blob) else { return };
-        for worker in entry.wanting.keys().chain(&entry.part) {
+        for worker in entry.wanting_workers.keys().chain(&entry.partial_holders) {
             if workers.is_present(*worker) {
-                self.tell_source_changed(workers, *worker, blob, out);
+                self.notify_source_changed(workers, *worker, blob, out);
             }
         }
     }
 }
 
 impl BlobHandler<'_> {
-    pub(in crate::dispatch) fn offered(
+    pub(in crate::dispatch) fn on_offers(
         &mut self,
         session: SessionId,
         owner: &str,
@@ -93,11 +93,11 @@ impl BlobHandler<'_> {
             }
             match offer.changed_path {
                 None => {
-                    self.serve_waiting(blob, out);
-                    self.source_has_come(blob);
-                    self.holder_has_come(session, blob, offer.held, out);
+                    self.notify_waiting(blob, out);
+                    self.on_source_available(blob);
+                    self.reconcile_offer(session, blob, offer.held, out);
                 }
-                Some(_) => self.blobs.source_changed(self.workers, blob, out),
+                Some(_) => self.blobs.broadcast_source_changed(self.workers, blob, out),
             }
         }
     }

@@ -12,7 +12,7 @@ use allhands_common::role::Role;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{Holder, Node};
 
-use super::{Blobs, CLIENTS_NAMED_MAX};
+use super::{Blobs, CLIENT_HOLDERS_MAX};
 use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, Requester};
 
@@ -20,13 +20,13 @@ use crate::{Action, Requester};
 const RELAY_PERIOD: Duration = Duration::from_secs(60);
 
 /// A loss is detected within this time. Other nodes notice it at most this much earlier or later.
-const RECENT: Duration = Duration::from_secs(5);
+const LOSS_DETECTION_WINDOW: Duration = Duration::from_secs(5);
 
 impl Blobs {
     /// Notes the loss of a worker or client, and cancels recent relay periods that it may have caused.
     pub(in crate::dispatch) fn note_peer_lost(&mut self, now: Instant) {
         self.last_loss = Some(now);
-        self.relayed_until.retain(|_, until| *until + RECENT <= now + RELAY_PERIOD);
+        self.relayed_until.retain(|_, until| *until + LOSS_DETECTION_WINDOW <= now + RELAY_PERIOD);
     }
 }
 
@@ -38,43 +38,43 @@ impl BlobHandler<'_> {
         now: Instant,
         to: Requester,
         blob: BlobRef,
-        pass_on: bool,
+        is_requested: bool,
         out: &mut Vec<Action>,
     ) -> bool {
-        if !pass_on && self.blobs.relayed_until.get(&to).is_none_or(|until| *until <= now) {
+        if !is_requested && self.blobs.relayed_until.get(&to).is_none_or(|until| *until <= now) {
             return false;
         }
         let worker = match to {
             Requester::Worker(worker) => Some(worker),
             Requester::Session(_) => None,
         };
-        let named = self.name_holders(worker, blob.id).unwrap_or_default();
+        let named = self.choose_holders(worker, blob.id).unwrap_or_default();
         let from = named.workers.iter().filter_map(|(worker, whole)| {
             Some((*worker, self.blobs.stores.get(worker)?.holder.clone(), *whole))
         });
         let from: Vec<_> = from.collect();
-        let offered = self.blobs.directory.get(&blob.id).map(|entry| &entry.offered);
+        let offered = self.blobs.directory.get(&blob.id).map(|entry| &entry.offered_by);
         let attached = |session: &&SessionId| self.clients.is_attached(session);
         let holder = |session: &SessionId| {
             let name = self.blobs.offers.get(session)?.owner.clone();
             let node = Node { role: Role::Client, name };
             Some((*session, Holder { node, addresses: Vec::new() }))
         };
-        let clients = offered.into_iter().flatten().filter(attached).take(CLIENTS_NAMED_MAX);
+        let clients = offered.into_iter().flatten().filter(attached).take(CLIENT_HOLDERS_MAX);
         let clients: Vec<_> = clients.filter_map(holder).collect();
         let has_all = !clients.is_empty() || from.iter().any(|(_, _, whole)| *whole);
         if from.is_empty() && clients.is_empty()
-            || !has_all && self.blobs.may_come_back(self.clients, blob.id)
+            || !has_all && self.blobs.may_be_offered_again(self.clients, blob.id)
         {
             return false;
         }
         // After a recent loss, the unreachable holder may be the lost node. The next blob then comes from others.
-        let is_cut_off = self.blobs.last_loss.is_none_or(|lost| lost + RECENT < now);
-        if pass_on && is_cut_off {
+        let is_cut_off = self.blobs.last_loss.is_none_or(|lost| lost + LOSS_DETECTION_WINDOW < now);
+        if is_requested && is_cut_off {
             self.blobs.relayed_until.retain(|_, until| *until > now);
             self.blobs.relayed_until.insert(to, now + RELAY_PERIOD);
         }
-        out.push(Action::PassOn { to, blob, from, clients });
+        out.push(Action::Relay { to, blob, from, clients });
         true
     }
 }

@@ -20,15 +20,15 @@ use allhands_common::wire::client::{KeepRequest, ToClient};
 use allhands_common::wire::worker::{NeededBy, Order};
 
 use super::claims::{Claim, Owner};
-use super::job_claims::Persistence;
-use super::{Blobs, after};
+use super::job_claims::PersistenceWaiters;
+use super::{Blobs, rotate_after};
 use crate::Action;
 use crate::dispatch::clients::Clients;
 use crate::dispatch::handlers::BlobHandler;
 use crate::dispatch::workers::Workers;
 
 /// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
-const BLOB_BYTES: usize = 4 * 42;
+const ORDER_BYTES_PER_BLOB: usize = 4 * 42;
 
 /// The claims on a blob, and its replicas.
 #[derive(Debug)]
@@ -36,19 +36,19 @@ pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) bytes: u64,
     pub(super) claims: SortedMap<Owner, Claim>,
     /// Clients that wait until the blob is kept for a detached job.
-    pub(super) persistence: Persistence,
+    pub(super) persistence: PersistenceWaiters,
     /// Workers that were told to keep the blob.
     pub(super) replicas: SortedMap<WorkerId, ReplicaState>,
     /// Workers that could not keep it.
-    pub(super) unable: SortedSet<WorkerId>,
+    pub(super) refused_by: SortedSet<WorkerId>,
     /// The owner that the replicas were last told of.
-    told: NeededBy,
+    announced_owner: NeededBy,
 }
 
 /// Whether a replica has its blob yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplicaState {
-    Has,
+    Complete,
     Fetching,
 }
 
@@ -68,16 +68,16 @@ impl KeepOrders {
 impl ClaimedBlob {
     /// An entry without claims.
     pub(super) fn new(bytes: u64) -> Self {
-        let (claims, replicas, unable) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
-        let (persistence, told) = (Persistence::default(), NeededBy::Session);
-        Self { bytes, claims, persistence, replicas, unable, told }
+        let (claims, replicas, refused_by) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
+        let (persistence, announced_owner) = (PersistenceWaiters::default(), NeededBy::Session);
+        Self { bytes, claims, persistence, replicas, refused_by, announced_owner }
     }
 
     /// Replicas that have the complete blob, as far as the leader knows.
     pub(super) fn holders(&self) -> impl Iterator<Item = WorkerId> + '_ {
         self.replicas
             .iter()
-            .filter(|(_, replica_state)| **replica_state == ReplicaState::Has)
+            .filter(|(_, replica_state)| **replica_state == ReplicaState::Complete)
             .map(|(id, _)| *id)
     }
 }
@@ -126,37 +126,37 @@ impl Blobs {
     }
 
     /// A session that claims the blob and can have it recomputed.
-    pub(in crate::dispatch) fn makes_again(&self, blob: &BlobId) -> Option<SessionId> {
+    pub(in crate::dispatch) fn recomputing_session(&self, blob: &BlobId) -> Option<SessionId> {
         let kept = self.claimed.get(blob)?;
         let again = |session: &&SessionId| {
-            kept.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.again)
+            kept.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.is_recomputable)
         };
         kept.sessions().find(again).copied()
     }
 
     /// Notes that a task needs a blob of which no copy is left.
     pub(in crate::dispatch) fn note_missed(&mut self, blob: BlobId) {
-        self.missed.insert(blob);
+        self.missed_by_tasks.insert(blob);
     }
 
     /// Tells the sessions that can recompute the missed blobs.
-    pub(in crate::dispatch) fn tell_missed(
+    pub(in crate::dispatch) fn request_recomputation(
         &mut self,
         clients: &mut Clients,
         out: &mut Vec<Action>,
     ) {
-        while let Some(blob) = self.missed.pop_first() {
-            if let Some(session) = self.makes_again(&blob) {
-                clients.tell(session, ToClient::BlobLost { blob }, out);
+        while let Some(blob) = self.missed_by_tasks.pop_first() {
+            if let Some(session) = self.recomputing_session(&blob) {
+                clients.send(session, ToClient::BlobLost { blob }, out);
             }
         }
     }
 
     /// Whether each blob is complete on some present worker.
-    pub(in crate::dispatch) fn has_all(&self, workers: &Workers, blobs: &[BlobId]) -> bool {
+    pub(in crate::dispatch) fn are_all_available(&self, workers: &Workers, blobs: &[BlobId]) -> bool {
         let present = |id: &WorkerId| workers.is_present(*id);
         blobs.iter().all(|blob| {
-            let holders = self.directory.get(blob).into_iter().flat_map(|entry| &entry.whole);
+            let holders = self.directory.get(blob).into_iter().flat_map(|entry| &entry.complete_holders);
             let kept = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
             holders.copied().chain(kept).any(|id| present(&id))
         })
@@ -168,14 +168,14 @@ impl Blobs {
         keeps.flat_map(SortedMap::values_mut).for_each(|is_confirmed| *is_confirmed = false);
     }
 
-    fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
+    fn blobs_kept_by(&self, worker: WorkerId) -> Vec<BlobId> {
         self.kept_by_worker.get(&worker).into_iter().flatten().copied().collect()
     }
 }
 
 impl BlobHandler<'_> {
     /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
-    pub(in crate::dispatch) fn keep(&mut self, session: SessionId, blobs: Vec<KeepRequest>, all: bool) {
+    pub(in crate::dispatch) fn add_session_claims(&mut self, session: SessionId, blobs: Vec<KeepRequest>, all: bool) {
         let mut orders = KeepOrders::default();
         for KeepRequest { blob: BlobRef { id, bytes }, replicas, known_holder, is_recomputable } in blobs {
             let keeps = self.blobs.session_claims.entry(session).or_default();
@@ -184,13 +184,13 @@ impl BlobHandler<'_> {
             }
             keeps.insert(id, true);
             let kept = self.blobs.claims_on(BlobRef { id, bytes });
-            let claim = Claim { again: is_recomputable, ..Claim::replicas(replicas.max(1)) };
+            let claim = Claim { is_recomputable, ..Claim::with_replicas(replicas.max(1)) };
             kept.claims.insert(Owner::Session(session), claim);
             if let Some(worker) = known_holder
                 && !kept.replicas.contains_key(&worker)
             {
-                kept.unable.remove(&worker);
-                self.blobs.add_replica(worker, id, ReplicaState::Has);
+                kept.refused_by.remove(&worker);
+                self.blobs.add_replica(worker, id, ReplicaState::Complete);
                 orders.add(worker, BlobRef { id, bytes });
             }
             self.plan_replicas(id, &mut orders);
@@ -199,32 +199,32 @@ impl BlobHandler<'_> {
             let stale = self.blobs.session_claims.get(&session).into_iter().flatten();
             let stale: Vec<BlobId> =
                 stale.filter(|(_, is_confirmed)| !**is_confirmed).map(|(id, _)| *id).collect();
-            self.end_keeps(session, &stale, &mut orders);
+            self.end_claims(session, &stale, &mut orders);
         }
         self.send_keep_orders(orders);
     }
 
     /// Adds the cache's claims on `blobs`, and ends those on `no_more`.
-    pub(in crate::dispatch) fn cache_needs(&mut self, blobs: Vec<BlobRef>, no_more: &[BlobId]) {
+    pub(in crate::dispatch) fn update_cache_claims(&mut self, blobs: Vec<BlobRef>, released: &[BlobId]) {
         let mut orders = KeepOrders::default();
-        for blob in no_more {
+        for blob in released {
             let kept = self.blobs.claimed.get(blob);
             if kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Cache)) {
-                self.blobs.cached -= 1;
+                self.blobs.cache_claim_count -= 1;
                 self.unclaim(*blob, Owner::Cache, &mut orders);
             }
         }
         for blob in blobs {
-            if self.blobs.cached >= CACHE_PINS_MAX {
+            if self.blobs.cache_claim_count >= CACHE_PINS_MAX {
                 break;
             }
             let kept = self.blobs.claims_on(blob);
-            let is_new = kept.claims.insert(Owner::Cache, Claim::replicas(0)).is_none();
+            let is_new = kept.claims.insert(Owner::Cache, Claim::with_replicas(0)).is_none();
             if kept.replicas.is_empty() {
                 // It was computed again.
-                kept.unable.clear();
+                kept.refused_by.clear();
             }
-            self.blobs.cached += usize::from(is_new);
+            self.blobs.cache_claim_count += usize::from(is_new);
             self.plan_replicas(blob.id, &mut orders);
         }
         self.send_keep_orders(orders);
@@ -233,18 +233,18 @@ impl BlobHandler<'_> {
     /// Ends a session's claims on `blobs`.
     pub(in crate::dispatch) fn release_session_claims(&mut self, session: SessionId, blobs: &[BlobId]) {
         let mut orders = KeepOrders::default();
-        self.end_keeps(session, blobs, &mut orders);
+        self.end_claims(session, blobs, &mut orders);
         self.send_keep_orders(orders);
     }
 
     /// Ends all claims of a closed session.
-    pub(in crate::dispatch) fn end_all_keeps(&mut self, session: SessionId) {
+    pub(in crate::dispatch) fn release_all_session_claims(&mut self, session: SessionId) {
         let blobs = self.blobs.session_claims.get(&session).into_iter().flatten();
         let blobs: Vec<BlobId> = blobs.map(|(blob, _)| *blob).collect();
         self.release_session_claims(session, &blobs);
     }
 
-    fn end_keeps(&mut self, session: SessionId, blobs: &[BlobId], orders: &mut KeepOrders) {
+    fn end_claims(&mut self, session: SessionId, blobs: &[BlobId], orders: &mut KeepOrders) {
         for blob in blobs {
             if let Some(keeps) = self.blobs.session_claims.get_mut(&session) {
                 keeps.remove(blob);
@@ -257,16 +257,16 @@ impl BlobHandler<'_> {
     }
 
     /// Repeats the keep orders to a worker that has registered, and considers it for under-replicated blobs.
-    pub(super) fn resend_keeps(&mut self, worker: WorkerId) {
+    pub(super) fn resend_keep_orders(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
-        let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
-        for blob in short {
+        let under_replicated: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
+        for blob in under_replicated {
             if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-                kept.unable.remove(&worker);
+                kept.refused_by.remove(&worker);
             }
             self.plan_replicas(blob, &mut orders);
         }
-        for blob in self.blobs.kept_at(worker) {
+        for blob in self.blobs.blobs_kept_by(worker) {
             if let Some(kept) = self.blobs.claimed.get(&blob) {
                 let bytes = kept.bytes;
                 orders.add(worker, BlobRef { id: blob, bytes });
@@ -280,7 +280,7 @@ impl BlobHandler<'_> {
     pub(in crate::dispatch) fn replan_worker_blobs(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         self.blobs
-            .kept_at(worker)
+            .blobs_kept_by(worker)
             .into_iter()
             .for_each(|blob| self.plan_replicas(blob, &mut orders));
         self.send_keep_orders(orders);
@@ -290,12 +290,12 @@ impl BlobHandler<'_> {
     /// keeps it in the meantime.
     pub(in crate::dispatch) fn on_replica_disconnected(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
-        for blob in self.blobs.kept_at(worker) {
+        for blob in self.blobs.blobs_kept_by(worker) {
             let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
             let (bytes, is_here) =
                 (kept.bytes, kept.holders().any(|id| self.workers.is_usable(id)));
-            if !is_here && let Some(other) = self.has_it_already(&blob) {
-                self.blobs.add_replica(other, blob, ReplicaState::Has);
+            if !is_here && let Some(other) = self.candidate_with_blob(&blob) {
+                self.blobs.add_replica(other, blob, ReplicaState::Complete);
                 orders.add(other, BlobRef { id: blob, bytes });
             }
         }
@@ -305,8 +305,8 @@ impl BlobHandler<'_> {
     /// Plans all under-replicated blobs, once a new leader knows the holders.
     pub(in crate::dispatch) fn plan_under_replicated(&mut self) {
         let mut orders = KeepOrders::default();
-        let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
-        short.into_iter().for_each(|blob| self.plan_replicas(blob, &mut orders));
+        let under_replicated: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
+        under_replicated.into_iter().for_each(|blob| self.plan_replicas(blob, &mut orders));
         self.send_keep_orders(orders);
     }
 
@@ -314,10 +314,10 @@ impl BlobHandler<'_> {
     pub(super) fn on_blob_complete(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
         if let Some(replica_state) = kept.replicas.get_mut(&worker) {
-            *replica_state = ReplicaState::Has;
+            *replica_state = ReplicaState::Complete;
         } else if kept.needed_by() != NeededBy::Cache {
             // It could not fetch the blob, but has it now. A blob of the cache would only be evicted again.
-            kept.unable.remove(&worker);
+            kept.refused_by.remove(&worker);
         }
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
@@ -325,11 +325,11 @@ impl BlobHandler<'_> {
     }
 
     /// Handles a worker's report that it cannot keep a blob.
-    pub(in crate::dispatch) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
+    pub(in crate::dispatch) fn on_keep_refused(&mut self, worker: WorkerId, blob: BlobId, why: String) {
         self.blobs.remove_replica(worker, blob);
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
-            kept.unable.insert(worker);
-            kept.persistence.refused(why);
+            kept.refused_by.insert(worker);
+            kept.persistence.note_refusal(why);
         }
         let mut orders = KeepOrders::default();
         self.plan_replicas(blob, &mut orders);
@@ -338,16 +338,16 @@ impl BlobHandler<'_> {
 
     /// Adds and releases replicas until a blob has the wanted number.
     pub(super) fn plan_replicas(&mut self, blob: BlobId, orders: &mut KeepOrders) {
-        let wanted = self.blobs.wanted(&blob);
+        let wanted = self.blobs.wanted_replicas(&blob);
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
         let (bytes, needed_by) = (kept.bytes, kept.needed_by());
-        if core::mem::replace(&mut kept.told, needed_by) != needed_by {
+        if core::mem::replace(&mut kept.announced_owner, needed_by) != needed_by {
             for worker in kept.replicas.keys() {
                 orders.add(*worker, BlobRef { id: blob, bytes });
             }
         }
         let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        let mut keeping = kept.replicas.keys().filter(|id| self.workers.stays(**id)).count();
+        let mut keeping = kept.replicas.keys().filter(|id| self.workers.is_staying(**id)).count();
         while keeping < wanted
             && let Some((worker, replica_state)) = self.choose_replica(blob)
         {
@@ -363,9 +363,9 @@ impl BlobHandler<'_> {
         if !kept.persistence.is_empty() {
             self.blobs.replanned.insert(blob);
         }
-        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.stays(*id)).collect();
+        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.is_staying(*id)).collect();
         // The array of a call cannot be recomputed, so every copy stays: any of its replicas may have died unnoticed.
-        let staying = if wanted > 0 && kept.is_for_calls() { have.len() } else { wanted };
+        let staying = if wanted > 0 && kept.is_claimed_by_calls() { have.len() } else { wanted };
         let mut spare: Vec<WorkerId> = have.iter().skip(staying).copied().collect();
         // Draining replicas are released once enough others have the blob, or if none ever will.
         let is_hopeless = || !kept.replicas.keys().any(|id| self.workers.is_usable(*id));
@@ -374,7 +374,7 @@ impl BlobHandler<'_> {
         }
         // Leaving ones are released once all that were asked have it, but never with the last copy.
         if have.len() >= wanted.min(keeping.max(1)) {
-            let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.stays(id);
+            let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.is_staying(id);
             spare.extend(kept.replicas.keys().filter(|id| is_leaving(**id)));
         }
         for worker in spare {
@@ -385,26 +385,26 @@ impl BlobHandler<'_> {
 
     /// Whether a worker could become another replica of a blob.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
-        self.workers.stays(id) && !kept.replicas.contains_key(&id) && !kept.unable.contains(&id)
+        self.workers.is_staying(id) && !kept.replicas.contains_key(&id) && !kept.refused_by.contains(&id)
     }
 
     /// A worker that could become another replica and already has the blob.
-    fn has_it_already(&self, blob: &BlobId) -> Option<WorkerId> {
+    fn candidate_with_blob(&self, blob: &BlobId) -> Option<WorkerId> {
         let (kept, entry) = (self.blobs.claimed.get(blob)?, self.blobs.directory.get(blob)?);
-        entry.whole.iter().copied().find(|id| self.may_keep(kept, *id))
+        entry.complete_holders.iter().copied().find(|id| self.may_keep(kept, *id))
     }
 
     /// Chooses another replica: a worker that already has the blob, or else one that can fetch it.
     fn choose_replica(&mut self, blob: BlobId) -> Option<(WorkerId, ReplicaState)> {
-        if let Some(has) = self.has_it_already(&blob) {
-            return Some((has, ReplicaState::Has));
+        if let Some(has) = self.candidate_with_blob(&blob) {
+            return Some((has, ReplicaState::Complete));
         }
         let kept = self.blobs.claimed.get(&blob)?;
         let entry = self.blobs.directory.get(&blob);
         let present = |id: &WorkerId| self.workers.is_present(*id);
         let attached = |id: &SessionId| self.clients.is_attached(id);
-        let mut whole = entry.into_iter().flat_map(|entry| &entry.whole);
-        let mut offered = entry.into_iter().flat_map(|entry| &entry.offered);
+        let mut whole = entry.into_iter().flat_map(|entry| &entry.complete_holders);
+        let mut offered = entry.into_iter().flat_map(|entry| &entry.offered_by);
         // A worker that a new leader still waits for may have the blob already.
         let has_source = !self.workers.is_resuming()
             && (kept.holders().any(|id| present(&id))
@@ -414,7 +414,7 @@ impl BlobHandler<'_> {
         let can_be_reached =
             |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());
         let mut others =
-            after(self.blobs.last_replica, |range| stores.range(range).map(|(id, _)| id));
+            rotate_after(self.blobs.last_replica, |range| stores.range(range).map(|(id, _)| id));
         let found =
             others.find(|id| has_source && self.may_keep(kept, *id) && can_be_reached(id))?;
         self.blobs.last_replica = Some(found);
@@ -426,20 +426,20 @@ impl BlobHandler<'_> {
             let mut by_need: SortedMap<NeededBy, Vec<BlobRef>> = SortedMap::new();
             for blob in blobs {
                 let told =
-                    self.blobs.claimed.get(&blob.id).map_or(NeededBy::Session, |kept| kept.told);
+                    self.blobs.claimed.get(&blob.id).map_or(NeededBy::Session, |kept| kept.announced_owner);
                 by_need.entry(told).or_default().push(blob);
             }
             for (needed_by, blobs) in by_need {
                 for some in blobs.chunks(BLOB_UPDATES_MAX) {
                     let order = Order::Keep { blobs: some.to_vec(), needed_by };
-                    self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
+                    self.workers.order_sized(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
                 }
             }
         }
         for (worker, blobs) in orders.release {
             for some in blobs.chunks(BLOB_UPDATES_MAX) {
                 let order = Order::Release { blobs: some.to_vec() };
-                self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
+                self.workers.order_sized(worker, order, some.len() * ORDER_BYTES_PER_BLOB);
             }
         }
     }

@@ -10,19 +10,19 @@ use allhands_common::limit::SESSION_WANTS_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 
-use super::{Blobs, NamedHolders};
+use super::{Blobs, ChosenHolders};
 use crate::Action;
 use crate::dispatch::handlers::BlobHandler;
 
 impl Blobs {
-    fn add_session_want(&mut self, session: SessionId, reference: BlobRef, told: bool) {
+    fn add_session_want(&mut self, session: SessionId, reference: BlobRef, has_holder: bool) {
         let blob = reference.id;
         let wants = self.session_wants.entry(session).or_default();
         if !wants.contains(&blob) && wants.len() >= SESSION_WANTS_MAX {
             return;
         }
         wants.insert(blob);
-        self.know(reference).wanting_sessions.insert(session, told);
+        self.get_or_insert(reference).wanting_sessions.insert(session, has_holder);
     }
 
     pub(in crate::dispatch) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
@@ -31,17 +31,17 @@ impl Blobs {
         if wants.is_empty() {
             self.session_wants.remove(&session);
         }
-        self.change(blob, |entry| _ = entry.wanting_sessions.remove(&session));
+        self.update_entry(blob, |entry| _ = entry.wanting_sessions.remove(&session));
     }
 
     pub(super) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
-            self.change(blob, |entry| _ = entry.wanting_sessions.remove(&session));
+            self.update_entry(blob, |entry| _ = entry.wanting_sessions.remove(&session));
         }
     }
 
     /// Handles a client's disconnection. Workers may have tried to reach it for what it offers.
-    pub(in crate::dispatch) fn client_gone(&mut self, now: Instant, session: SessionId) {
+    pub(in crate::dispatch) fn on_client_disconnected(&mut self, now: Instant, session: SessionId) {
         if self.offers.contains_key(&session) {
             self.note_peer_lost(now);
         }
@@ -51,25 +51,25 @@ impl Blobs {
 
 impl BlobHandler<'_> {
     /// Handles a session's request for the holders of a blob.
-    pub(in crate::dispatch) fn session_wants(
+    pub(in crate::dispatch) fn on_session_wants_blob(
         &mut self,
         session: SessionId,
         blob: BlobRef,
         out: &mut Vec<Action>,
     ) {
-        let named = self.name_holders(None, blob.id);
+        let named = self.choose_holders(None, blob.id);
         self.blobs.add_session_want(session, blob, named.is_some());
         self.send_holders_to_session(session, blob.id, named.unwrap_or_default(), out);
     }
 
     /// Notifies the sessions that wait for a blob after a holder has appeared.
-    pub(super) fn serve_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
+    pub(super) fn notify_waiting_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(entry) = self.blobs.directory.get(&blob) else { return };
-        let waiting = entry.wanting_sessions.iter().filter(|(_, told)| !**told);
+        let waiting = entry.wanting_sessions.iter().filter(|(_, has_holder)| !**has_holder);
         let waiting: Vec<SessionId> = waiting.map(|(session, _)| *session).collect();
         let reference = BlobRef { id: blob, bytes: entry.bytes };
         for session in waiting {
-            if let Some(named) = self.name_holders(None, blob) {
+            if let Some(named) = self.choose_holders(None, blob) {
                 self.blobs.add_session_want(session, reference, true);
                 self.send_holders_to_session(session, blob, named, out);
             }
@@ -80,10 +80,10 @@ impl BlobHandler<'_> {
         &mut self,
         session: SessionId,
         blob: BlobId,
-        named: NamedHolders,
+        named: ChosenHolders,
         out: &mut Vec<Action>,
     ) {
-        let holders = self.blobs.holders_of(&named.workers);
-        self.clients.tell(session, ToClient::Holders { blob, holders }, out);
+        let holders = self.blobs.holder_addresses(&named.workers);
+        self.clients.send(session, ToClient::Holders { blob, holders }, out);
     }
 }

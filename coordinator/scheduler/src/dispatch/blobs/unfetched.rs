@@ -11,22 +11,22 @@ use allhands_common::segment::{STORED, Segment};
 
 /// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Unfetched {
+pub(in crate::dispatch) struct UnfetchedResults {
     /// Whether the client has reported a fetch. A client that leaves results on the workers until it needs them would
     /// otherwise pause its batch for ever.
-    counts: bool,
-    tasks: BTreeMap<u32, u64>,
+    is_counting: bool,
+    bytes_by_task: BTreeMap<u32, u64>,
     bytes: u64,
 }
 
-impl Unfetched {
+impl UnfetchedResults {
     /// Whether the batch should pause.
     pub(in crate::dispatch) const fn is_full(&self) -> bool {
         self.bytes > UNFETCHED_BYTES_MAX
     }
 
     pub(in crate::dispatch) fn is_empty(&self) -> bool {
-        self.tasks.is_empty()
+        self.bytes_by_task.is_empty()
     }
 
     pub(in crate::dispatch) const fn bytes(&self) -> u64 {
@@ -34,8 +34,8 @@ impl Unfetched {
     }
 
     /// Adds the large results of the tasks in `range`.
-    pub(in crate::dispatch) fn note(&mut self, range: TaskRange, outcomes: &Segment) {
-        if !self.counts {
+    pub(in crate::dispatch) fn add(&mut self, range: TaskRange, outcomes: &Segment) {
+        if !self.is_counting {
             return;
         }
         for (_, rows) in outcomes.runs().filter(|(tag, _)| *tag == STORED) {
@@ -43,16 +43,16 @@ impl Unfetched {
                 let named = outcomes.value(row).and_then(|(_, string)| BlobRef::from_bytes(string));
                 let bytes = named.map_or(0, |named| named.bytes);
                 // If two attempts report a task, the client gets only one result.
-                let before = self.tasks.insert(range.start + row, bytes).unwrap_or(0);
+                let before = self.bytes_by_task.insert(range.start + row, bytes).unwrap_or(0);
                 self.bytes = (self.bytes - before).saturating_add(bytes);
             }
         }
     }
 
-    pub(in crate::dispatch) fn fetched(&mut self, tasks: &[TaskRange]) {
-        self.counts = true;
+    pub(in crate::dispatch) fn remove_fetched(&mut self, tasks: &[TaskRange]) {
+        self.is_counting = true;
         for range in tasks {
-            for (_, bytes) in self.tasks.extract_if(range.start..range.end, |_, _| true) {
+            for (_, bytes) in self.bytes_by_task.extract_if(range.start..range.end, |_, _| true) {
                 self.bytes = self.bytes.saturating_sub(bytes);
             }
         }

@@ -17,29 +17,29 @@ impl Dispatcher {
     pub fn blobs(&self) -> Blobs {
         let shown = self.blobs.directory.iter().take(BLOBS_SHOWN_MAX);
         let omitted = self.blobs.directory.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;
-        Blobs { blobs: shown.map(|(id, entry)| self.blob(*id, entry)).collect(), omitted }
+        Blobs { blobs: shown.map(|(id, entry)| self.blob_view(*id, entry)).collect(), omitted }
     }
 
-    fn blob(&self, blob: allhands_common::id::BlobId, entry: &BlobEntry) -> BlobView {
+    fn blob_view(&self, blob: allhands_common::id::BlobId, entry: &BlobEntry) -> BlobView {
         let count = |many: usize| u32::try_from(many).unwrap_or(u32::MAX);
-        let whole = entry.whole.iter().map(|id| (id, true));
-        let part = entry.part.iter().map(|id| (id, false));
+        let whole = entry.complete_holders.iter().map(|id| (id, true));
+        let part = entry.partial_holders.iter().map(|id| (id, false));
         let workers = whole.chain(part).take(BLOB_NAMES_SHOWN_MAX).filter_map(|(id, whole)| {
-            Some((short(&self.blobs.stores.get(id)?.holder.node.name), whole))
+            Some((truncate_name(&self.blobs.stores.get(id)?.holder.node.name), whole))
         });
-        let clients = entry.offered.iter().take(BLOB_NAMES_SHOWN_MAX);
-        let clients = clients.filter_map(|id| Some(short(&self.blobs.offers.get(id)?.owner)));
+        let clients = entry.offered_by.iter().take(BLOB_NAMES_SHOWN_MAX);
+        let clients = clients.filter_map(|id| Some(truncate_name(&self.blobs.offers.get(id)?.owner)));
         let kept = self.blobs.claimed.get(&blob);
-        let offering = entry.offered.iter().chain(entry.changed.keys());
+        let offering = entry.offered_by.iter().chain(entry.changed_files.keys());
         let keeping = kept.into_iter().flat_map(ClaimedBlob::sessions);
         let holding: SortedSet<&SessionId> = offering.chain(keeping).collect();
         BlobView {
             blob,
             workers: workers.collect(),
-            workers_count: count(entry.whole.len() + entry.part.len()),
+            workers_count: count(entry.complete_holders.len() + entry.partial_holders.len()),
             clients: clients.collect(),
-            clients_count: count(entry.offered.len()),
-            wanted_by: count(entry.wanting.len() + entry.wanting_sessions.len()),
+            clients_count: count(entry.offered_by.len()),
+            wanted_by: count(entry.wanting_workers.len() + entry.wanting_sessions.len()),
             bytes: entry.bytes,
             handles: count(holding.len()),
             kept_by: count(kept.map_or(0, |kept| kept.replicas.len())),
@@ -47,6 +47,6 @@ impl Dispatcher {
     }
 }
 
-fn short(name: &str) -> String {
+fn truncate_name(name: &str) -> String {
     name[..name.floor_char_boundary(BLOB_NAME_BYTES_MAX)].into()
 }

@@ -21,13 +21,13 @@ pub(super) struct Delivery {
     in_flight: VecDeque<(u32, u32)>,
     in_flight_bytes: usize,
     /// Whether the client was told that the batch is over.
-    end_told: bool,
+    end_sent: bool,
 }
 
 impl Delivery {
     /// Whether the client was told that the batch is over.
-    pub(super) const fn end_is_told(&self) -> bool {
-        self.end_told
+    pub(super) const fn is_end_sent(&self) -> bool {
+        self.end_sent
     }
 }
 
@@ -57,10 +57,10 @@ impl Clients {
         if !self.is_attached(&session) {
             return;
         }
-        let (over, total) = (batch.over(), batch.outcome_segments());
+        let (over, total) = (batch.is_over(), batch.outcome_segments());
         // A batch that is `done` is kept only for its dependants. Its client has received everything, perhaps from an
         // earlier leader.
-        let done = batch.progress().is_some_and(|progress| progress.done);
+        let done = batch.progress().is_some_and(|progress| progress.has_no_reader);
         if done || total == 0 && !over {
             return;
         }
@@ -78,21 +78,21 @@ impl Clients {
                 delivery.in_flight_bytes += outcome.bytes as usize;
                 // The end of a batch that was not stopped travels with its last outcomes.
                 let last = over && delivery.sent == total && batch.stopped().is_none();
-                delivery.end_told |= last;
+                delivery.end_sent |= last;
                 out.push(Action::Deliver { session, batch: id, sequence, outcome, last });
-                self.messaged.insert(session);
+                self.messaged_this_step.insert(session);
             }
         }
-        if over && delivery.sent == total && !delivery.end_told {
-            delivery.end_told = true;
-            let remaining_failure = batch.stopped().map(|stop| stop.rest.clone());
+        if over && delivery.sent == total && !delivery.end_sent {
+            delivery.end_sent = true;
+            let remaining_failure = batch.stopped().map(|stop| stop.failure.clone());
             let message = ToClient::Ended { batch: id, segments: total, remaining_failure };
-            self.tell(session, message, out);
+            self.send(session, message, out);
         }
     }
 
     /// Notes that the client has consumed the first `segments` outcome segments.
-    pub(super) fn consumed(
+    pub(super) fn on_consumed(
         &mut self,
         state: &State,
         id: BatchId,

@@ -14,28 +14,28 @@ use crate::state::Batch;
 use crate::{Action, Command, State};
 
 /// Batches per message. Each has a name of about 60 bytes, and a head may have 6 MiB.
-const BATCHES_NAMED_MAX: usize = 4096;
+const BATCHES_PER_MESSAGE: usize = 4096;
 
 /// Names are truncated to this many bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 impl Timers {
     /// Sets the expiry timers of a closed session's detached jobs.
-    pub(in crate::dispatch) fn watch_jobs_of(&mut self, state: &State, session: SessionId) {
+    pub(in crate::dispatch) fn schedule_job_expiries(&mut self, state: &State, session: SessionId) {
         let theirs = state.jobs.iter().filter(|(_, job)| job.session == session);
-        theirs.for_each(|(job, _)| self.watch_job(state, *job));
+        theirs.for_each(|(job, _)| self.schedule_job_expiry(state, *job));
     }
 
     /// Sets the expiry timer of a job without a client, if it expires.
-    pub(in crate::dispatch) fn watch_job(&mut self, state: &State, id: JobId) {
+    pub(in crate::dispatch) fn schedule_job_expiry(&mut self, state: &State, id: JobId) {
         let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
         if let Some(at) = job.detached.as_ref().and_then(|detached| detached.expires_at()) {
-            self.set_at(at, Timer::Job(id));
+            self.set_at_cluster_time(at, Timer::Job(id));
         }
     }
 
     /// Proposes to remove a detached job if it has expired.
-    pub(in crate::dispatch) fn check_job(
+    pub(in crate::dispatch) fn check_job_expiry(
         &self,
         now: Instant,
         state: &State,
@@ -52,7 +52,7 @@ impl Timers {
 
 impl Clients {
     /// Sends the list of a job's batches to a client that has attached to it.
-    pub(in crate::dispatch) fn job_attached(
+    pub(in crate::dispatch) fn on_job_attached(
         &mut self,
         state: &State,
         session: SessionId,
@@ -63,7 +63,7 @@ impl Clients {
         let Some(job_state) = state.jobs.get(&job) else { return };
         let roots = state.batches_of(job).filter(|(_, batch)| batch.depth() == 0);
         let mut roots: Vec<(BatchId, &Batch)> = roots.map(|(id, batch)| (*id, batch)).collect();
-        roots.sort_by_key(|(id, batch)| (batch.opened, batch.sequence, *id));
+        roots.sort_by_key(|(id, batch)| (batch.opened_at, batch.sequence, *id));
         let named = |(id, batch): &(BatchId, &Batch)| {
             let name = &batch.spec.name;
             let name = name[..name.floor_char_boundary(NAME_BYTES_MAX)].into();
@@ -76,11 +76,11 @@ impl Clients {
             let return_type = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();
             JobBatch { batch: *id, name, return_type, shape_hash, tasks: batch.tasks }
         };
-        let mut parts = roots.chunks(BATCHES_NAMED_MAX).peekable();
+        let mut parts = roots.chunks(BATCHES_PER_MESSAGE).peekable();
         loop {
             let batches = parts.next().into_iter().flatten().map(named).collect();
             let (name, has_more) = (job_state.name.clone(), parts.peek().is_some());
-            self.tell(session, ToClient::JobAttached { request, job, name, batches, has_more }, out);
+            self.send(session, ToClient::JobAttached { request, job, name, batches, has_more }, out);
             if !has_more {
                 break;
             }
@@ -88,7 +88,7 @@ impl Clients {
     }
 
     /// Starts delivering batches of a job to the client that has attached to it.
-    pub(super) fn read(
+    pub(super) fn start_delivery(
         &mut self,
         state: &State,
         session: SessionId,
@@ -117,7 +117,7 @@ impl Dispatcher {
         if state.jobs.get(&id).is_some_and(|job| job.session == session)
             && let Some(view) = self.job(state, id)
         {
-            self.clients.tell(session, ToClient::JobProgress(view.summary), out);
+            self.clients.send(session, ToClient::JobProgress(view.summary), out);
         }
     }
 }

@@ -26,14 +26,14 @@ impl ActiveBatch {
         cost: Cost,
     ) -> u32 {
         let next = first + 1;
-        let Some(links) = batch.links().filter(|_| self.waits(next) && may_chain(&batch.spec))
+        let Some(links) = batch.links().filter(|_| self.has_unmet_dependencies(next) && may_chain(&batch.spec))
         else {
             return next;
         };
         let follows = |index: &u32| {
             let before = TaskId { batch: id, index: index - 1 };
             let named = links.dependencies.get(index);
-            self.waits_for_one(*index)
+            self.has_one_unmet_dependency(*index)
                 && named
                     .is_some_and(|all| all.iter().any(|(on, need)| *on == before && need.takes_value()))
         };

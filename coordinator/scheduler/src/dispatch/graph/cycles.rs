@@ -13,7 +13,7 @@ use allhands_common::limit::BLOCKED_ON_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::sorted::SortedMap;
 
-use super::{Graph, Waits};
+use super::{Graph, BlockedTask};
 use crate::State;
 use crate::dispatch::handlers::{TaskHandler, WaitSearch};
 use crate::dispatch::workers::Workers;
@@ -27,7 +27,7 @@ const VISITED_TASKS_MAX: usize = 1 << 10;
 
 impl Graph {
     /// Ends all waits of a blocked task that is part of a cycle. The task gets a cycle error instead of the outcomes.
-    pub(super) fn tell_stuck(
+    pub(super) fn report_cycle(
         &mut self,
         workers: &mut Workers,
         state: &State,
@@ -35,10 +35,10 @@ impl Graph {
         task: TaskId,
     ) {
         let Some(blocked) = self.blocked.get_mut(&task) else { return };
-        blocked.stuck = true;
+        blocked.is_in_cycle = true;
         for awaited in blocked.on.clone() {
-            if !workers.was_given(worker, awaited) {
-                workers.give(state, worker, awaited);
+            if !workers.is_outcome_in_flight(worker, awaited) {
+                workers.send_outcome(state, worker, awaited);
             }
         }
     }
@@ -101,7 +101,7 @@ impl WaitSearch<'_> {
         let left = left.iter().flat_map(|range| range.start..range.end);
         let mut all = Vec::new();
         for task in left.map(|index| TaskId { batch: id, index }) {
-            let depends = self.backlog.waits(task);
+            let depends = self.backlog.has_unmet_dependencies(task);
             let waits = depends || self.graph.blocked.contains_key(&task);
             if !waits || all.len() >= VISITED_TASKS_MAX {
                 return (Vec::new(), 0);
@@ -119,25 +119,25 @@ impl WaitSearch<'_> {
     ) -> (Vec<TaskId>, usize) {
         match self.state.task_status(task) {
             TaskStatus::Forwarded(_) => {
-                let end = self.graph.end_of(self.state, Awaited { task, follow: true });
+                let end = self.graph.resolve(self.state, Awaited { task, follow: true });
                 (alloc::vec![end], 1)
             }
             TaskStatus::Unfinished if task.segment_number().is_some() => {
                 self.waits_of_batch(task.batch, has_no_room(task.batch))
             }
             TaskStatus::Unfinished => match self.graph.blocked.get(&task) {
-                Some(Waits { on, stuck }) => {
+                Some(BlockedTask { on, is_in_cycle }) => {
                     // An outcome that exists is still on its way to the task.
-                    let there = |of: &Awaited| self.graph.wait_at(self.state, None, *of).is_none();
+                    let there = |of: &Awaited| self.graph.pending_target(self.state, None, *of).is_none();
                     // A full list may be truncated. The task watches the other outcomes.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
                     let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
-                    if *stuck || on.is_empty() || !is_all || on.iter().any(there) {
+                    if *is_in_cycle || on.is_empty() || !is_all || on.iter().any(there) {
                         return (Vec::new(), 0);
                     }
-                    (on.iter().map(|of| self.graph.end_of(self.state, *of)).collect(), 1)
+                    (on.iter().map(|of| self.graph.resolve(self.state, *of)).collect(), 1)
                 }
-                None if self.backlog.waits(task) => {
+                None if self.backlog.has_unmet_dependencies(task) => {
                     let links = self.state.batches.get(&task.batch).and_then(Batch::links);
                     let named = links.and_then(|links| links.dependencies.get(&task.index));
                     let waits = named.into_iter().flatten().filter(|(_, need)| need.waits());
@@ -145,7 +145,7 @@ impl WaitSearch<'_> {
                     let all = on.len();
                     (on, all)
                 }
-                None => match self.single_flight.awaited_by(task) {
+                None => match self.single_flight.computing_task_for(task) {
                     // Another task with the same key computes its result.
                     Some(by) => (alloc::vec![by], 1),
                     None if !has_no_room(task.batch) => (Vec::new(), 0),
@@ -160,7 +160,7 @@ impl WaitSearch<'_> {
 impl TaskHandler<'_> {
     /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
     pub(super) fn fail_if_in_cycle(&mut self, task: TaskId) {
-        if self.graph.watchers.contains_key(&task) && self.stays_stuck(task) {
+        if self.graph.watchers.contains_key(&task) && self.is_in_unbreakable_cycle(task) {
             let message = format!("execution {task} depends on itself, through its arguments");
             self.fail_dependant(task, Cause::Cycle { message });
         }
@@ -169,33 +169,33 @@ impl TaskHandler<'_> {
     /// Responds to blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
     pub(super) fn recheck_worker_wait(&mut self, worker: WorkerId, awaited: Awaited) {
         self.graph.respond_to_worker(self.workers, self.state, worker, awaited);
-        let Some((end, _)) = self.graph.wait_at(self.state, None, awaited) else { return };
-        if !self.stays_stuck(end) {
+        let Some((end, _)) = self.graph.pending_target(self.state, None, awaited) else { return };
+        if !self.is_in_unbreakable_cycle(end) {
             return;
         }
         let theirs = self.graph.blocked.iter().filter(|(_, blocked)| blocked.on.contains(&awaited));
         let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
         for task in tasks {
-            if self.attempts.holds(self.backlog, worker, task) && self.stays_stuck(task) {
-                self.graph.tell_stuck(self.workers, self.state, worker, task);
+            if self.attempts.is_blocked_on_worker(self.backlog, worker, task) && self.is_in_unbreakable_cycle(task) {
+                self.graph.report_cycle(self.workers, self.state, worker, task);
             }
         }
     }
 
     /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
     /// waiters of a shared computation compute the result themselves.
-    pub(in crate::dispatch) fn stays_stuck(&mut self, task: TaskId) -> bool {
+    pub(in crate::dispatch) fn is_in_unbreakable_cycle(&mut self, task: TaskId) -> bool {
         loop {
             let left = self.wait_search().unmet_waits(alloc::vec![task], &|_| false);
             if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
                 return false;
             }
             let mut stuck = left.iter().filter(|(_, left)| **left > 0).map(|(one, _)| *one);
-            let Some(shares) = stuck.find(|one| self.single_flight.awaited_by(*one).is_some())
+            let Some(shares) = stuck.find(|one| self.single_flight.computing_task_for(*one).is_some())
             else {
                 return true;
             };
-            self.compute_itself(shares);
+            self.compute_independently(shares);
         }
     }
 }

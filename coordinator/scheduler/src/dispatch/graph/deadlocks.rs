@@ -22,9 +22,9 @@ use allhands_common::sorted::{SortedMap, SortedSet};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::truncate_name;
 
-use crate::dispatch::attempts::Hold;
+use crate::dispatch::attempts::ResourceHold;
 use crate::dispatch::handlers::{Placer, TaskHandler, WaitSearch};
-use crate::dispatch::place::ANY;
+use crate::dispatch::place::FULL_RANGE;
 use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::{Dispatcher, Timer};
@@ -43,25 +43,25 @@ const HOLDERS_NAMED_MAX: usize = 4;
 /// The schedule of deadlock checks.
 #[derive(Debug)]
 pub(in crate::dispatch) struct DeadlockCheck {
-    planned: bool,
+    is_scheduled: bool,
     delay: Duration,
 }
 
 impl Default for DeadlockCheck {
     fn default() -> Self {
-        Self { planned: false, delay: CHECK_DELAY_BOUNDS[0] }
+        Self { is_scheduled: false, delay: CHECK_DELAY_BOUNDS[0] }
     }
 }
 
 /// Deadlocked ranges: they transitively wait for work that needs their resources.
-struct Stuck {
+struct Deadlock {
     attempts: Vec<AttemptId>,
     /// The resources that they hold on each worker.
-    kept: SortedMap<WorkerId, Resources>,
+    held_resources: SortedMap<WorkerId, Resources>,
     /// Classes that do not fit beside `kept`, even if all other work ends.
-    full: SortedSet<ClassId>,
+    starved_classes: SortedSet<ClassId>,
     /// The result of [`WaitSearch::unmet_waits`] for their tasks.
-    lacking: SortedMap<TaskId, usize>,
+    unmet_waits: SortedMap<TaskId, usize>,
 }
 
 impl Dispatcher {
@@ -73,79 +73,79 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let should_check = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
-        let stuck = if should_check { self.wait_search(state).stuck() } else { None };
-        let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
-        let delay = if opened { CHECK_DELAY_BOUNDS[0] } else { self.graph.deadlock_check.delay * 2 };
+        let stuck = if should_check { self.wait_search(state).find_deadlock() } else { None };
+        let is_broken = stuck.is_some_and(|stuck| self.break_deadlock(now, state, &stuck, out));
+        let delay = if is_broken { CHECK_DELAY_BOUNDS[0] } else { self.graph.deadlock_check.delay * 2 };
         self.graph.deadlock_check =
-            DeadlockCheck { planned: false, delay: delay.min(CHECK_DELAY_BOUNDS[1]) };
+            DeadlockCheck { is_scheduled: false, delay: delay.min(CHECK_DELAY_BOUNDS[1]) };
     }
 
     /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
-    fn open(&mut self, now: Instant, state: &State, stuck: &Stuck, out: &mut Vec<Action>) -> bool {
+    fn break_deadlock(&mut self, now: Instant, state: &State, stuck: &Deadlock, out: &mut Vec<Action>) -> bool {
         let mut needed =
-            stuck.attempts.iter().map(|id| self.wait_search(state).needed_by(*id, stuck));
+            stuck.attempts.iter().map(|id| self.wait_search(state).starved_dependencies(*id, stuck));
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
-        let (mut opened, mut given) = (false, false);
+        let (mut is_broken, mut given) = (false, false);
         for (task, class) in needed {
             let Some(class_state) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..class_state.need.clone() };
-            let workers = class_state.able.iter().map(|(_, worker)| *worker);
-            let lacking = |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.kept);
+            let workers = class_state.eligible.iter().map(|(_, worker)| *worker);
+            let lacking = |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.held_resources);
             let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
             let range = match task.segment_number() {
-                Some(_) => ANY,
+                Some(_) => FULL_RANGE,
                 None => TaskRange::new(task.index, task.index + 1),
             };
             if able.is_empty() {
                 let lacking = workers.clone().find_map(|id| lacking(&id));
                 let Some((name, count)) = lacking else { continue };
                 let (need, holders) =
-                    (format!("{count} {name}"), self.wait_search(state).holders(name, stuck));
+                    (format!("{count} {name}"), self.wait_search(state).describe_holders(name, stuck));
                 let cause = Cause::ResourceDeadlock { need, holders };
-                self.task_handler(state).end_waiting(task.batch, &RangeSet::of(range), &cause, out);
-                opened = true;
+                self.task_handler(state).fail_pending(task.batch, &RangeSet::of(range), &cause, out);
+                is_broken = true;
             } else if !given
                 && let Some(assignment) =
                     self.placer(now, state).overcommit(class, task.batch, &able, &need)
             {
-                self.attempt_handler(now, state).give(assignment, false, range, out);
-                (opened, given) = (true, true);
+                self.attempt_handler(now, state).assign(assignment, false, range, out);
+                (is_broken, given) = (true, true);
             }
         }
-        opened
+        is_broken
     }
 }
 
 impl WaitSearch<'_> {
     /// The deadlocked ranges, if there are any.
-    fn stuck(&self) -> Option<Stuck> {
+    fn find_deadlock(&self) -> Option<Deadlock> {
         let waits =
-            self.attempts.all().iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
+            self.attempts.all().iter().filter(|(_, attempt)| attempt.hold == ResourceHold::AllButSlots);
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
         let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
         for _ in 0..ROUNDS_MAX {
-            let mut kept: SortedMap<WorkerId, Resources> = SortedMap::new();
+            let mut held_resources: SortedMap<WorkerId, Resources> = SortedMap::new();
             for attempt in attempts.iter().filter_map(|id| self.attempts.get(id)) {
-                kept.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held());
+                held_resources.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held_resources());
             }
             let is_full = |class: &Class| {
-                let lacks = |id: &WorkerId| self.shortage(&class.need, *id, &kept).is_some();
+                let lacks = |id: &WorkerId| self.shortage(&class.need, *id, &held_resources).is_some();
                 // A class without suitable workers is handled by `unplaceable`.
-                !class.able.is_empty() && class.able.iter().all(|(_, id)| lacks(id))
+                !class.eligible.is_empty() && class.eligible.iter().all(|(_, id)| lacks(id))
             };
             let scarce = self.workers.classes().filter(|(_, class)| !class.need.is_plain());
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
-            let full: SortedSet<ClassId> = full.collect();
-            let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_in(*id)).collect();
-            let lacking = self.unmet_waits(tasks, &|batch| self.class_in(batch, &full).is_some());
+            let starved_classes: SortedSet<ClassId> = full.collect();
+            let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_tasks(*id)).collect();
+            let unmet_waits = self.unmet_waits(tasks, &|batch| self.class_in(batch, &starved_classes).is_some());
             let before = attempts.len();
-            let is_stuck = |task: &TaskId| lacking.get(task).is_some_and(|left| *left > 0);
-            attempts.retain(|id| self.attempts.blocked_in(*id).any(|task| is_stuck(&task)));
+            let is_stuck = |task: &TaskId| unmet_waits.get(task).is_some_and(|left| *left > 0);
+            attempts.retain(|id| self.attempts.blocked_tasks(*id).any(|task| is_stuck(&task)));
             if attempts.is_empty() {
                 return None;
             }
             if attempts.len() == before {
-                return Some(Stuck { attempts, kept, full, lacking });
+                return Some(Deadlock { attempts, held_resources, starved_classes, unmet_waits });
             }
         }
         None
@@ -173,12 +173,12 @@ impl WaitSearch<'_> {
     }
 
     /// The tasks without room that an attempt transitively waits for, with their classes.
-    fn needed_by(&self, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
-        let full = |batch| self.class_in(batch, &stuck.full);
-        let mut open: VecDeque<TaskId> = self.attempts.blocked_in(id).collect();
+    fn starved_dependencies(&self, id: AttemptId, stuck: &Deadlock) -> Vec<(TaskId, ClassId)> {
+        let full = |batch| self.class_in(batch, &stuck.starved_classes);
+        let mut open: VecDeque<TaskId> = self.attempts.blocked_tasks(id).collect();
         let (mut seen, mut needed) = (SortedSet::new(), Vec::new());
         while let Some(task) = open.pop_front() {
-            let is_stuck = stuck.lacking.get(&task).is_some_and(|left| *left > 0);
+            let is_stuck = stuck.unmet_waits.get(&task).is_some_and(|left| *left > 0);
             if !is_stuck || !seen.insert(task) {
                 continue;
             }
@@ -190,7 +190,7 @@ impl WaitSearch<'_> {
     }
 
     /// Lists the stuck tasks that hold a resource, for an error message.
-    fn holders(&self, name: &str, stuck: &Stuck) -> String {
+    fn describe_holders(&self, name: &str, stuck: &Deadlock) -> String {
         let has = |id: &&AttemptId| {
             let need = self.attempts.get(id).and_then(|attempt| attempt.need.custom.get(name));
             need.is_some_and(|count| *count > 0)
@@ -198,7 +198,7 @@ impl WaitSearch<'_> {
         let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
         let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
         let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
-            let (task, attempt) = (self.attempts.blocked_in(*id).next()?, self.attempts.get(id)?);
+            let (task, attempt) = (self.attempts.blocked_tasks(*id).next()?, self.attempts.get(id)?);
             let spec = &self.state.batches.get(&task.batch)?.spec;
             let function = match spec.functions.as_slice() {
                 [only] => &only.label,
@@ -217,11 +217,11 @@ impl WaitSearch<'_> {
 
 impl TaskHandler<'_> {
     /// Schedules a deadlock check if one could explain why a class found no room.
-    pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
+    pub(in crate::dispatch) fn schedule_deadlock_check(&mut self, now: Instant, class: ClassId) {
         let class = self.workers.class(class);
         let is_plain = class.is_none_or(|class| class.need.is_plain());
-        if !is_plain && self.graph.has_blocked() && !self.graph.deadlock_check.planned {
-            self.graph.deadlock_check.planned = true;
+        if !is_plain && self.graph.has_blocked() && !self.graph.deadlock_check.is_scheduled {
+            self.graph.deadlock_check.is_scheduled = true;
             self.timers.set(now + self.graph.deadlock_check.delay, Timer::Deadlock);
         }
     }
@@ -233,13 +233,13 @@ impl Placer<'_> {
         &self,
         class: ClassId,
         id: BatchId,
-        able: &[WorkerId],
+        candidates: &[WorkerId],
         need: &Resources,
     ) -> Option<Assignment> {
         let batch = self.state.batches.get(&id)?;
         self.backlog.queue_position(self.workers, self.attempts, id, batch, class)?;
         let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, batch.job, false);
-        let worker = able.iter().find(has_room);
+        let worker = candidates.iter().find(has_room);
         self.assignment(class, id, *worker?)
     }
 }

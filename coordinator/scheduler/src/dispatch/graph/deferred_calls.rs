@@ -14,13 +14,13 @@ use crate::{Action, Batch, Command, State};
 
 impl TaskHandler<'_> {
     /// Makes a task pending again because the call that it was to be forwarded to was cancelled.
-    pub(in crate::dispatch) fn not_forwarded(&mut self, task: TaskId) {
+    pub(in crate::dispatch) fn on_forward_failed(&mut self, task: TaskId) {
         let TaskId { batch, index } = task;
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
-        active.deciding.remove(one);
+        active.awaiting_commit.remove(one);
         active.pending.insert(one);
-        self.depend(batch, one);
+        self.register_dependencies(batch, one);
         self.apply_delay(batch, one);
         self.requeue(batch);
     }
@@ -36,7 +36,7 @@ impl AttemptHandler<'_> {
             return;
         }
         let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
-        if active.take_unbegun(index) {
+        if active.take_unstarted(index) {
             out.push(Action::Propose(Command::Forward { task }));
             return self.task_handler().requeue(batch);
         }
@@ -45,7 +45,7 @@ impl AttemptHandler<'_> {
             if let Some(attempt) = self.attempts.get(&id)
                 && attempt.open.contains(index)
                 && !attempt.blocked.contains(index)
-                && attempt.sent != UNSENT
+                && attempt.sent_in_message != UNSENT
                 && attempt.may_retract(self.now)
             {
                 self.attempts.retract(self.workers, self.now, id, ALL_TASKS);
@@ -64,7 +64,7 @@ impl AttemptHandler<'_> {
         let keyed = links.map(|links| links.keys.range(range.start..range.end));
         let tasks =
             keyed.into_iter().flatten().map(|(index, _)| TaskId { batch: id, index: *index });
-        let older: Vec<TaskId> = tasks.filter(|task| is_older(self.state, *task)).collect();
+        let older: Vec<TaskId> = tasks.filter(|task| is_superseded(self.state, *task)).collect();
         older.into_iter().for_each(|task| self.supersede(task, out));
     }
 
@@ -74,14 +74,14 @@ impl AttemptHandler<'_> {
             let keys = batch.links().into_iter().flat_map(|links| links.keys.keys());
             keys.map(|index| TaskId { batch: *id, index: *index })
         });
-        let older: Vec<TaskId> = tasks.filter(|task| is_older(self.state, *task)).collect();
+        let older: Vec<TaskId> = tasks.filter(|task| is_superseded(self.state, *task)).collect();
         older.into_iter().for_each(|task| self.supersede(task, out));
     }
 }
 
 /// Whether a task was deferred, and there is a newer one.
-fn is_older(state: &State, task: TaskId) -> bool {
+fn is_superseded(state: &State, task: TaskId) -> bool {
     let batch = state.batches.get(&task.batch);
     let policy = batch.map(|batch| &batch.spec.policy.equal_calls);
-    matches!(policy, Some(Some(EqualCalls::Defer { .. }))) && state.newest_of(task).is_some()
+    matches!(policy, Some(Some(EqualCalls::Defer { .. }))) && state.newest_equal_call(task).is_some()
 }

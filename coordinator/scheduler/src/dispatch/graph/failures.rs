@@ -13,11 +13,11 @@ use crate::state::{TaskStatus, FaultKind, State};
 const FAILURES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Failures(VecDeque<(TaskId, String)>);
+pub(in crate::dispatch) struct RecentFailures(VecDeque<(TaskId, String)>);
 
-impl Failures {
+impl RecentFailures {
     /// Remembers the failures among tasks that have ended.
-    pub(in crate::dispatch) fn note(&mut self, state: &State, batch: BatchId, range: TaskRange) {
+    pub(in crate::dispatch) fn record(&mut self, state: &State, batch: BatchId, range: TaskRange) {
         let batch_state = state.batches.get(&batch);
         if batch_state.is_none_or(|batch_state| {
             !batch_state.kept || batch_state.links().is_none_or(|links| links.faults.is_empty())
@@ -40,7 +40,7 @@ impl Failures {
     }
 
     /// Why an execution has no value.
-    pub(in crate::dispatch) fn of(&self, task: TaskId) -> Option<&str> {
+    pub(in crate::dispatch) fn reason(&self, task: TaskId) -> Option<&str> {
         let found = self.0.iter().rev().find(|(of, _)| *of == task);
         found.map(|(_, reason)| reason.as_str())
     }

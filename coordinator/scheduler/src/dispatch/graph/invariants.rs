@@ -15,7 +15,7 @@ use crate::dispatch::workers::Workers;
 use crate::state::TaskStatus;
 
 impl Graph {
-    pub(in crate::dispatch) fn check(
+    pub(in crate::dispatch) fn check_invariants(
         &self,
         backlog: &Backlog,
         attempts: &Attempts,
@@ -23,7 +23,7 @@ impl Graph {
         workers: &Workers,
         state: &State,
     ) -> Result<(), Violation> {
-        if !self.hopeless.is_empty() || !self.unheard.is_settled() || !self.given.is_empty() {
+        if !self.failed_dependants.is_empty() || !self.unknown_task_waits.has_no_new_waits() || !self.outcomes_to_send.is_empty() {
             return violated("a step works off what it has found of the graph", format!("{self:?}"));
         }
         self.check_watchers(backlog, clients, state)?;
@@ -53,11 +53,11 @@ impl Graph {
                 }
             }
         }
-        if awaited != self.awaited {
-            let what = format!("{awaited:?}, books say {:?}", self.awaited);
+        if awaited != self.awaited_counts {
+            let what = format!("{awaited:?}, books say {:?}", self.awaited_counts);
             return violated("what clients await is counted", what);
         }
-        if let Some(session) = awaited.keys().find(|session| !clients.knows(session)) {
+        if let Some(session) = awaited.keys().find(|session| !clients.contains(session)) {
             return violated("only clients that are known await", format!("{session}"));
         }
         for (id, active) in backlog.iter() {
@@ -88,13 +88,13 @@ impl Graph {
                 let Some(waits) = self.blocked.get(&task) else {
                     return violated("it is known for what a blocked task waits", format!("{task}"));
                 };
-                let unseen = waits.on.iter().filter(|_| !waits.stuck).find(|awaited| {
-                    let end = self.end_of(state, **awaited);
+                let unseen = waits.on.iter().filter(|_| !waits.is_in_cycle).find(|awaited| {
+                    let end = self.resolve(state, **awaited);
                     let watcher = Watcher::Worker(attempt.worker, **awaited);
                     let watched = self.watchers.get(&end);
                     state.task_status(end) == TaskStatus::Unfinished
                         && !watched.is_some_and(|all| all.contains(&watcher))
-                        && !workers.was_given(attempt.worker, **awaited)
+                        && !workers.is_outcome_in_flight(attempt.worker, **awaited)
                 });
                 if let Some(awaited) = unseen {
                     let what = format!("{task} waits for {awaited:?}");

@@ -8,57 +8,57 @@ use allhands_common::id::TaskId;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{Watcher, expired};
+use super::{Watcher, expired_cause};
 use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::timers::{Timer, Timers};
 use crate::state::TaskStatus;
 
 /// How long a waiter may name an unknown task.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// A waiter, with the task that it waits at.
 type Wait = (TaskId, Watcher);
 
 /// The graces that run.
 #[derive(Debug, Default)]
-pub(super) struct Unheard {
+pub(super) struct UnknownTaskWaits {
     /// Waits of this step.
-    noted: Vec<Wait>,
-    ends: SortedMap<Wait, Instant>,
+    added: Vec<Wait>,
+    deadlines: SortedMap<Wait, Instant>,
     /// Earliest first. An entry counts only if `ends` has the same time.
     queue: VecDeque<(Instant, Wait)>,
 }
 
-impl Unheard {
-    pub(super) fn note(&mut self, task: TaskId, watcher: Watcher) {
-        self.noted.push((task, watcher));
+impl UnknownTaskWaits {
+    pub(super) fn add(&mut self, task: TaskId, watcher: Watcher) {
+        self.added.push((task, watcher));
     }
 
-    pub(super) const fn is_settled(&self) -> bool {
-        self.noted.is_empty()
+    pub(super) const fn has_no_new_waits(&self) -> bool {
+        self.added.is_empty()
     }
 
-    pub(super) fn end_grace(&mut self, task: TaskId, watcher: Watcher) {
-        self.ends.remove(&(task, watcher));
+    pub(super) fn end_grace_period(&mut self, task: TaskId, watcher: Watcher) {
+        self.deadlines.remove(&(task, watcher));
     }
 
     /// Gives a grace to the waits of this step that have none.
-    pub(super) fn begin_graces(&mut self, timers: &mut Timers, now: Instant) {
-        for wait in core::mem::take(&mut self.noted) {
-            if !self.ends.contains_key(&wait) {
-                self.ends.insert(wait, now + GRACE);
-                self.queue.push_back((now + GRACE, wait));
-                timers.set(now + GRACE, Timer::Unheard);
+    pub(super) fn start_grace_periods(&mut self, timers: &mut Timers, now: Instant) {
+        for wait in core::mem::take(&mut self.added) {
+            if !self.deadlines.contains_key(&wait) {
+                self.deadlines.insert(wait, now + GRACE_PERIOD);
+                self.queue.push_back((now + GRACE_PERIOD, wait));
+                timers.set(now + GRACE_PERIOD, Timer::UnknownTask);
             }
         }
     }
 
-    fn next_over(&mut self, now: Instant) -> Option<Wait> {
+    fn pop_expired(&mut self, now: Instant) -> Option<Wait> {
         loop {
             self.queue.front().filter(|(end, _)| *end <= now)?;
             let (end, wait) = self.queue.pop_front()?;
-            if self.ends.get(&wait) == Some(&end) {
-                self.ends.remove(&wait);
+            if self.deadlines.get(&wait) == Some(&end) {
+                self.deadlines.remove(&wait);
                 return Some(wait);
             }
         }
@@ -67,8 +67,8 @@ impl Unheard {
 
 impl TaskHandler<'_> {
     /// Responds to the waiters whose task is still unknown after their grace period. The task was forgotten or never existed.
-    pub(in crate::dispatch) fn check_unheard(&mut self, now: Instant) {
-        while let Some((task, watcher)) = self.graph.unheard.next_over(now) {
+    pub(in crate::dispatch) fn expire_unknown_task_waits(&mut self, now: Instant) {
+        while let Some((task, watcher)) = self.graph.unknown_task_waits.pop_expired(now) {
             let Some(watchers) = self.graph.watchers.get_mut(&task) else { continue };
             if self.state.task_status(task) != TaskStatus::Unknown || !watchers.remove(&watcher) {
                 continue;
@@ -77,12 +77,12 @@ impl TaskHandler<'_> {
                 self.graph.watchers.remove(&task);
             }
             match watcher {
-                Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired(named)),
+                Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired_cause(named)),
                 // The shell finds nothing, and says so.
-                Watcher::Worker(worker, awaited) => self.workers.give(self.state, worker, awaited),
+                Watcher::Worker(worker, awaited) => self.workers.send_outcome(self.state, worker, awaited),
                 Watcher::Session(session, awaited) => {
-                    self.graph.count_awaited(session, false);
-                    self.graph.given.entry(session).or_default().push(awaited);
+                    self.graph.adjust_awaited_count(session, false);
+                    self.graph.outcomes_to_send.entry(session).or_default().push(awaited);
                 }
             }
         }

@@ -5,7 +5,7 @@ use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{Candidate, Wait, is_able};
+use super::{Candidate, Wait, is_eligible};
 use crate::State;
 use crate::dispatch::workers::Workers;
 
@@ -28,10 +28,10 @@ impl Affinities {
         // No other worker has what the earlier calls have left.
         workers.reinstate(now, *own);
         let class = workers.class(candidate.class).ok_or(Wait(None))?;
-        if !workers.get(own).is_some_and(|worker| is_able(class, worker)) {
+        if !workers.get(own).is_some_and(|worker| is_eligible(class, worker)) {
             *own = chosen;
         }
-        (*own == chosen || workers.has_room(*own, &class.need, candidate.job, candidate.short))
+        (*own == chosen || workers.has_room(*own, &class.need, candidate.job, candidate.is_short))
             .then_some(*own)
             .ok_or(Wait(None))
     }

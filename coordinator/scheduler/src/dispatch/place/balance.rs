@@ -15,7 +15,7 @@ use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;
 use crate::dispatch::workers::classes::ClassId;
-use crate::dispatch::workers::{ALL_SLOTS, Worker, Workers};
+use crate::dispatch::workers::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 
 /// How long an idle worker waits before others are asked to give back.
@@ -25,9 +25,9 @@ const BALANCE_AFTER: Duration = Duration::from_millis(5);
 const ATTEMPTS_PER_PASS_MAX: usize = 256;
 
 /// The result of a balancing pass.
-struct Moves {
+struct BalancePlan {
     /// Attempts to retract from, with the number of tasks.
-    asked: Vec<(AttemptId, u32)>,
+    retractions: Vec<(AttemptId, u32)>,
     /// Attempts whose tasks stay for now, because moving their data would take longer than waiting.
     move_deferred: Vec<AttemptId>,
     /// Where the pass was cut short, if it was.
@@ -38,7 +38,7 @@ struct Moves {
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Balancing {
     /// Whether [`Timer::Balance`] is set.
-    planned: bool,
+    is_scheduled: bool,
     /// The attempt below which the next pass continues, if the last one was cut short.
     continue_below: Option<AttemptId>,
 }
@@ -51,15 +51,15 @@ impl Workers {
     ) -> impl Iterator<Item = WorkerId> {
         self.class(class).into_iter().flat_map(move |class| {
             let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
-            class.below(ALL_SLOTS).filter(move |id| self.get(id).is_some_and(is_idle))
+            class.workers_below_load(FULL_LOAD).filter(move |id| self.get(id).is_some_and(is_idle))
         })
     }
 }
 
 impl Balancing {
-    pub(super) fn plan(&mut self, timers: &mut Timers, now: Instant) {
-        if !self.planned {
-            self.planned = true;
+    pub(super) fn schedule(&mut self, timers: &mut Timers, now: Instant) {
+        if !self.is_scheduled {
+            self.is_scheduled = true;
             timers.set(now + BALANCE_AFTER, Timer::Balance);
         }
     }
@@ -68,36 +68,36 @@ impl Balancing {
 impl Dispatcher {
     /// Asks workers with queued tasks to give some back, newest attempts first.
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
-        self.balancing.planned = false;
+        self.balancing.is_scheduled = false;
         let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
-        if !self.placer(now, state).somebody_is_idle() {
+        if !self.placer(now, state).has_idle_worker() {
             return;
         }
-        let Moves { asked, move_deferred, next } = self.placer(now, state).moves(below);
+        let BalancePlan { retractions, move_deferred, next } = self.placer(now, state).plan_moves(below);
         self.balancing.continue_below = next;
-        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
-        for (id, tasks) in asked {
-            if let Some((batch, since)) = self.attempts.move_deferred(id)
+        let any = !retractions.is_empty() || !move_deferred.is_empty() || next.is_some();
+        for (id, tasks) in retractions {
+            if let Some((batch, since)) = self.attempts.move_deferred_since_mut(id)
                 && since.is_some()
                 && let Some(active) = self.backlog.get_mut(&batch)
             {
-                active.waits_since = since.take();
+                active.locality_wait_since = since.take();
             }
             self.attempts.retract(&mut self.workers, now, id, tasks);
         }
         for id in move_deferred {
-            if let Some((_, since)) = self.attempts.move_deferred(id) {
+            if let Some((_, since)) = self.attempts.move_deferred_since_mut(id) {
                 since.get_or_insert(now);
             }
         }
         if any {
-            self.balancing.plan(&mut self.timers, now);
+            self.balancing.schedule(&mut self.timers, now);
         }
     }
 }
 
 impl Placer<'_> {
-    pub(super) fn somebody_is_idle(&self) -> bool {
+    pub(super) fn has_idle_worker(&self) -> bool {
         let has_idle_slot = || {
             let mut classes = self.workers.classes();
             self.workers.idle_slots() > 0
@@ -109,19 +109,19 @@ impl Placer<'_> {
     }
 
     /// Chooses among the attempts `below` those whose tasks idle workers should get.
-    fn moves(&self, below: Bound<AttemptId>) -> Moves {
+    fn plan_moves(&self, below: Bound<AttemptId>) -> BalancePlan {
         let idle_workers: SortedMap<ClassId, WorkerId> = self
             .workers
             .classes()
             .filter_map(|(class, _)| Some((*class, self.workers.idle_workers(*class).next()?)))
             .collect();
         let (mut idle_lenders, mut idle_and_warm) = (SortedMap::new(), SortedMap::new());
-        let asked_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
-        let mut asked: Vec<(AttemptId, u32)> = Vec::new();
+        let retractions_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
+        let mut retractions: Vec<(AttemptId, u32)> = Vec::new();
         let (mut move_deferred, mut next) = (Vec::new(), None);
         let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
-            if asked.len() >= asked_max {
+            if retractions.len() >= retractions_max {
                 break;
             }
             if number == ATTEMPTS_PER_PASS_MAX {
@@ -133,17 +133,17 @@ impl Placer<'_> {
                 continue;
             }
             let mut warm = None;
-            if attempt.occupies() && self.workers.starts_cold(*id, attempt) {
+            if attempt.occupies_slots() && self.workers.is_cold_starting(*id, attempt) {
                 // Each warm worker takes one range. A task whose data is only at the cold one would be placed there again.
-                let all = || self.workers.idle_and_warm(class, job).peekable();
-                let has_data = |warm: &WorkerId| self.extra_travel(attempt, *warm).is_zero();
+                let all = || self.workers.idle_warm_workers(class, job).peekable();
+                let has_data = |warm: &WorkerId| self.extra_transfer_time(attempt, *warm).is_zero();
                 warm = idle_and_warm.entry((class, job)).or_insert_with(all).next_if(has_data);
             }
             let idle = warm.or_else(|| idle_workers.get(&class).copied()).or_else(|| {
                 let lender = || self.workers.idle_lender(class, job);
                 *idle_lenders.entry((class, job)).or_insert_with(lender)
             });
-            let candidate = Candidate { class, batch: attempt.batch, job, short: false };
+            let candidate = Candidate { class, batch: attempt.batch, job, is_short: false };
             let would_get = |id: &WorkerId| self.would_get(candidate, &attempt.open, *id);
             let other = || self.workers.idle_workers(class).find(would_get);
             let idle = idle.and_then(|idle| Some(idle).filter(would_get).or_else(other));
@@ -167,13 +167,13 @@ impl Placer<'_> {
             if !self.has_memory(idle, attempt.batch, self.memory_need(class, attempt.batch)) {
                 continue;
             }
-            match self.worth_moving(*id, idle) {
-                Retractable::Any => asked.push((*id, tasks)),
-                Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),
-                Retractable::AtMost(most) => asked.push((*id, tasks.min(most))),
-                Retractable::Not => move_deferred.push(*id),
+            match self.retractable_tasks(*id, idle) {
+                Retractable::Unlimited => retractions.push((*id, tasks)),
+                Retractable::AtMost(_) if fixed => retractions.push((*id, tasks)),
+                Retractable::AtMost(most) => retractions.push((*id, tasks.min(most))),
+                Retractable::Nothing => move_deferred.push(*id),
             }
         }
-        Moves { asked, move_deferred, next }
+        BalancePlan { retractions, move_deferred, next }
     }
 }

@@ -19,11 +19,11 @@ use crate::state::Batch;
 const WAITING_PER_SLOT: u32 = 2;
 
 /// The pause for a crowd of one more. It grows with the square, so that an hour adds fewer than 50 processes.
-const PAUSE: Duration = Duration::from_millis(100);
+const BASE_PAUSE: Duration = Duration::from_millis(100);
 
 impl Placer<'_> {
     /// Refuses a worker that has a crowd, until its pause is over.
-    pub(super) fn without_crowd(&self, candidate: Candidate) -> impl Filter {
+    pub(super) fn crowd_filter(&self, candidate: Candidate) -> impl Filter {
         let batch = self.state.batches.get(&candidate.batch);
         move |worker| match batch.and_then(|batch| self.paused_until(batch, worker)) {
             Some(until) if until > self.now => Err(Wait(Some(until))),
@@ -47,7 +47,7 @@ impl Placer<'_> {
             .collect();
         let waiting: u32 = alike.iter().map(|attempt| attempt.blocked.len()).sum();
         let excess = waiting.saturating_sub(WAITING_PER_SLOT * worker.total.cpus);
-        let last = alike.iter().map(|attempt| attempt.since).max()?;
-        (excess > 0).then(|| last + PAUSE * excess.saturating_mul(excess))
+        let last = alike.iter().map(|attempt| attempt.assigned_at).max()?;
+        (excess > 0).then(|| last + BASE_PAUSE * excess.saturating_mul(excess))
     }
 }

@@ -18,14 +18,14 @@ impl Timers {
     /// Checks a batch's queue timeout in this step, before any tasks are assigned.
     pub(in crate::dispatch) fn check_queue_timeout(&mut self, batch: &Batch, id: BatchId) {
         if batch.spec.policy.queue_timeout_ms.is_some() {
-            self.set_due(Timer::Batch(id));
+            self.set_immediate(Timer::Batch(id));
         }
     }
 }
 
 impl TaskHandler<'_> {
     /// Makes delayed tasks pending that are due. Returns when the next one is due.
-    fn retry_due(&mut self, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
+    fn release_due_tasks(&mut self, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
         let active = self.backlog.get_mut(&id)?;
         let due = active.delayed.extract_if(.., |_, until| *until <= time);
         let due: Vec<u32> = due.map(|(index, _)| index).collect();
@@ -35,13 +35,13 @@ impl TaskHandler<'_> {
             if let Some(active) = self.backlog.get_mut(&id) {
                 active.pending.insert(one);
             }
-            self.depend(id, one);
+            self.register_dependencies(id, one);
         }
         next
     }
 
     /// Proposes to fail the pending tasks in `among`.
-    pub(in crate::dispatch) fn end_waiting(
+    pub(in crate::dispatch) fn fail_pending(
         &mut self,
         id: BatchId,
         among: &RangeSet,
@@ -54,7 +54,7 @@ impl TaskHandler<'_> {
             among.iter().flat_map(|part| active.pending.intersection(part)).collect();
         for range in waiting {
             active.pending.remove(range);
-            active.deciding.insert(range);
+            active.awaiting_commit.insert(range);
             let tries = batch.next_try(range.start) - 1;
             let failed = Failed { cause: cause.clone(), worker: None, attempt: None, tries };
             out.push(Action::Propose(Command::Fail { batch: id, range, failed }));
@@ -65,24 +65,24 @@ impl TaskHandler<'_> {
 
 impl AttemptHandler<'_> {
     /// Enforces a batch's time limits, and releases delayed tasks that are due.
-    pub(in crate::dispatch) fn check_batch(&mut self, id: BatchId, out: &mut Vec<Action>) {
-        let Some(batch) = self.state.batches.get(&id).filter(|batch| !batch.over()) else { return };
+    pub(in crate::dispatch) fn enforce_time_limits(&mut self, id: BatchId, out: &mut Vec<Action>) {
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| !batch.is_over()) else { return };
         let time = self.timers.cluster_time(self.now);
         let policy = &batch.spec.policy;
-        let deadline = policy.deadline_ms.map(|limit| passed(batch.opened, limit));
+        let deadline = policy.deadline_ms.map(|limit| deadline_after(batch.opened_at, limit));
         if let Some(limit_ms) = policy.deadline_ms
             && deadline.is_some_and(|deadline| deadline <= time)
         {
             let cause = Cause::DeadlinePassed { limit_ms };
-            let rest = Failed { cause, worker: None, attempt: None, tries: 0 };
-            out.push(Action::Propose(Command::Stop { batch: id, rest }));
+            let remaining_failure = Failed { cause, worker: None, attempt: None, tries: 0 };
+            out.push(Action::Propose(Command::Stop { batch: id, remaining_failure }));
             return;
         }
         let late =
-            policy.queue_timeout_ms.and_then(|limit_ms| self.end_late(id, batch, limit_ms, out));
-        let ends = end_overdue(id, batch, time, out);
+            policy.queue_timeout_ms.and_then(|limit_ms| self.enforce_queue_timeout(id, batch, limit_ms, out));
+        let ends = cancel_overdue(id, batch, time, out);
         let deadline = deadline.into_iter().chain(ends).min();
-        let retry = self.task_handler().retry_due(id, time);
+        let retry = self.task_handler().release_due_tasks(id, time);
         let moments =
             deadline.into_iter().chain(retry).map(|at| self.timers.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
@@ -94,7 +94,7 @@ impl AttemptHandler<'_> {
 
     /// Enforces the queue timeout: fails late pending tasks, and retracts late tasks queued on workers. Returns when to
     /// check again.
-    fn end_late(
+    fn enforce_queue_timeout(
         &mut self,
         id: BatchId,
         batch: &Batch,
@@ -108,7 +108,7 @@ impl AttemptHandler<'_> {
         let time = self.timers.cluster_time(self.now);
         let (mut late, mut next) = (RangeSet::new(), None);
         for argument in &batch.arguments {
-            let limit = could_start(batch, argument).after(limit_ms);
+            let limit = earliest_start(batch, argument).after(limit_ms);
             if limit > time {
                 next = Some(self.timers.instant_of(limit));
                 break;
@@ -116,7 +116,7 @@ impl AttemptHandler<'_> {
             late.insert(argument.tasks);
         }
         // The timeout of a task that waited for others counts from when it became ready.
-        let ready = self.backlog.get(&id).into_iter().flat_map(|active| &active.ready);
+        let ready = self.backlog.get(&id).into_iter().flat_map(|active| &active.ready_at);
         for (index, since) in ready {
             let limit = since.after(limit_ms.saturating_add(1));
             if limit > time && late.contains(*index) {
@@ -125,13 +125,13 @@ impl AttemptHandler<'_> {
             }
         }
         // A task that was already tried got a slot in time.
-        let exceptions = batch.progress().into_iter().flat_map(|progress| &progress.exceptions);
+        let exceptions = batch.progress().into_iter().flat_map(|progress| &progress.try_counts);
         for (index, _) in exceptions.filter(|(_, exception)| exception.was_tried()) {
             late.remove(TaskRange::new(*index, *index + 1));
         }
-        self.task_handler().end_waiting(id, &late, &Cause::QueueTimedOut { limit_ms }, out);
+        self.task_handler().fail_pending(id, &late, &Cause::QueueTimedOut { limit_ms }, out);
         self.attempts
-            .ask_back(self.workers, self.backlog, self.now, id, &late)
+            .retract_overdue(self.workers, self.backlog, self.now, id, &late)
             .into_iter()
             .chain(next)
             .min()
@@ -139,29 +139,29 @@ impl AttemptHandler<'_> {
 }
 
 /// The time at which `ms` milliseconds have certainly passed since `from`, which was rounded down.
-pub(in crate::dispatch) const fn passed(from: ClusterTime, ms: u64) -> ClusterTime {
+pub(in crate::dispatch) const fn deadline_after(from: ClusterTime, ms: u64) -> ClusterTime {
     from.after(ms.saturating_add(1))
 }
 
 /// The earliest start of a segment's tasks, given their submission time and delay.
-pub(in crate::dispatch) fn could_start(batch: &Batch, argument: &ArgumentSegment) -> ClusterTime {
+pub(in crate::dispatch) fn earliest_start(batch: &Batch, argument: &ArgumentSegment) -> ClusterTime {
     let delay_ms = batch.spec.policy.delay_ms.unwrap_or(0);
-    passed(batch.opened, u64::from(argument.after_ms).saturating_add(delay_ms))
+    deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(delay_ms))
 }
 
 /// The deadlines of the tasks in `range`, per argument segment: its first task, and the milliseconds left.
-pub(in crate::dispatch) fn ends_in(
+pub(in crate::dispatch) fn time_until_deadlines(
     batch: &Batch,
     range: TaskRange,
     time: ClusterTime,
 ) -> Vec<(u32, u64)> {
     let policy = &batch.spec.policy;
-    let whole = policy.deadline_ms.map(|limit| passed(batch.opened, limit));
+    let whole = policy.deadline_ms.map(|limit| deadline_after(batch.opened_at, limit));
     if whole.is_none() && policy.task_deadline_ms.is_none() {
         return Vec::new();
     }
     let ends = batch.arguments_of(range).filter_map(|argument| {
-        let own = policy.task_deadline_ms.map(|limit| own_deadline(batch, argument, limit));
+        let own = policy.task_deadline_ms.map(|limit| task_deadline(batch, argument, limit));
         let end = own.into_iter().chain(whole).min()?;
         Some((argument.tasks.start, end.0.saturating_sub(time.0)))
     });
@@ -169,12 +169,12 @@ pub(in crate::dispatch) fn ends_in(
 }
 
 /// The deadline of a segment's tasks, each of which may take `limit_ms`.
-fn own_deadline(batch: &Batch, argument: &ArgumentSegment, limit_ms: u64) -> ClusterTime {
-    passed(batch.opened, u64::from(argument.after_ms).saturating_add(limit_ms))
+fn task_deadline(batch: &Batch, argument: &ArgumentSegment, limit_ms: u64) -> ClusterTime {
+    deadline_after(batch.opened_at, u64::from(argument.after_ms).saturating_add(limit_ms))
 }
 
 /// Cancels the tasks that have passed their own deadline, in whatever state. Returns the next deadline.
-fn end_overdue(
+fn cancel_overdue(
     id: BatchId,
     batch: &Batch,
     time: ClusterTime,
@@ -182,7 +182,7 @@ fn end_overdue(
 ) -> Option<ClusterTime> {
     let limit_ms = batch.spec.policy.task_deadline_ms?;
     for argument in &batch.arguments {
-        let limit = own_deadline(batch, argument, limit_ms);
+        let limit = task_deadline(batch, argument, limit_ms);
         if limit > time {
             return Some(limit);
         }

@@ -12,43 +12,43 @@ const WORKERS_EXAMINED_MAX: usize = 8;
 impl Workers {
     /// The workers with room for the range, least loaded first.
     pub(super) fn with_room(&self, candidate: Candidate) -> impl Iterator<Item = WorkerId> {
-        let Candidate { class, job, short, .. } = candidate;
+        let Candidate { class, job, is_short, .. } = candidate;
         self.class(class).into_iter().flat_map(move |class| {
-            let has_room = move |id: &WorkerId| self.has_room(*id, &class.need, job, short);
-            class.below(Worker::full_load(short)).filter(has_room)
+            let has_room = move |id: &WorkerId| self.has_room(*id, &class.need, job, is_short);
+            class.workers_below_load(Worker::load_limit(is_short)).filter(has_room)
         })
     }
 
     /// The least loaded worker that passes `filter` and has room for the range: to run it at once or, with `may_queue`, next. While the job
     /// is slow to start somewhere, idle warm workers come first.
-    pub(super) fn roomy_worker(
+    pub(super) fn least_loaded_with_room(
         &self,
         candidate: Candidate,
         may_queue: bool,
         filter: impl Filter,
     ) -> Option<WorkerId> {
-        let Candidate { class: id, job, short, .. } = candidate;
+        let Candidate { class: id, job, is_short, .. } = candidate;
         let passes = |id: &WorkerId| filter(*id).is_ok();
         if self.is_starting(job)
-            && let Some(warm) = self.idle_and_warm(id, job).find(passes)
+            && let Some(warm) = self.idle_warm_workers(id, job).find(passes)
         {
             return Some(warm);
         }
         let class = self.class(id)?;
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
         let examined_max = if class.need == Resources::cpus(1) { WORKERS_EXAMINED_MAX } else { usize::MAX };
-        let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, short);
-        let roomy =
-            class.below(Worker::full_load(short)).filter(passes).take(examined_max).find(has_room);
+        let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, is_short);
+        let least_loaded =
+            class.workers_below_load(Worker::load_limit(is_short)).filter(passes).take(examined_max).find(has_room);
         // The loads by which workers are sorted include lent slots.
         let is_idle =
             |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
-        let able = self.lenders().filter(|(_, worker)| worker.suits(&class.need, &class.program));
-        let idle = roomy.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
+        let able = self.lenders().filter(|(_, worker)| worker.can_run(&class.need, &class.program));
+        let idle = least_loaded.filter(is_idle).or_else(|| self.idle_lender(id, job).filter(passes));
         // Several slots are seldom idle at once, unless a worker has the range to save them for.
         if !may_queue && class.need.cpus == 1 {
             return idle;
         }
-        idle.or(roomy).or_else(|| able.map(|(id, _)| id).filter(passes).find(has_room))
+        idle.or(least_loaded).or_else(|| able.map(|(id, _)| id).filter(passes).find(has_room))
     }
 }

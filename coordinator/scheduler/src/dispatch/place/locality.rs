@@ -25,7 +25,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::sorted::SortedMap;
 use allhands_common::time::Instant;
 
-use super::{ANY, Candidate, Choice, Wait, is_able};
+use super::{FULL_RANGE, Candidate, Choice, Wait, is_eligible};
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempt;
@@ -36,13 +36,13 @@ use crate::dispatch::workers::classes::Class;
 use crate::state::LargeValue;
 
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
-const MOVED_BYTES_PER_S: u64 = 256 << 20;
+const TRANSFER_BYTES_PER_S: u64 = 256 << 20;
 
 /// Maximum number of pending pieces examined for one range. Each takes some microseconds.
 const PIECES_EXAMINED_MAX: usize = 64;
 
 /// Pieces that one range may be made of.
-const PIECES_OF_RANGE_MAX: usize = 64;
+const PIECES_PER_RANGE_MAX: usize = 64;
 
 /// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
 const HOLDERS_EXAMINED_MAX: usize = 8;
@@ -54,41 +54,41 @@ const ATTEMPTS_EXAMINED_MAX: usize = 64;
 const VALUES_EXAMINED_MAX: usize = 32;
 
 /// What the tasks of one piece need.
-struct Data<'a> {
+struct InputData<'a> {
     chunks: &'a [MappedChunks],
     values: Vec<(TaskId, &'a LargeValue)>,
 }
 
 impl Dispatcher {
     /// `roomy`, or a worker that has more of the data of the batch's next tasks.
-    pub(super) fn near_data(
+    pub(super) fn choose_by_locality(
         &mut self,
         now: Instant,
         state: &State,
         candidate: Candidate,
-        roomy: WorkerId,
+        fallback: WorkerId,
     ) -> Choice {
         let id = candidate.batch;
         let has_consumers = self.backlog.get(&id).is_some_and(|it| !it.consumers.is_empty());
-        if !has_consumers && !self.blobs.needs.has(id) {
-            return Ok((roomy, ANY));
+        if !has_consumers && !self.blobs.needs.contains(id) {
+            return Ok((fallback, FULL_RANGE));
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
-            return Ok((roomy, ANY));
+            return Ok((fallback, FULL_RANGE));
         };
         // Such a call's threads are divided among the workers, which overrides locality.
         if policy.prefer == Prefer::Threads && policy.n_jobs != -1 {
-            return Ok((roomy, ANY));
+            return Ok((fallback, FULL_RANGE));
         }
         let fixed = policy.batch_size;
         self.backlog.activate(&mut self.workers, state, id);
-        let (choice, scanned_to) = self.placer(now, state).scan_pending(candidate, roomy, fixed);
+        let (choice, scanned_to) = self.placer(now, state).scan_pending(candidate, fallback, fixed);
         if let Some(index) = scanned_to {
             self.blobs.needs.set_scan_from(id, index);
         }
         if let Some(active) = self.backlog.get_mut(&id) {
             let waits = matches!(choice, Err(Wait(Some(_))));
-            active.waits_since = waits.then_some(active.waits_since.unwrap_or(now));
+            active.locality_wait_since = waits.then_some(active.locality_wait_since.unwrap_or(now));
         }
         choice
     }
@@ -96,15 +96,15 @@ impl Dispatcher {
 
 impl Placer<'_> {
     /// Splits `range` into pieces whose tasks need the same data. Each consumer of large values is a piece of its own.
-    fn pieces(&self, id: BatchId, range: TaskRange) -> impl Iterator<Item = (TaskRange, Data<'_>)> {
+    fn pieces(&self, id: BatchId, range: TaskRange) -> impl Iterator<Item = (TaskRange, InputData<'_>)> {
         let (active, mut rest) = (self.backlog.get(&id), range);
         core::iter::from_fn(move || {
-            let (mut piece, chunks) = self.blobs.needs.pieces(id, rest).next()?;
+            let (mut piece, chunks) = self.blobs.needs.split_by_chunks(id, rest).next()?;
             let consumer = active.and_then(|active| active.consumers.intersection(piece).next());
             piece.end = consumer.map_or(piece.end, |it| it.start.max(piece.start + 1));
             rest.start = piece.end;
             let inputs = self.state.large_inputs(self.state.batches.get(&id)?, piece.start);
-            Some((piece, Data { chunks, values: inputs.take(VALUES_EXAMINED_MAX).collect() }))
+            Some((piece, InputData { chunks, values: inputs.take(VALUES_EXAMINED_MAX).collect() }))
         })
     }
 
@@ -112,25 +112,25 @@ impl Placer<'_> {
     fn scan_pending(
         &self,
         candidate: Candidate,
-        roomy: WorkerId,
+        fallback: WorkerId,
         fixed: Option<u32>,
     ) -> (Choice, Option<u32>) {
-        let Candidate { class: class_id, batch: id, job, short } = candidate;
-        let to_roomy = (Ok((roomy, ANY)), None);
-        let Some(class) = self.workers.class(class_id) else { return to_roomy };
-        let Some(active) = self.backlog.get(&id) else { return to_roomy };
-        let roomy_is_idle = self
+        let Candidate { class: class_id, batch: id, job, is_short } = candidate;
+        let to_fallback = (Ok((fallback, FULL_RANGE)), None);
+        let Some(class) = self.workers.class(class_id) else { return to_fallback };
+        let Some(active) = self.backlog.get(&id) else { return to_fallback };
+        let fallback_is_idle = self
             .workers
-            .get(&roomy)
+            .get(&fallback)
             .is_some_and(|worker_state| worker_state.is_idle_for(&class.need, Some(job)));
-        let since = active.waits_since;
+        let since = active.locality_wait_since;
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
         let (mut moved, mut late_at, mut scanned_to) = (None, None, None);
         // A range of fixed length cannot be cut around its consumers.
         let consumers = active.consumers.iter().take_while(|_| fixed.is_none());
         let consumers = consumers.flat_map(|range| active.pending.intersection(range));
-        let ranges = consumers.chain(self.blobs.needs.in_turn(id, &active.pending));
+        let ranges = consumers.chain(self.blobs.needs.scan_order(id, &active.pending));
         let pieces = ranges.flat_map(|range| {
             self.pieces(id, range).map(move |(piece, data)| (piece, data, range.end))
         });
@@ -141,7 +141,7 @@ impl Placer<'_> {
             }
             // A range of fixed length is placed by its first task, wherever the data of the others is.
             let begins = match fixed {
-                Some(size) if Some(piece.start) != first => whole_range(piece, end, size),
+                Some(size) if Some(piece.start) != first => full_range_start(piece, end, size),
                 Some(_) | None => Some(piece.start),
             };
             let Some(start) = begins else { continue };
@@ -150,54 +150,54 @@ impl Placer<'_> {
                 let alike = || self.extend(class, id, piece, data, all, worker);
                 (Ok((worker, if fixed.is_some() { all } else { alike() })), None)
             };
-            let holder = self.holder(class, roomy, data);
-            let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != roomy) else {
-                return give(roomy);
+            let holder = self.best_holder(class, fallback, data);
+            let Some(worker_state) = self.workers.get(&holder).filter(|_| holder != fallback) else {
+                return give(fallback);
             };
             if worker_state.is_idle_for(&class.need, Some(job)) {
                 return give(holder);
             }
-            let travels = self.lacks(roomy, data) - self.lacks(holder, data);
-            let travel = travel_time(travels);
-            let is_late = since.is_some_and(|since| since + travel <= self.now);
-            let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
-            if roomy_is_idle && (is_late || busy.is_none_or(|busy| busy > travel)) {
+            let extra_bytes = self.missing_bytes(fallback, data) - self.missing_bytes(holder, data);
+            let transfer = transfer_time(extra_bytes);
+            let is_late = since.is_some_and(|since| since + transfer <= self.now);
+            let busy = *busy_for.entry(holder).or_insert_with(|| self.estimate_busy_time(holder));
+            if fallback_is_idle && (is_late || busy.is_none_or(|busy| busy > transfer)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
-            } else if worker_state.has_room(&class.need, Some(job), short) {
+            } else if worker_state.has_room(&class.need, Some(job), is_short) {
                 return give(holder);
-            } else if roomy_is_idle {
-                let at = since.unwrap_or(self.now) + travel;
+            } else if fallback_is_idle {
+                let at = since.unwrap_or(self.now) + transfer;
                 late_at = Some(late_at.map_or(at, |late_at: Instant| late_at.min(at)));
             }
         }
         match moved {
-            Some(tasks) => (Ok((roomy, tasks)), scanned_to),
+            Some(tasks) => (Ok((fallback, tasks)), scanned_to),
             None => (Err(Wait(late_at)), scanned_to),
         }
     }
 
     /// The worker with most of a task's data. `roomy` wins ties.
-    fn holder(&self, class: &Class, roomy: WorkerId, data: &Data<'_>) -> WorkerId {
-        let (mut best, mut lacking) = (roomy, self.lacks(roomy, data));
-        let least_loaded = class.below(u32::MAX).take(HOLDERS_EXAMINED_MAX);
+    fn best_holder(&self, class: &Class, fallback: WorkerId, data: &InputData<'_>) -> WorkerId {
+        let (mut best, mut lacking) = (fallback, self.missing_bytes(fallback, data));
+        let least_loaded = class.workers_below_load(u32::MAX).take(HOLDERS_EXAMINED_MAX);
         let holders =
             data.values.iter().flat_map(|(task, value)| self.values.holders(*task, value));
         let holders =
             holders.chain(data.chunks.iter().flat_map(|it| self.blobs.holders(it.blob, it.chunks)));
         for worker in least_loaded.chain(holders.take(HOLDERS_EXAMINED_MAX)) {
             // A resident value has two holders, and the first may be busy.
-            if lacking == 0 && (best == roomy || data.values.is_empty()) {
+            if lacking == 0 && (best == fallback || data.values.is_empty()) {
                 break;
             }
             if worker != best
                 && self
                     .workers
                     .get(&worker)
-                    .is_some_and(|worker_state| is_able(class, worker_state))
+                    .is_some_and(|worker_state| is_eligible(class, worker_state))
             {
-                let lacks = self.lacks(worker, data);
+                let lacks = self.missing_bytes(worker, data);
                 let load = |id| self.workers.get(&id).map(Worker::load);
-                if lacks < lacking || lacks == lacking && best != roomy && load(worker) < load(best)
+                if lacks < lacking || lacks == lacking && best != fallback && load(worker) < load(best)
                 {
                     (best, lacking) = (worker, lacks);
                 }
@@ -212,33 +212,33 @@ impl Placer<'_> {
         class: &Class,
         id: BatchId,
         piece: TaskRange,
-        data: &Data<'_>,
+        data: &InputData<'_>,
         all: TaskRange,
         worker: WorkerId,
     ) -> TaskRange {
-        let has_all = self.lacks(worker, data) == 0;
+        let has_all = self.missing_bytes(worker, data) == 0;
         let behind = self.pieces(id, TaskRange::new(piece.end, all.end));
-        let alike = behind.take(PIECES_OF_RANGE_MAX).take_while(|(_, data)| {
-            let lacks_none = self.lacks(worker, data) == 0;
-            has_all == lacks_none && (has_all || self.holder(class, worker, data) == worker)
+        let alike = behind.take(PIECES_PER_RANGE_MAX).take_while(|(_, data)| {
+            let lacks_none = self.missing_bytes(worker, data) == 0;
+            has_all == lacks_none && (has_all || self.best_holder(class, worker, data) == worker)
         });
         TaskRange::new(piece.start, alike.last().map_or(piece.end, |(last, _)| last.end))
     }
 
     /// Bytes that would have to be sent to a worker.
-    fn lacks(&self, worker: WorkerId, data: &Data<'_>) -> u64 {
+    fn missing_bytes(&self, worker: WorkerId, data: &InputData<'_>) -> u64 {
         let lacks = |part: &MappedChunks| {
-            let has = self.blobs.has(worker, &part.blob, part.chunks);
+            let has = self.blobs.estimate_chunks_held(worker, &part.blob, part.chunks);
             u64::from(part.chunks.len().saturating_sub(has)) * u64::from(CHUNK_BYTES)
         };
         let values =
-            data.values.iter().filter(|(task, value)| !self.values.has(worker, *task, value));
+            data.values.iter().filter(|(task, value)| !self.values.is_on_worker(worker, *task, value));
         let values = values.map(|(_, value)| value.bytes);
         data.chunks.iter().map(lacks).chain(values).fold(0, u64::saturating_add)
     }
 
     /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
-    fn busy_for(&self, id: WorkerId) -> Option<Duration> {
+    fn estimate_busy_time(&self, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
         for attempt in worker.attempts.iter().take(ATTEMPTS_EXAMINED_MAX) {
@@ -256,29 +256,29 @@ impl Placer<'_> {
     }
 
     /// How much longer `other` would fetch the data of an attempt's last task than the attempt's own worker.
-    pub(super) fn extra_travel(&self, attempt: &Attempt, other: WorkerId) -> Duration {
+    pub(super) fn extra_transfer_time(&self, attempt: &Attempt, other: WorkerId) -> Duration {
         let last = attempt.open.iter().next_back();
         let last = last.map(|last| TaskRange::new(last.end - 1, last.end));
         let piece = last.and_then(|last| self.pieces(attempt.batch, last).next());
-        travel_time(piece.as_ref().map_or(0, |(_, data)| {
-            self.lacks(other, data).saturating_sub(self.lacks(attempt.worker, data))
+        transfer_time(piece.as_ref().map_or(0, |(_, data)| {
+            self.missing_bytes(other, data).saturating_sub(self.missing_bytes(attempt.worker, data))
         }))
     }
 
     /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
     /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
-    pub(super) fn worth_moving(&self, id: AttemptId, idle: WorkerId) -> Retractable {
-        let Some(attempt) = self.attempts.get(&id) else { return Retractable::Any };
-        let travel = self.extra_travel(attempt, idle);
-        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= self.now)
+    pub(super) fn retractable_tasks(&self, id: AttemptId, idle: WorkerId) -> Retractable {
+        let Some(attempt) = self.attempts.get(&id) else { return Retractable::Unlimited };
+        let transfer = self.extra_transfer_time(attempt, idle);
+        if transfer.is_zero() || attempt.move_deferred_since.is_some_and(|since| since + transfer <= self.now)
         {
-            return Retractable::Any;
+            return Retractable::Unlimited;
         }
-        let Some(busy) = self.busy_for(attempt.worker) else { return Retractable::Any };
+        let Some(busy) = self.estimate_busy_time(attempt.worker) else { return Retractable::Unlimited };
         let open = attempt.open.len().max(1);
-        let gain = busy.saturating_sub(travel).as_nanos() * u128::from(open) / 2;
+        let gain = busy.saturating_sub(transfer).as_nanos() * u128::from(open) / 2;
         match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {
-            0 => Retractable::Not,
+            0 => Retractable::Nothing,
             tasks => Retractable::AtMost(tasks),
         }
     }
@@ -288,21 +288,21 @@ impl Placer<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Retractable {
     /// The data sets no limit.
-    Any,
+    Unlimited,
     AtMost(u32),
     /// None, for now.
-    Not,
+    Nothing,
 }
 
 /// The start of a complete range of `size` tasks that begins in `piece` and ends by `end`.
-fn whole_range(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
+fn full_range_start(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
     let start = piece.start.checked_next_multiple_of(size)?;
     let is_whole = start.checked_add(size).is_some_and(|behind| behind <= end);
     (is_whole && start < piece.end).then_some(start)
 }
 
 /// The expected time to transfer `bytes` to a worker.
-fn travel_time(bytes: u64) -> Duration {
-    let ns = u128::from(bytes) * 1_000_000_000 / u128::from(MOVED_BYTES_PER_S);
+fn transfer_time(bytes: u64) -> Duration {
+    let ns = u128::from(bytes) * 1_000_000_000 / u128::from(TRANSFER_BYTES_PER_S);
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }

@@ -11,13 +11,13 @@ use allhands_common::time::Instant;
 
 use super::{Candidate, Filter, Wait};
 use crate::dispatch::Dispatcher;
-use crate::dispatch::attempts::report::Origin;
+use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::{AttemptHandler, Placer};
 use crate::dispatch::workers::PREFILL;
 use crate::dispatch::workers::classes::ClassId;
 
 /// How long a measured need holds. Workers repeat it with each heartbeat, unless it has become small.
-const NEED_HOLDS: Duration = Duration::from_secs(10);
+const MEASUREMENT_TTL: Duration = Duration::from_secs(10);
 
 /// The memory that the tasks of a batch need.
 #[derive(Debug, Default)]
@@ -25,17 +25,17 @@ pub(in crate::dispatch) struct MemoryNeed {
     /// What a worker has last said, and when.
     measured: Option<(u64, Instant)>,
     /// Tasks that were too large for a worker, each with the memory of that worker.
-    outgrown: BTreeMap<u32, u64>,
+    exceeded_limits: BTreeMap<u32, u64>,
 }
 
 impl MemoryNeed {
-    pub(in crate::dispatch) fn end(&mut self, range: TaskRange) {
-        self.outgrown.extract_if(range.start..range.end, |_, _| true).for_each(drop);
+    pub(in crate::dispatch) fn remove(&mut self, range: TaskRange) {
+        self.exceeded_limits.extract_if(range.start..range.end, |_, _| true).for_each(drop);
     }
 }
 
 impl Dispatcher {
-    pub(in crate::dispatch) fn note_needs(
+    pub(in crate::dispatch) fn record_memory_needs(
         &mut self,
         now: Instant,
         worker: WorkerId,
@@ -52,7 +52,7 @@ impl Dispatcher {
 
 impl AttemptHandler<'_> {
     /// Notes that a task was too large for its worker. Returns whether it may try a larger one.
-    pub(in crate::dispatch) fn try_larger(&mut self, origin: Origin, index: u32) -> bool {
+    pub(in crate::dispatch) fn try_larger_worker(&mut self, origin: ReportOrigin, index: u32) -> bool {
         let Some(batch) = self.state.batches.get(&origin.batch) else { return false };
         let Some(job) = self.state.job_of(batch) else { return false };
         let Some(worker) = self.workers.get(&origin.worker) else { return false };
@@ -60,10 +60,10 @@ impl AttemptHandler<'_> {
         let larger = policy.resources.clone().memory(had.saturating_add(1));
         let Some(active) = self.backlog.get_mut(&origin.batch) else { return false };
         // An affinity may have led it back to the same worker.
-        let is_news = active.memory.outgrown.get(&index).is_none_or(|before| *before < had);
-        let moves = policy.idempotent && is_news && self.workers.any_suits(&larger, &job.program);
+        let is_news = active.memory.exceeded_limits.get(&index).is_none_or(|before| *before < had);
+        let moves = policy.idempotent && is_news && self.workers.any_can_run(&larger, &job.program);
         if moves {
-            active.memory.outgrown.insert(index, had);
+            active.memory.exceeded_limits.insert(index, had);
         }
         moves
     }
@@ -71,7 +71,7 @@ impl AttemptHandler<'_> {
 
 impl Placer<'_> {
     /// Refuses a worker that lacks the memory.
-    pub(super) fn with_memory(&self, Candidate { class, batch, .. }: Candidate) -> impl Filter {
+    pub(super) fn memory_filter(&self, Candidate { class, batch, .. }: Candidate) -> impl Filter {
         let need = self.memory_need(class, batch);
         move |worker| self.has_memory(worker, batch, need).then_some(()).ok_or(Wait(None))
     }
@@ -79,11 +79,11 @@ impl Placer<'_> {
     /// What the next task of a batch needs: at most what the largest worker has, which gets to try it.
     pub(super) fn memory_need(&self, class: ClassId, batch: BatchId) -> u64 {
         let Some(active) = self.backlog.get(&batch) else { return 0 };
-        let MemoryNeed { measured, outgrown } = &active.memory;
-        let measured = measured.filter(|(_, at)| self.now < *at + NEED_HOLDS).map(|(need, _)| need);
-        let pending = outgrown.iter().filter(|(index, _)| active.pending.contains(**index));
+        let MemoryNeed { measured, exceeded_limits } = &active.memory;
+        let measured = measured.filter(|(_, at)| self.now < *at + MEASUREMENT_TTL).map(|(need, _)| need);
+        let pending = exceeded_limits.iter().filter(|(index, _)| active.pending.contains(**index));
         let Some(need) = pending.map(|(_, had)| had + 1).chain(measured).max() else { return 0 };
-        let able = self.workers.class(class).into_iter().flat_map(|class| class.below(u32::MAX));
+        let able = self.workers.class(class).into_iter().flat_map(|class| class.workers_below_load(u32::MAX));
         let mut largest = 0;
         for worker in able.filter_map(|id| self.workers.get(&id)) {
             largest = largest.max(worker.total.memory_bytes);
@@ -99,7 +99,7 @@ impl Placer<'_> {
         let Some(worker) = self.workers.get(&id) else { return false };
         let Some(at_once) = worker.total.memory_bytes.checked_div(need) else { return true };
         let attempts = worker.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
-        let held = attempts.filter(|attempt| attempt.batch == batch && attempt.occupies());
+        let held = attempts.filter(|attempt| attempt.batch == batch && attempt.occupies_slots());
         at_once >= worker.total.cpus.into() || (held.count() as u64) < at_once * u64::from(PREFILL)
     }
 }

@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::affinity::affinity;
 use super::{Candidate, Filter, Wait};
 use crate::dispatch::handlers::Placer;
-use crate::dispatch::health::Function;
+use crate::dispatch::health::FunctionHealth;
 use crate::dispatch::workers::Worker;
 
 /// How long after its failure a task waits for a worker on which its function has succeeded. Processes start in less.
@@ -28,82 +28,82 @@ const RANGE_TASKS_MAX: usize = 256;
 
 /// The unfinished tasks of a batch that have been tried.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Tries(BTreeMap<u32, Tried>);
+pub(in crate::dispatch) struct TriedTasks(BTreeMap<u32, TryHistory>);
 
 /// Where a task has been tried. A new leader knows only that it has.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Tried {
+pub(in crate::dispatch) struct TryHistory {
     /// The workers, last one last, each with the streak that its failure was part of.
-    on: SmallVec<[(WorkerId, Option<u64>); 1]>,
+    failed_on: SmallVec<[(WorkerId, Option<u64>); 1]>,
     /// Until when it waits for a proof. `None`: counted from this leader's start.
-    patient_until: Option<Instant>,
+    wait_until: Option<Instant>,
 }
 
-impl Tries {
-    pub(in crate::dispatch) fn of(
+impl TriedTasks {
+    pub(in crate::dispatch) fn in_range(
         &self,
         range: TaskRange,
-    ) -> impl DoubleEndedIterator<Item = (u32, &Tried)> {
+    ) -> impl DoubleEndedIterator<Item = (u32, &TryHistory)> {
         self.0.range(range.start..range.end).map(|(index, tried)| (*index, tried))
     }
 
-    pub(in crate::dispatch) fn get(&self, index: u32) -> Option<&Tried> {
+    pub(in crate::dispatch) fn get(&self, index: u32) -> Option<&TryHistory> {
         self.0.get(&index)
     }
 
     /// Notes that a task was tried, wherever.
-    pub(in crate::dispatch) fn note(&mut self, index: u32) -> &mut Tried {
+    pub(in crate::dispatch) fn mark_tried(&mut self, index: u32) -> &mut TryHistory {
         self.0.entry(index).or_default()
     }
 
-    pub(in crate::dispatch) fn end(&mut self, range: TaskRange) {
+    pub(in crate::dispatch) fn remove(&mut self, range: TaskRange) {
         self.0.extract_if(range.start..range.end, |_, _| true).for_each(drop);
     }
 }
 
-impl Tried {
+impl TryHistory {
     /// Notes a try on `worker`, after which the task waits for a proof `until` then.
-    pub(in crate::dispatch) fn on(
+    pub(in crate::dispatch) fn record_try(
         &mut self,
         worker: WorkerId,
         streak: Option<u64>,
         until: Instant,
     ) {
-        self.on.retain(|(other, _)| *other != worker);
-        self.on.push((worker, streak));
-        self.patient_until = Some(until);
+        self.failed_on.retain(|(other, _)| *other != worker);
+        self.failed_on.push((worker, streak));
+        self.wait_until = Some(until);
     }
 
     pub(in crate::dispatch) fn workers(&self) -> impl DoubleEndedIterator<Item = WorkerId> {
-        self.on.iter().map(|(worker, _)| *worker)
+        self.failed_on.iter().map(|(worker, _)| *worker)
     }
 
     pub(in crate::dispatch) fn streaks(&self) -> impl Iterator<Item = (WorkerId, u64)> {
-        self.on.iter().filter_map(|(worker, streak)| Some((*worker, (*streak)?)))
+        self.failed_on.iter().filter_map(|(worker, streak)| Some((*worker, (*streak)?)))
     }
 }
 
 /// How well a worker suits a task that runs again, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fit {
+enum Suitability {
     Proven,
-    Sound,
+    Unproven,
     /// The function has a streak of failures there.
-    Doubtful,
+    Failing,
     Tried,
     TriedLast,
     Excluded,
 }
 
-impl Fit {
-    fn of(tried: &Tried, function: Option<&Function>, worker: WorkerId) -> Self {
+impl Suitability {
+    fn of(tried: &TryHistory, function: Option<&FunctionHealth>, worker: WorkerId) -> Self {
         match (tried.workers().rev().position(|other| other == worker), function) {
             (_, Some(function)) if function.is_excluded(worker) => Self::Excluded,
             (Some(0), _) => Self::TriedLast,
             (Some(_), _) => Self::Tried,
-            (None, Some(function)) if function.has_streak(worker) => Self::Doubtful,
+            (None, Some(function)) if function.has_streak(worker) => Self::Failing,
             (None, Some(function)) if function.is_proven(worker) => Self::Proven,
-            (None, _) => Self::Sound,
+            (None, _) => Self::Unproven,
         }
     }
 }
@@ -111,13 +111,13 @@ impl Fit {
 impl Placer<'_> {
     /// The first pending tasks `within`, in parts that have been tried alike or not at all. Tasks that run again come first, and
     /// hold up no others.
-    pub(super) fn parts(
+    pub(super) fn split_by_tries(
         &self,
         candidate: Candidate,
         within: TaskRange,
-    ) -> SmallVec<[(TaskRange, Option<&Tried>); 1]> {
+    ) -> SmallVec<[(TaskRange, Option<&TryHistory>); 1]> {
         let has_choice = || {
-            self.workers.class(candidate.class).is_some_and(|class| class.able.len() > 1)
+            self.workers.class(candidate.class).is_some_and(|class| class.eligible.len() > 1)
                 && affinity(self.state, candidate.batch).is_none()
         };
         let active = self.backlog.get(&candidate.batch);
@@ -129,7 +129,7 @@ impl Placer<'_> {
         let runs = active.pending.intersection(within).take(RUNS_EXAMINED_MAX).chain(last);
         let (mut parts, mut fresh) = (SmallVec::new(), None);
         for run in runs.filter(|run| !run.is_empty()) {
-            let mut tried = active.tries.of(run);
+            let mut tried = active.tries.in_range(run);
             let Some((start, first)) = tried.next() else {
                 fresh.get_or_insert(run);
                 continue;
@@ -137,7 +137,7 @@ impl Placer<'_> {
             let behind = tried.next_back().map_or(start, |(last, _)| last) + 1;
             let around = [TaskRange::new(run.start, start), TaskRange::new(behind, run.end)];
             fresh = fresh.or_else(|| around.into_iter().find(|part| !part.is_empty()));
-            let alike = (start..).zip(active.tries.of(run)).take(RANGE_TASKS_MAX).take_while(
+            let alike = (start..).zip(active.tries.in_range(run)).take(RANGE_TASKS_MAX).take_while(
                 |(next, (index, other))| next == index && other.workers().eq(first.workers()),
             );
             parts.push((TaskRange::new(start, start + alike.count() as u32), Some(first)));
@@ -147,29 +147,29 @@ impl Placer<'_> {
     }
 
     /// Refuses a worker if the cluster has one that suits the task better.
-    pub(super) fn elsewhere(&self, candidate: Candidate, tried: &Tried) -> impl Filter {
-        let function = self.function(candidate);
-        let fit = move |worker| Fit::of(tried, function, worker);
-        let until = tried.patient_until.unwrap_or(self.began + PROVEN_WORKER_TIMEOUT);
+    pub(super) fn retry_filter(&self, candidate: Candidate, tried: &TryHistory) -> impl Filter {
+        let function = self.function_health(candidate);
+        let fit = move |worker| Suitability::of(tried, function, worker);
+        let until = tried.wait_until.unwrap_or(self.leader_since + PROVEN_WORKER_TIMEOUT);
         // Calls that have not run yet go to idle workers, and so tell the sound from the bad.
         let has_fresh = self.backlog.get(&candidate.batch).is_some_and(|active| {
             let last = active.pending.iter().next_back();
             last.is_some_and(|run| active.tries.get(run.end - 1).is_none())
         });
-        let promises_proof = |(id, worker): (WorkerId, &Worker)| match fit(id) {
-            Fit::Proven => true,
-            Fit::Sound => has_fresh || self.runs_function(candidate, worker),
-            Fit::Doubtful | Fit::Tried | Fit::TriedLast | Fit::Excluded => false,
+        let may_become_proven = |(id, worker): (WorkerId, &Worker)| match fit(id) {
+            Suitability::Proven => true,
+            Suitability::Unproven => has_fresh || self.runs_function(candidate, worker),
+            Suitability::Failing | Suitability::Tried | Suitability::TriedLast | Suitability::Excluded => false,
         };
-        let is_patient = self.now < until && self.able(candidate).any(promises_proof);
-        let fits = || self.able(candidate).map(|(id, _)| fit(id));
-        let least = match is_patient {
-            true => Fit::Proven,
-            false if fits().any(|fit| fit <= Fit::Sound) => Fit::Sound,
-            false => fits().min().unwrap_or(Fit::Excluded),
+        let waits_for_proven = self.now < until && self.eligible_workers(candidate).any(may_become_proven);
+        let fits = || self.eligible_workers(candidate).map(|(id, _)| fit(id));
+        let least = match waits_for_proven {
+            true => Suitability::Proven,
+            false if fits().any(|fit| fit <= Suitability::Unproven) => Suitability::Unproven,
+            false => fits().min().unwrap_or(Suitability::Excluded),
         };
         move |worker| {
-            if fit(worker) <= least { Ok(()) } else { Err(Wait(is_patient.then_some(until))) }
+            if fit(worker) <= least { Ok(()) } else { Err(Wait(waits_for_proven.then_some(until))) }
         }
     }
 
@@ -178,7 +178,7 @@ impl Placer<'_> {
         let mut attempts = worker.attempts.iter().filter_map(|id| self.attempts.get(id));
         attempts.any(|attempt| {
             attempt.job == candidate.job
-                && attempt.occupies()
+                && attempt.occupies_slots()
                 && label(&attempt.batch) == label(&candidate.batch)
         })
     }

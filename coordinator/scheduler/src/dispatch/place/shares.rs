@@ -18,17 +18,17 @@ use crate::dispatch::workers::Workers;
 use crate::dispatch::{Dispatcher, Timer};
 
 /// How often all attempts are searched for tasks to take back. Younger attempts are left alone: most end by themselves.
-const SEARCH_EVERY: Duration = Duration::from_millis(100);
+const RETRACT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most that an identity's past use counts, so that a newcomer does not win all ties for hours.
-const LEAD_MAX: Duration = Duration::from_secs(60);
+const EXCESS_USE_MAX: Duration = Duration::from_secs(60);
 
 /// What the leader remembers between two decisions.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Sharing {
+pub(in crate::dispatch) struct FairShare {
     /// How much longer each identity has lately held slots than the others. It breaks ties, as on a single slot.
-    leads: BTreeMap<String, Duration>,
-    next_search: Option<Instant>,
+    excess_use: BTreeMap<String, Duration>,
+    next_retract_at: Option<Instant>,
 }
 
 /// What the identities hold and want at one moment.
@@ -44,78 +44,78 @@ fn owner(state: &State, job: JobId) -> &str {
 }
 
 /// Whether the jobs belong to more than one identity.
-pub(in crate::dispatch) fn is_shared(state: &State) -> bool {
+pub(in crate::dispatch) fn has_several_owners(state: &State) -> bool {
     let mut owners = state.jobs.values().map(|job| &job.owner);
     owners.next().is_some_and(|first| owners.any(|other| other != first))
 }
 
-impl Sharing {
+impl FairShare {
     /// Notes that a range of `job` has held its slot for `time`.
     pub(in crate::dispatch) fn charge(&mut self, state: &State, job: JobId, time: Duration) {
         let owner = owner(state, job);
-        let own = self.leads.remove_entry(owner);
-        self.leads.retain(|_, lead| {
+        let own = self.excess_use.remove_entry(owner);
+        self.excess_use.retain(|_, lead| {
             *lead = lead.saturating_sub(time);
             !lead.is_zero()
         });
         let (owner, lead) = own.unwrap_or_else(|| (owner.into(), Duration::ZERO));
-        self.leads.insert(owner, (lead + time).min(LEAD_MAX));
+        self.excess_use.insert(owner, (lead + time).min(EXCESS_USE_MAX));
     }
 }
 
 impl<'a> Shares<'a> {
-    pub(super) fn of(state: &'a State, queues: &Queues, workers: &Workers) -> Self {
+    pub(super) fn new(state: &'a State, queues: &Queues, workers: &Workers) -> Self {
         let mut ranges = BTreeMap::new();
-        for (job, held) in queues.running().iter() {
+        for (job, held) in queues.running_ranges().iter() {
             *ranges.entry(owner(state, *job)).or_default() += held;
         }
         let can_run =
-            |class| workers.class(class).is_some_and(|it| it.below(u32::MAX).next().is_some());
+            |class| workers.class(class).is_some_and(|it| it.workers_below_load(u32::MAX).next().is_some());
         let jobs = queues.jobs().filter(|(class, _)| can_run(*class));
         Self { state, ranges, waiting: jobs.map(|(_, job)| owner(state, job)).collect() }
     }
 
     /// The ranges of the identity that `job` belongs to.
-    fn held(&self, job: JobId) -> u32 {
+    fn ranges_held(&self, job: JobId) -> u32 {
         self.ranges.get(owner(self.state, job)).copied().unwrap_or(0)
     }
 
     /// The lowest rank is served first.
-    pub(super) fn rank(&self, sharing: &Sharing, job: JobId) -> (u32, Duration) {
-        let lead = sharing.leads.get(owner(self.state, job));
-        (self.held(job), lead.copied().unwrap_or_default())
+    pub(super) fn rank(&self, sharing: &FairShare, job: JobId) -> (u32, Duration) {
+        let lead = sharing.excess_use.get(owner(self.state, job));
+        (self.ranges_held(job), lead.copied().unwrap_or_default())
     }
 
     /// Whether a range of `job` must not queue at a worker: others want the slot too, or it would wait behind theirs.
     pub(super) fn needs_idle_slot(&self, job: JobId) -> bool {
         let own = owner(self.state, job);
-        self.held(job) == 0 || self.waiting.iter().any(|other| *other != own)
+        self.ranges_held(job) == 0 || self.waiting.iter().any(|other| *other != own)
     }
 }
 
 impl Dispatcher {
     /// Takes unstarted tasks back from the identities that hold more than that of `job`, which waits for a slot.
-    pub(super) fn make_way(&mut self, now: Instant, shares: &Shares<'_>, job: JobId) {
-        let held = shares.held(job);
+    pub(super) fn retract_for_fairness(&mut self, now: Instant, shares: &Shares<'_>, job: JobId) {
+        let held = shares.ranges_held(job);
         if shares.ranges.values().all(|ranges| *ranges <= held) {
             return;
         }
-        let next = &mut self.backlog.sharing.next_search;
+        let next = &mut self.backlog.sharing.next_retract_at;
         let is_due = next.is_none_or(|next| next <= now);
-        let next = *next.insert(next.filter(|_| !is_due).unwrap_or(now + SEARCH_EVERY));
-        self.timers.set(next, Timer::Send);
+        let next = *next.insert(next.filter(|_| !is_due).unwrap_or(now + RETRACT_INTERVAL));
+        self.timers.set(next, Timer::Wake);
         if !is_due {
             return;
         }
         let asked = self.attempts.all().iter().filter_map(|(id, attempt)| {
-            let is_old = now.since(attempt.since) >= SEARCH_EVERY && attempt.may_retract(now);
+            let is_old = now.since(attempt.assigned_at) >= RETRACT_INTERVAL && attempt.may_retract(now);
             let worker = self.workers.get(&attempt.worker).filter(|_| is_old)?;
             // Without a queue at its worker, one of its tasks has the slot already.
             let has_slot = worker.slots_held(Some(attempt.job)) <= worker.total.cpus;
             let tasks =
                 (attempt.open.len() - attempt.blocked.len()).saturating_sub(has_slot.into());
             let may_move = affinity(shares.state, attempt.batch).is_none();
-            (tasks > 0 && may_move && shares.held(attempt.job) > held).then_some((*id, tasks))
+            (tasks > 0 && may_move && shares.ranges_held(attempt.job) > held).then_some((*id, tasks))
         });
         for (id, tasks) in asked.collect::<Vec<(AttemptId, u32)>>() {
             self.attempts.retract(&mut self.workers, now, id, tasks);

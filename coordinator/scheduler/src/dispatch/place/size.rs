@@ -8,20 +8,20 @@
 use allhands_common::limit::{RANGE_MS, range_ms};
 
 /// Run time below which a range is not worth cutting.
-const LEAST_NS: u64 = 1_000_000;
+const RANGE_NS_MIN: u64 = 1_000_000;
 /// Tasks shorter than `TINY_NS` are written about as slowly as they run. While more follow, an idle slot costs nothing, and
 /// their ranges have at least `STREAMED_LEAST_NS`.
-const TINY_NS: u64 = 10_000;
-const STREAMED_LEAST_NS: u64 = 5_000_000;
+const TINY_TASK_NS: u64 = 10_000;
+const STREAMED_RANGE_NS_MIN: u64 = 5_000_000;
 /// Length of a range without measurements. It is small because each task may take seconds, and fast tasks report back within
 /// one round trip anyway.
-const FIRST_TASKS: u32 = 2;
+const INITIAL_RANGE_TASKS: u32 = 2;
 /// Maximum run time of a short range: one message's round trip.
-const SHORT_NS: u64 = 200_000;
+const SHORT_RANGE_NS: u64 = 200_000;
 /// Maximum expected bytes of a range's outcomes.
 const OUTCOME_BYTES_MAX: u32 = 4 << 20;
 /// Earlier measurements weigh at most this many times the newest, which therefore has at least a quarter of the weight.
-const MEMORY: u32 = 3;
+const HISTORY_WEIGHT_MAX: u32 = 3;
 
 /// The measured run time of a task, and the length of its outcome.
 #[derive(Debug, Clone, Copy, Default)]
@@ -36,11 +36,11 @@ pub(in crate::dispatch) struct Cost {
 
 impl Cost {
     /// `tasks` tasks ran for `run_us` microseconds.
-    pub(in crate::dispatch) fn measure(&mut self, tasks: u32, run_us: u64) {
+    pub(in crate::dispatch) fn record_run_time(&mut self, tasks: u32, run_us: u64) {
         if tasks == 0 {
             return;
         }
-        let weight = self.weight.min(tasks.saturating_mul(MEMORY));
+        let weight = self.weight.min(tasks.saturating_mul(HISTORY_WEIGHT_MAX));
         let known_ns = self.task_ns.unwrap_or(0).saturating_mul(weight.into());
         let sum_ns = known_ns.saturating_add(run_us.saturating_mul(1000));
         self.weight = weight.saturating_add(tasks);
@@ -48,7 +48,7 @@ impl Cost {
     }
 
     /// `tasks` tasks returned `bytes` together.
-    pub(in crate::dispatch) fn weigh(&mut self, tasks: u32, bytes: usize) {
+    pub(in crate::dispatch) fn record_outcome_bytes(&mut self, tasks: u32, bytes: usize) {
         let each = u32::try_from(bytes / tasks.max(1) as usize).unwrap_or(u32::MAX);
         self.outcome_bytes = each.max(self.outcome_bytes / 2);
     }
@@ -60,7 +60,7 @@ impl Cost {
 
     /// Whether `tasks` tasks finish within a message's round trip.
     pub(in crate::dispatch) fn is_short(self, tasks: u32) -> bool {
-        self.task_ns.is_some_and(|ns| ns.saturating_mul(tasks.into()) <= SHORT_NS)
+        self.task_ns.is_some_and(|ns| ns.saturating_mul(tasks.into()) <= SHORT_RANGE_NS)
     }
 
     /// Number of tasks that fill the shortest target run time. 1 without a measurement.
@@ -75,15 +75,15 @@ impl Cost {
         let share = u64::from(pending.div_ceil(2 * slots.max(1)));
         let tasks = match self.task_ns {
             None => {
-                let short = learned.task_ns.map_or(0, |ns| LEAST_NS / ns);
-                share.min(short.max(FIRST_TASKS.into()))
+                let short = learned.task_ns.map_or(0, |ns| RANGE_NS_MIN / ns);
+                share.min(short.max(INITIAL_RANGE_TASKS.into()))
             }
             Some(ns) => {
-                let (target, least) = (range_ms(slots) * 1_000_000 / ns, LEAST_NS / ns);
+                let (target, least) = (range_ms(slots) * 1_000_000 / ns, RANGE_NS_MIN / ns);
                 share.clamp(least.min(target), target)
             }
         };
-        self.or(learned).within_bytes(tasks)
+        self.or(learned).limit_by_outcome_bytes(tasks)
     }
 
     /// Like [`Self::range_tasks`], while the caller may append more. Its `unfinished` tasks are then a window that it refills,
@@ -94,11 +94,11 @@ impl Cost {
         slots: u32,
         learned: Self,
     ) -> u32 {
-        let least = self.task_ns.filter(|ns| *ns < TINY_NS).map_or(0, |ns| STREAMED_LEAST_NS / ns);
-        self.range_tasks(unfinished, slots, learned).max(self.within_bytes(least))
+        let least = self.task_ns.filter(|ns| *ns < TINY_TASK_NS).map_or(0, |ns| STREAMED_RANGE_NS_MIN / ns);
+        self.range_tasks(unfinished, slots, learned).max(self.limit_by_outcome_bytes(least))
     }
 
-    fn within_bytes(self, tasks: u64) -> u32 {
+    fn limit_by_outcome_bytes(self, tasks: u64) -> u32 {
         let fit = OUTCOME_BYTES_MAX / self.outcome_bytes.max(1);
         u32::try_from(tasks).unwrap_or(u32::MAX).min(fit).max(1)
     }
@@ -111,17 +111,17 @@ mod tests {
     #[test]
     fn long_tasks_are_sent_singly_and_short_ones_in_thousands() {
         let mut long = Cost::default();
-        long.measure(1, 10_000_000);
+        long.record_run_time(1, 10_000_000);
         assert_eq!(long.range_tasks(1000, 2, Cost::default()), 1);
         let mut short = Cost::default();
-        short.measure(1000, 50);
+        short.record_run_time(1000, 50);
         assert_eq!(short.range_tasks(10_000_000, 2, Cost::default()), 1_000_000);
     }
 
     #[test]
     fn larger_cluster_gets_more_tasks_per_assignment() {
         let mut cost = Cost::default();
-        cost.measure(1, 10_000);
+        cost.record_run_time(1, 10_000);
         let tasks = |slots| cost.range_tasks(10_000_000, slots, Cost::default());
         assert_eq!([2, 20, 128, 10_000].map(tasks), [5, 5, 32, 50]);
     }
@@ -129,8 +129,8 @@ mod tests {
     #[test]
     fn quick_tasks_with_large_results_are_assigned_in_small_groups() {
         let mut cost = Cost::default();
-        cost.measure(2, 20);
-        cost.weigh(2, 200_000);
+        cost.record_run_time(2, 20);
+        cost.record_outcome_bytes(2, 200_000);
         assert_eq!(cost.range_tasks(1_000_000, 2, Cost::default()), 41);
         assert_eq!(Cost::default().range_tasks(1_000_000, 2, cost), 41);
     }
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn workers_get_fewer_tasks_at_a_time_as_a_batch_nears_its_end() {
         let mut cost = Cost::default();
-        cost.measure(1, 1000);
+        cost.record_run_time(1, 1000);
         assert_eq!(
             [2000, 40, 8, 1].map(|pending| cost.range_tasks(pending, 2, Cost::default())),
             [50, 10, 2, 1]
@@ -149,7 +149,7 @@ mod tests {
     fn tiny_tasks_are_assigned_in_larger_groups_while_the_client_is_still_submitting() {
         let tasks = |task_us| {
             let mut cost = Cost::default();
-            cost.measure(1, task_us);
+            cost.record_run_time(1, task_us);
             [Cost::range_tasks, Cost::streamed_range_tasks].map(|of| of(cost, 400, 2, cost))
         };
         assert_eq!([1, 100].map(tasks), [[1000, 5000], [100, 100]]);
@@ -158,28 +158,28 @@ mod tests {
     #[test]
     fn first_assignment_has_few_tasks_when_their_duration_is_unknown() {
         let first = |pending| Cost::default().range_tasks(pending, 2, Cost::default());
-        assert_eq!([1_000_000, 4, 1].map(first), [FIRST_TASKS, 1, 1]);
+        assert_eq!([1_000_000, 4, 1].map(first), [INITIAL_RANGE_TASKS, 1, 1]);
     }
 
     #[test]
     fn timings_of_earlier_calls_decide_how_many_tasks_the_first_assignment_has() {
         let first = |task_us| {
             let mut learned = Cost::default();
-            learned.measure(1, task_us);
+            learned.record_run_time(1, task_us);
             Cost::default().range_tasks(1_000_000, 2, learned)
         };
-        assert_eq!([1, 100, 1_000_000].map(first), [1000, 10, FIRST_TASKS]);
+        assert_eq!([1, 100, 1_000_000].map(first), [1000, 10, INITIAL_RANGE_TASKS]);
     }
 
     #[test]
     fn slow_first_task_soon_stops_affecting_the_estimated_task_duration() {
         let mut cost = Cost::default();
-        cost.measure(1, 100);
-        cost.measure(1000, 50);
+        cost.record_run_time(1, 100);
+        cost.record_run_time(1000, 50);
         assert_eq!(cost.task_ns, Some(149));
         // Later, a measurement of any size counts for a quarter.
-        cost.measure(1_000_000, 1_000_000);
-        cost.measure(1, 41);
+        cost.record_run_time(1_000_000, 1_000_000);
+        cost.record_run_time(1, 41);
         assert_eq!(cost.task_ns, Some(10_999));
     }
 }

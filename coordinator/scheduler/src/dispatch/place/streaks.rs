@@ -7,24 +7,24 @@ use allhands_common::range::TaskRange;
 use super::affinity::affinity;
 use super::{Candidate, Filter, Wait};
 use crate::dispatch::handlers::Placer;
-use crate::dispatch::health::{Function, Probe};
+use crate::dispatch::health::{FunctionHealth, Probe};
 use crate::dispatch::workers::Worker;
 
 /// What a worker may get of a batch's calls that have not run yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ration {
-    Any,
-    One(Probe),
+enum Allowance {
+    Unlimited,
+    OneProbe(Probe),
     Nothing,
 }
 
 impl Placer<'_> {
     /// Refuses a worker whose next probe is not due. Its pause has a timer of its own.
-    pub(super) fn without_streak(&self, candidate: Candidate) -> impl Filter {
-        let function = self.function(candidate);
-        move |worker| match function.map(|function| self.ration(candidate, function, worker)) {
-            Some(Ration::Nothing) => Err(Wait(None)),
-            Some(Ration::Any | Ration::One(_)) | None => Ok(()),
+    pub(super) fn streak_filter(&self, candidate: Candidate) -> impl Filter {
+        let function = self.function_health(candidate);
+        move |worker| match function.map(|function| self.allowance(candidate, function, worker)) {
+            Some(Allowance::Nothing) => Err(Wait(None)),
+            Some(Allowance::Unlimited | Allowance::OneProbe(_)) | None => Ok(()),
         }
     }
 
@@ -35,7 +35,7 @@ impl Placer<'_> {
         worker: WorkerId,
         within: TaskRange,
     ) -> Option<(Probe, TaskRange)> {
-        let Ration::One(probe) = self.ration(candidate, self.function(candidate)?, worker) else {
+        let Allowance::OneProbe(probe) = self.allowance(candidate, self.function_health(candidate)?, worker) else {
             return None;
         };
         if self.state.batches.get(&candidate.batch)?.spec.policy.batch_size.is_some() {
@@ -45,7 +45,7 @@ impl Placer<'_> {
         let further = match probe {
             Probe::Next | Probe::Witness => 0,
             // Multiples of the golden ratio spread evenly.
-            Probe::Further => {
+            Probe::SkipAhead => {
                 let share = self.attempts.next_number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
                 ((share * u64::from(run.len())) >> 32) as u32
             }
@@ -54,34 +54,34 @@ impl Placer<'_> {
     }
 
     /// The batch's function, if it has failed and its calls may go anywhere.
-    pub(super) fn function(&self, Candidate { batch, .. }: Candidate) -> Option<&Function> {
+    pub(super) fn function_health(&self, Candidate { batch, .. }: Candidate) -> Option<&FunctionHealth> {
         if self.health.is_empty() {
             return None;
         }
-        let function = self.health.of(self.state.batches.get(&batch)?)?;
+        let function = self.health.get(self.state.batches.get(&batch)?)?;
         affinity(self.state, batch).is_none().then_some(function)
     }
 
-    fn ration(&self, candidate: Candidate, function: &Function, worker: WorkerId) -> Ration {
+    fn allowance(&self, candidate: Candidate, function: &FunctionHealth, worker: WorkerId) -> Allowance {
         if !function.has_streak(worker) {
-            return Ration::Any;
+            return Allowance::Unlimited;
         }
         let is_excluded = function.is_excluded(worker);
         // For a mere streak, nobody waits for a worker that other jobs keep busy.
-        let is_at_it = |other: &Worker| {
+        let is_available = |other: &Worker| {
             let mut attempts = other.attempts.iter().filter_map(|id| self.attempts.get(id));
             attempts.any(|attempt| attempt.job == candidate.job) || self.has_room(candidate, other)
         };
-        let stands_in = |(id, other): (WorkerId, &Worker)| match is_excluded {
+        let can_substitute = |(id, other): (WorkerId, &Worker)| match is_excluded {
             true => !function.is_excluded(id),
-            false => !function.has_streak(id) && is_at_it(other),
+            false => !function.has_streak(id) && is_available(other),
         };
-        if !self.able(candidate).any(stands_in) {
-            return Ration::Any;
+        if !self.eligible_workers(candidate).any(can_substitute) {
+            return Allowance::Unlimited;
         }
         // A call that must not run twice would be lost.
         let batch = self.state.batches.get(&candidate.batch);
         let may_probe = !is_excluded || batch.is_some_and(|batch| batch.spec.policy.idempotent);
-        function.probe(self.now, worker).filter(|_| may_probe).map_or(Ration::Nothing, Ration::One)
+        function.due_probe(self.now, worker).filter(|_| may_probe).map_or(Allowance::Nothing, Allowance::OneProbe)
     }
 }

@@ -32,7 +32,7 @@ impl Placer<'_> {
     ) -> Option<Assignment> {
         let batch = self.state.batches.get(&id)?;
         let policy = &batch.spec.policy;
-        let assign = |worker, threads| self.threaded(class, id, worker, threads);
+        let assign = |worker, threads| self.threaded_assignment(class, id, worker, threads);
         let cpus = self.workers.get(&worker)?.total.cpus;
         if policy.prefer == Prefer::Processes {
             return Some(Assignment { class, batch: id, worker, threads: 1, idle_threads: 0 });
@@ -41,24 +41,24 @@ impl Placer<'_> {
             return Some(assign(worker, cpus));
         }
         let class = self.workers.class(class)?;
-        let CallUsage { ranges, lanes } = self.backlog.call_usage(self.attempts, batch);
+        let CallUsage { ranges, threads_by_worker } = self.backlog.call_usage(self.attempts, batch);
         let cap = policy.concurrency_limit(self.workers.slots()).saturating_sub(ranges);
-        let out: u32 = lanes.values().sum();
-        let others = class.able.len().saturating_sub(lanes.len()).max(1);
+        let out: u32 = threads_by_worker.values().sum();
+        let others = class.eligible.len().saturating_sub(threads_by_worker.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
         // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per slot.
         let share = if policy.n_jobs < 0 { share.min(cpus) } else { share };
-        if share > 0 && !lanes.contains_key(&worker) {
+        if share > 0 && !threads_by_worker.contains_key(&worker) {
             return Some(assign(worker, share));
         }
         // A worker that runs the call may take another range with as many threads. It gets fewer if a new leader has
         // overestimated them, so that the total returns to the cap.
-        let choices = lanes.iter().filter_map(|(worker, threads)| {
+        let choices = threads_by_worker.iter().filter_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
             let worker_state =
-                self.workers.get(worker).filter(|worker_state| worker_state.usable())?;
+                self.workers.get(worker).filter(|worker_state| worker_state.is_usable())?;
             // Its threads may belong to another batch of the call that needs less.
-            let able = worker_state.suits(&class.need, &class.program);
+            let able = worker_state.can_run(&class.need, &class.program);
             let room =
                 able && threads > 0 && worker_state.has_room(&class.need, Some(batch.job), false);
             room.then(|| assign(*worker, threads))
@@ -68,7 +68,7 @@ impl Placer<'_> {
 
     /// Assigns the next range of a batch to idle threads of its call, even on a worker that holds its share of ranges: tasks that
     /// arrive one by one make a range each. If `others_wait` for room, only a batch with a thread for each task may do that.
-    pub(in crate::dispatch) fn idle_threads(
+    pub(in crate::dispatch) fn assign_to_idle_threads(
         &self,
         class: ClassId,
         id: BatchId,
@@ -79,30 +79,30 @@ impl Placer<'_> {
         if policy.prefer == Prefer::Processes || !policy.resources.custom.is_empty() {
             return None;
         }
-        let CallUsage { ranges, mut lanes } = self.backlog.call_usage(self.attempts, batch);
+        let CallUsage { ranges, mut threads_by_worker } = self.backlog.call_usage(self.attempts, batch);
         if policy.n_jobs == -1 {
-            lanes.extend(self.attempts.lanes(self.backlog.get(&id)?));
+            threads_by_worker.extend(self.attempts.threads_in_use(self.backlog.get(&id)?));
         }
         let cap = policy.concurrency_limit(self.workers.slots());
-        if ranges + lanes.values().sum::<u32>() > cap || others_wait && batch.tasks > cap {
+        if ranges + threads_by_worker.values().sum::<u32>() > cap || others_wait && batch.tasks > cap {
             return None;
         }
         let Class { need, program, .. } = self.workers.class(class)?;
         let is_full = |worker: &Worker, threads: u32| {
             let most = batch.spec.options.pieces_max(threads);
-            let may_take = worker.usable()
-                && worker.suits(need, program)
-                && worker.has_room_in(need, None, most as u32);
+            let may_take = worker.is_usable()
+                && worker.can_run(need, program)
+                && worker.has_room_at_depth(need, None, most as u32);
             may_take && worker.attempts.len() < most && !worker.has_room(need, None, false)
         };
-        let full = lanes
+        let full = threads_by_worker
             .iter()
             .filter(|(id, threads)| self.workers.get(id).is_some_and(|it| is_full(it, **threads)));
-        full.map(|(worker, threads)| self.threaded(class, id, *worker, *threads))
+        full.map(|(worker, threads)| self.threaded_assignment(class, id, *worker, *threads))
             .find(|choice| choice.idle_threads > 0)
     }
 
-    fn threaded(
+    fn threaded_assignment(
         &self,
         class: ClassId,
         batch: BatchId,
@@ -110,7 +110,7 @@ impl Placer<'_> {
         threads: u32,
     ) -> Assignment {
         let held = self.workers.get(&worker).into_iter().flat_map(|it| &it.attempts);
-        let attempts = held.filter_map(|id| self.attempts.get(id)).filter(|it| it.occupies());
+        let attempts = held.filter_map(|id| self.attempts.get(id)).filter(|it| it.occupies_slots());
         let idle_threads = attempts.map(|it| it.open.len()).fold(threads, u32::saturating_sub);
         let threads = u16::try_from(threads).unwrap_or(u16::MAX).max(1);
         Assignment { class, batch, worker, threads, idle_threads }

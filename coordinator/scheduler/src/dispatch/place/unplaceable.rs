@@ -19,12 +19,12 @@ use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{Worker, Workers};
 
 /// Maximum number of workers that an error names. They are usually alike.
-const NAMED_MAX: usize = 8;
+const WORKERS_LISTED_MAX: usize = 8;
 
 impl Workers {
     /// Whether there are workers, and none of them can run a class.
-    fn is_unable(&self, id: ClassId) -> bool {
-        self.slots() > 0 && self.class(id).is_some_and(|class| class.able.is_empty())
+    fn is_unplaceable(&self, id: ClassId) -> bool {
+        self.slots() > 0 && self.class(id).is_some_and(|class| class.eligible.is_empty())
     }
 
     /// Each worker's name, with the reason why it cannot run such a task.
@@ -36,11 +36,11 @@ impl Workers {
         self.values().map(|worker| (worker.name.clone(), obstacle(worker, program, need)))
     }
 
-    fn lacking(&self, program: &Program, need: &Resources) -> String {
+    fn describe_obstacles(&self, program: &Program, need: &Resources) -> String {
         let obstacles = self.obstacles(program, need);
-        let more = obstacles.len().saturating_sub(NAMED_MAX);
+        let more = obstacles.len().saturating_sub(WORKERS_LISTED_MAX);
         let mut named: Vec<String> = obstacles
-            .take(NAMED_MAX)
+            .take(WORKERS_LISTED_MAX)
             .map(|(worker, lacks)| format!("worker {worker}: {lacks}"))
             .collect();
         if more > 0 {
@@ -54,10 +54,10 @@ impl TaskHandler<'_> {
     /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
     /// joining.
     pub(super) fn note_no_room(&mut self, now: Instant, id: ClassId) {
-        self.suspect_deadlock(now, id);
-        let is_unable = self.workers.is_unable(id) && !crate::planted("unplaceable_waits");
-        let Some(since) = self.workers.unable_since(id) else { return };
-        if !is_unable {
+        self.schedule_deadlock_check(now, id);
+        let is_unplaceable = self.workers.is_unplaceable(id) && !crate::planted("unplaceable_waits");
+        let Some(since) = self.workers.unplaceable_since(id) else { return };
+        if !is_unplaceable {
             *since = None;
         } else if since.is_none() {
             *since = Some(now);
@@ -66,27 +66,27 @@ impl TaskHandler<'_> {
     }
 
     /// Fails the queued tasks of a class that still has no suitable worker after the grace period.
-    pub(in crate::dispatch) fn check_class(
+    pub(in crate::dispatch) fn fail_if_unplaceable(
         &mut self,
         now: Instant,
         id: ClassId,
         out: &mut Vec<Action>,
     ) {
         let is_over = |since: &mut Instant| *since + self.config.unplaceable_grace <= now;
-        let since = self.workers.unable_since(id).and_then(|since| since.take_if(is_over));
-        if since.is_none() || !self.workers.is_unable(id) {
+        let since = self.workers.unplaceable_since(id).and_then(|since| since.take_if(is_over));
+        if since.is_none() || !self.workers.is_unplaceable(id) {
             return;
         }
         let Some(class) = self.workers.class(id) else { return };
-        if self.workers.awaits_pool(now, &class.program.platform, &class.need) {
+        if self.workers.can_pool_provide(now, &class.program.platform, &class.need) {
             return;
         }
         let cause =
-            Cause::Unplaceable { message: self.workers.lacking(&class.program, &class.need) };
+            Cause::Unplaceable { message: self.workers.describe_obstacles(&class.program, &class.need) };
         let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();
         let all = RangeSet::of(TaskRange::new(0, u32::MAX));
         for batch in waiting {
-            self.end_waiting(batch, &all, &cause, out);
+            self.fail_pending(batch, &all, &cause, out);
         }
     }
 }

@@ -20,14 +20,14 @@ use crate::dispatch::timers::Timers;
 use crate::{Action, State};
 
 /// How often reservations are checked for callers that have ended.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The reserved keys.
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     by_key: BTreeMap<CacheKey, Reservation>,
     /// Whether [`Timer::Reservations`] is set.
-    is_checked: bool,
+    is_check_scheduled: bool,
 }
 
 #[derive(Debug)]
@@ -65,26 +65,26 @@ impl SingleFlight {
         state: &State,
     ) {
         let reservations = &mut self.reservations;
-        reservations.is_checked = false;
+        reservations.is_check_scheduled = false;
         let ended = reservations.by_key.extract_if(.., |_, one| one.caller.has_ended(state));
         let waiting: Vec<TaskId> = ended.flat_map(|(_, one)| one.waiting).collect();
         self.look_up_again(&waiting);
-        self.check_reservations_later(timers, now);
+        self.schedule_reservation_check(timers, now);
     }
 
-    fn check_reservations_later(&mut self, timers: &mut Timers, now: Instant) {
+    fn schedule_reservation_check(&mut self, timers: &mut Timers, now: Instant) {
         let reservations = &mut self.reservations;
         if !reservations.by_key.is_empty()
-            && !core::mem::replace(&mut reservations.is_checked, true)
+            && !core::mem::replace(&mut reservations.is_check_scheduled, true)
         {
-            timers.set(now + CHECK_EVERY, Timer::Reservations);
+            timers.set(now + CHECK_INTERVAL, Timer::Reservations);
         }
     }
 }
 
 impl TaskHandler<'_> {
     /// Carries out a step whose key the cache does not have.
-    pub(super) fn take_step(
+    pub(super) fn run_cache_step(
         &mut self,
         now: Instant,
         (task, step): (TaskId, CacheStep),
@@ -109,7 +109,7 @@ impl TaskHandler<'_> {
                 if reservation.caller != caller {
                     return reservation.waiting.push(task);
                 }
-                self.single_flight.check_reservations_later(self.timers, now);
+                self.single_flight.schedule_reservation_check(self.timers, now);
             }
             CacheStep::Release => {
                 let own = reserved.extract_if(key..=key, |_, one| one.caller == caller).next();
@@ -119,7 +119,7 @@ impl TaskHandler<'_> {
                 // The waiters join its computation when they are looked up again, or find its result.
                 let waiting = reserved.remove(&key).map(|one| one.waiting).unwrap_or_default();
                 if let Entry::Vacant(vacant) = flights.in_progress.entry(key) {
-                    vacant.insert(Computation { by: task, waiting: Vec::new() });
+                    vacant.insert(Computation { computing_task: task, waiting: Vec::new() });
                     flights.keys.insert(task, key);
                 }
                 self.single_flight.look_up_again(&waiting);

@@ -29,7 +29,7 @@ pub enum Explanation {
     NotSubmitted { tasks: u32 },
     /// It has an outcome.
     Ended {
-        ending: Ending,
+        ending: TaskEnd,
         /// How often it was begun, as far as that is recorded.
         attempts: u32,
         /// The name of its last worker, if that is recorded.
@@ -38,7 +38,7 @@ pub enum Explanation {
     /// Its batch was stopped before it ran.
     Stopped { reason: String },
     /// It is with a worker.
-    WithWorker {
+    Assigned {
         worker: WorkerId,
         /// The worker's name, see [`State::worker_name`].
         name: String,
@@ -55,12 +55,12 @@ pub enum Explanation {
         on: Vec<TaskId>,
     },
     /// It starts once others have ended.
-    Waits {
+    AwaitsDependencies {
         /// The dependencies that have not ended.
         on: Vec<TaskId>,
     },
     /// It was merged with an equal call.
-    Same { as_: TaskId },
+    Merged { target: TaskId },
     /// It waits until its delay is over, or to be tried again.
     Delayed {
         until: ClusterTime,
@@ -68,18 +68,18 @@ pub enum Explanation {
         tries: u32,
     },
     /// A log entry about it is being committed.
-    Deciding,
+    AwaitsCommit,
     /// The cache is asked for its result.
     AwaitsCache,
     /// Another task with the same cache key computes its result.
-    Shares { with: TaskId },
+    SharesComputation { with: TaskId },
     /// A new leader waits for workers to say what they hold.
     Resuming {
         /// How many workers.
         workers: usize,
     },
     /// Its client does not read its results.
-    Unread {
+    ResultsUnread {
         /// Bytes that wait to be read.
         bytes: u64,
     },
@@ -91,7 +91,7 @@ pub enum Explanation {
         workers: Vec<(String, String)>,
     },
     /// It waits for a slot, but not on these workers.
-    Avoids {
+    AvoidsWorkers {
         /// Each worker's name, and why.
         workers: Vec<(String, String)>,
     },
@@ -106,50 +106,50 @@ pub enum Explanation {
 
 /// What became of a task that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ending {
+pub enum TaskEnd {
     /// It has a value.
     Value,
     /// Its function returned an error.
-    Returned,
+    ReturnedError,
     /// It failed.
     Failed { reason: String },
     /// It returned another execution.
     Forwarded { to: TaskId },
     /// Only its client knows the outcome: the state has no details for this task.
-    Told,
+    DeliveredToClient,
 }
 
 impl Dispatcher {
     /// How a task has ended.
-    fn ending(&self, state: &State, batch: &Batch, task: TaskId) -> Explanation {
+    fn explain_end(&self, state: &State, batch: &Batch, task: TaskId) -> Explanation {
         let ending = match state.task_status(task) {
             _ if batch.progress().is_some_and(|progress| progress.failed == 0) && !batch.kept => {
-                Ending::Value
+                TaskEnd::Value
             }
-            TaskStatus::Value => Ending::Value,
-            TaskStatus::Fault(FaultKind::Returned) => Ending::Returned,
+            TaskStatus::Value => TaskEnd::Value,
+            TaskStatus::Fault(FaultKind::ReturnedErrWithoutText) => TaskEnd::ReturnedError,
             TaskStatus::Fault(FaultKind::ReturnedErr(reason)) => {
-                Ending::Failed { reason: format!("its function {reason}") }
+                TaskEnd::Failed { reason: format!("its function {reason}") }
             }
             TaskStatus::Fault(FaultKind::Failed { message, .. }) => {
-                Ending::Failed { reason: message.clone() }
+                TaskEnd::Failed { reason: message.clone() }
             }
-            TaskStatus::Fault(FaultKind::Cycle) => Ending::Failed {
+            TaskStatus::Fault(FaultKind::Cycle) => TaskEnd::Failed {
                 reason:
                     "the task can never have a result: it returned a task handle (an execution) \
                      that leads back to the task itself"
                         .into(),
             },
-            TaskStatus::Stopped(rest) => Ending::Failed { reason: format!("{}", rest.cause) },
-            TaskStatus::Forwarded(to) => Ending::Forwarded { to },
-            TaskStatus::Unknown | TaskStatus::Unfinished => Ending::Told,
+            TaskStatus::Stopped(rest) => TaskEnd::Failed { reason: format!("{}", rest.cause) },
+            TaskStatus::Forwarded(to) => TaskEnd::Forwarded { to },
+            TaskStatus::Unknown | TaskStatus::Unfinished => TaskEnd::DeliveredToClient,
         };
         self.ended_as(state, batch.job, task, ending)
     }
 
     /// An [`Explanation::Ended`] with the recorded attempts and worker.
-    fn ended_as(&self, state: &State, job: JobId, task: TaskId, ending: Ending) -> Explanation {
-        let recorded = self.records.of(job).into_iter().flat_map(|record| record.from(0));
+    fn ended_as(&self, state: &State, job: JobId, task: TaskId, ending: TaskEnd) -> Explanation {
+        let recorded = self.records.get(job).into_iter().flat_map(|record| record.stretches_from(0));
         let begun = recorded.filter_map(|(_, stretch)| {
             let theirs = stretch.batch == task.batch && stretch.range.contains(task.index);
             let (_, worker) = stretch.attempt.filter(|_| theirs)?;
@@ -164,10 +164,10 @@ impl Dispatcher {
     pub fn explain(&self, now: Instant, state: &State, task: TaskId) -> Explanation {
         let Some(batch) = state.batches.get(&task.batch) else {
             return match state.shrunk_job(task) {
-                Some(job) => self.ended_as(state, job, task, Ending::Value),
-                None => match self.failures.of(task) {
+                Some(job) => self.ended_as(state, job, task, TaskEnd::Value),
+                None => match self.failures.reason(task) {
                     Some(reason) => {
-                        let ending = Ending::Failed { reason: reason.into() };
+                        let ending = TaskEnd::Failed { reason: reason.into() };
                         Explanation::Ended { ending, attempts: 0, name: None }
                     }
                     None => Explanation::UnknownBatch,
@@ -178,73 +178,73 @@ impl Dispatcher {
             return Explanation::NotSubmitted { tasks: batch.tasks };
         }
         if batch.has_ended(task.index) {
-            return match state.same_as(task) {
-                other if other != task => Explanation::Same { as_: other },
-                _ => self.ending(state, batch, task),
+            return match state.merged_into(task) {
+                other if other != task => Explanation::Merged { target: other },
+                _ => self.explain_end(state, batch, task),
             };
         }
         if let Some(stop) = batch.stopped() {
-            return Explanation::Stopped { reason: format!("{}", stop.rest.cause) };
+            return Explanation::Stopped { reason: format!("{}", stop.failure.cause) };
         }
         let holder = self.attempts.all().iter().find(|(_, attempt)| {
             attempt.batch == task.batch
                 && [&attempt.open, &attempt.unreported].iter().any(|set| set.contains(task.index))
         });
         if let Some((_, attempt)) = holder
-            && let Some(on) = self.graph.is_blocked(task)
+            && let Some(on) = self.graph.blocked_on(task)
         {
             let name = state.worker_name(attempt.worker);
             return Explanation::Blocked { name, on: on.iter().map(|on| on.task).collect() };
         }
         if let Some((id, attempt)) = holder {
-            return Explanation::WithWorker {
+            return Explanation::Assigned {
                 worker: attempt.worker,
                 name: state.worker_name(attempt.worker),
                 attempt: *id,
                 running: attempt.running,
-                since_ms: u64::try_from(now.since(attempt.since).as_millis()).unwrap_or(u64::MAX),
+                since_ms: u64::try_from(now.since(attempt.assigned_at).as_millis()).unwrap_or(u64::MAX),
             };
         }
         let policy = &batch.spec.policy;
         if let Some(active) = self.backlog.get(&task.batch) {
-            if active.waits(task.index) {
-                return Explanation::Waits { on: waits_for(state, task) };
+            if active.has_unmet_dependencies(task.index) {
+                return Explanation::AwaitsDependencies { on: unfinished_dependencies(state, task) };
             }
             if let Some(until) = active.delayed.get(&task.index) {
                 let tries = batch.next_try(task.index) - 1;
                 return Explanation::Delayed { until: *until, tries };
             }
             if active.awaiting_cache.contains(task.index) {
-                let with = self.single_flight.awaited_by(task);
-                return with.map_or(Explanation::AwaitsCache, |with| Explanation::Shares { with });
+                let with = self.single_flight.computing_task_for(task);
+                return with.map_or(Explanation::AwaitsCache, |with| Explanation::SharesComputation { with });
             }
-            if active.deciding.contains(task.index) || active.held.contains(task.index) {
-                return Explanation::Deciding;
+            if active.awaiting_commit.contains(task.index) || active.assigned.contains(task.index) {
+                return Explanation::AwaitsCommit;
             }
         }
         if self.backlog.is_at_cap(&self.attempts, batch, self.workers.slots()) {
             return Explanation::AtCap { cap: policy.concurrency_limit(self.workers.slots()) };
         }
-        if let Some(workers) = self.workers.awaited() {
+        if let Some(workers) = self.workers.awaited_count() {
             return Explanation::Resuming { workers };
         }
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         if unread > self.config.unread_bytes_max {
-            return Explanation::Unread { bytes: unread };
+            return Explanation::ResultsUnread { bytes: unread };
         }
         let unfetched = self.backlog.get(&task.batch).map(|active| &active.unfetched);
         if let Some(unfetched) = unfetched.filter(|unfetched| unfetched.is_full()) {
-            return Explanation::Unread { bytes: unfetched.bytes() };
+            return Explanation::ResultsUnread { bytes: unfetched.bytes() };
         }
         if let Some(job) = state.job_of(batch)
-            && !self.workers.any_suits(&policy.resources, &job.program)
+            && !self.workers.any_can_run(&policy.resources, &job.program)
         {
             let workers = self.workers.obstacles(&job.program, &policy.resources).collect();
             return Explanation::Unplaceable { workers };
         }
-        let workers = self.avoided(now, state, batch, task).unwrap_or_default();
+        let workers = self.avoided_workers(now, state, batch, task).unwrap_or_default();
         if !workers.is_empty() {
-            return Explanation::Avoids { workers };
+            return Explanation::AvoidsWorkers { workers };
         }
         let before = match self.backlog.get(&task.batch) {
             Some(active) => {
@@ -253,11 +253,11 @@ impl Dispatcher {
             }
             None => task.index,
         };
-        Explanation::Queued { before, holders: self.holders(state, batch.job) }
+        Explanation::Queued { before, holders: self.top_slot_holders(state, batch.job) }
     }
 
     /// The names of the workers that a pending task avoids, and why.
-    fn avoided(
+    fn avoided_workers(
         &self,
         now: Instant,
         state: &State,
@@ -266,18 +266,18 @@ impl Dispatcher {
     ) -> Option<Vec<(String, String)>> {
         let need = &batch.spec.policy.resources;
         let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
-        let candidate = Candidate { class, batch: task.batch, job: batch.job, short: false };
+        let candidate = Candidate { class, batch: task.batch, job: batch.job, is_short: false };
         let (placer, one) =
             (self.placer(now, state), RangeSet::of(TaskRange::new(task.index, task.index + 1)));
         let tried = self.backlog.get(&task.batch).and_then(|active| active.tries.get(task.index));
         let why = |worker| match tried.is_some_and(|tried| tried.workers().any(|it| it == worker)) {
             true => Some("the task was tried there".into()),
-            false => self.health.of(batch)?.why(batch.spec.label(), worker),
+            false => self.health.get(batch)?.describe_streak(batch.spec.label(), worker),
         };
-        let able = self.workers.class(class)?.below(u32::MAX);
+        let able = self.workers.class(class)?.workers_below_load(u32::MAX);
         let named = able.filter_map(|worker| Some((worker, why(worker)?)));
         let avoided = named.filter(|(worker, _)| !placer.would_get(candidate, &one, *worker));
-        let quarantined = self.workers.iter().filter(|(_, worker)| !worker.usable());
+        let quarantined = self.workers.iter().filter(|(_, worker)| !worker.is_usable());
         let quarantined = quarantined.filter_map(|(id, it)| Some((*id, it.disk_fault()?.description.clone())));
         Some(
             avoided
@@ -289,8 +289,8 @@ impl Dispatcher {
     }
 
     /// The jobs beside `own` that hold the most slots.
-    fn holders(&self, state: &State, own: JobId) -> Vec<(JobId, String)> {
-        let others = self.backlog.queues().running().iter().filter(|(job, _)| **job != own);
+    fn top_slot_holders(&self, state: &State, own: JobId) -> Vec<(JobId, String)> {
+        let others = self.backlog.queues().running_ranges().iter().filter(|(job, _)| **job != own);
         let mut others: Vec<_> = others.collect();
         others.sort_by_key(|(_, ranges)| core::cmp::Reverse(**ranges));
         let named = |(job, _): (&JobId, _)| Some((*job, state.jobs.get(job)?.owner.clone()));
@@ -299,7 +299,7 @@ impl Dispatcher {
 }
 
 /// The unfinished dependencies of a task.
-fn waits_for(state: &State, task: TaskId) -> Vec<TaskId> {
+fn unfinished_dependencies(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.dependencies.get(&task.index)).into_iter().flatten();
     let ends = named.filter(|(_, need)| need.waits()).map(|(on, _)| state.follow(*on));

@@ -13,53 +13,53 @@ use allhands_common::sorted::SortedSet;
 use allhands_common::time::Instant;
 use allhands_common::wire::history::{Details, Error, Event, LiveJob, Observation, QueueReason, truncate_text};
 
-use super::history_buffer::{Observed, SpanPlacement};
+use super::history_buffer::{HistoryBuffer, SpanPlacement};
 use super::record::Records;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempts;
-use crate::state::{Batch, error};
+use crate::state::{Batch, describe_error};
 use crate::{Action, Command, State};
 
 /// Maximum number of batches that are checked for unread results.
-const SAMPLED_MAX: usize = 256;
+const SAMPLED_BATCHES_MAX: usize = 256;
 
 /// Maximum number of a job's batches that are searched for waiting tasks. This is more than one response can hold.
 const LIVE_BATCHES_MAX: usize = 2048;
 
 /// Number of consecutive failures that are decoded one by one. The rest count as copies of the next one.
-const READ_MAX: usize = 256;
+const DECODED_ERRORS_MAX: usize = 256;
 
 impl Dispatcher {
     /// Starts collecting for [`Self::take_details`].
-    pub fn observe(&mut self) {
-        self.records.observed.get_or_insert_default();
+    pub fn enable_history(&mut self) {
+        self.records.history_buffer.get_or_insert_default();
     }
 
     /// Whether [`Self::take_details`] has something.
     pub fn has_details(&self) -> bool {
-        self.records.observed.as_ref().is_some_and(|observed| !observed.is_empty())
+        self.records.history_buffer.as_ref().is_some_and(|observed| !observed.is_empty())
     }
 
     /// Takes everything that was observed since the last call.
     pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
-        let unread = self.backlog.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
+        let unread = self.backlog.iter().take(SAMPLED_BATCHES_MAX).filter_map(|(id, active)| {
             let batch = state.batches.get(id)?;
             let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
             (is_unread || active.unfetched.is_full()).then_some(batch.job)
         });
         for job in unread.collect::<SortedSet<_>>() {
-            self.records.event(job, || Event::ResultsUnread);
+            self.records.push_event(job, || Event::ResultsUnread);
         }
-        let observed = self.records.observed.as_mut().map(core::mem::take).unwrap_or_default();
-        observed.into_details().map(|details| self.completed(state, details, clock_ms)).collect()
+        let observed = self.records.history_buffer.as_mut().map(core::mem::take).unwrap_or_default();
+        observed.into_details().map(|details| self.add_cluster_info(state, details, clock_ms)).collect()
     }
 
     /// A job's open attempts and waiting tasks, as many as one [`Details`] holds.
-    pub fn live(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<LiveJob> {
+    pub fn live_details(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<LiveJob> {
         let summary = state.summary(job)?;
-        let mut open = Observed::default();
-        self.records.open_spans(job, &mut open);
-        let (waiting, more_waiting) = self.waiting(state, job, LIVE_BATCHES_MAX);
+        let mut open = HistoryBuffer::default();
+        self.records.copy_open_spans(job, &mut open);
+        let (waiting, more_waiting) = self.waiting_stretches(state, job, LIVE_BATCHES_MAX);
         for stretch in waiting {
             let Some(batch) = state.batches.get(&stretch.batch) else { continue };
             let policy = &batch.spec.policy;
@@ -68,16 +68,16 @@ impl Dispatcher {
             let queued_for = (total.or_else(|| totals().next()))
                 .map_or(QueueReason::Slot, |total| queued_for(policy, total, self.workers.slots()));
             let placement = SpanPlacement { queued_for, slots: 0 };
-            open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
+            open.push_span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
         let mut all = open.into_details();
         let mut details = all.next().unwrap_or_default();
         details.is_truncated = all.next().is_some() || more_waiting > 0;
         let now = self.timers.moment(now);
-        Some(LiveJob { summary, now, details: self.completed(state, details, clock_ms) })
+        Some(LiveJob { summary, now, details: self.add_cluster_info(state, details, clock_ms) })
     }
 
-    fn completed(&self, state: &State, details: Details, clock_offset_ms: u64) -> Details {
+    fn add_cluster_info(&self, state: &State, details: Details, clock_offset_ms: u64) -> Details {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
         let workers = named.collect::<SortedSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
@@ -106,9 +106,9 @@ impl Records {
         };
         if let Observation::Call { text, .. } = &mut what {
             *text = truncate_text(text);
-            self.runs(attempt);
+            self.note_running(attempt);
         }
-        self.event(attempt_state.job, || Event::Observed { attempt, what });
+        self.push_event(attempt_state.job, || Event::Observed { attempt, what });
     }
 
     /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
@@ -119,10 +119,10 @@ impl Records {
         outcomes: &Segment,
     ) {
         let (now, job) = (self.now, batch.job);
-        let Some(observed) = &mut self.observed else { return };
+        let Some(observed) = &mut self.history_buffer else { return };
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| {
-            let mut error = error(task(row), batch.spec.label(), outcomes, row);
+            let mut error = describe_error(task(row), batch.spec.label(), outcomes, row);
             let description =
                 outcomes.description(row).and_then(|description| description.split_once('\n'));
             if let (Some((ERROR, _)), Some((_, stack))) = (outcomes.value(row), description) {
@@ -136,16 +136,16 @@ impl Records {
                 FAILED | ERROR => {
                     // Returned errors without a text cannot be told apart.
                     let is_bare = tag == FAILED && outcomes.description(rows.start).is_none();
-                    let read = each.by_ref().take(if is_bare { 0 } else { READ_MAX });
-                    read.for_each(|row| observed.error(job, now, error(row), 1));
+                    let read = each.by_ref().take(if is_bare { 0 } else { DECODED_ERRORS_MAX });
+                    read.for_each(|row| observed.push_error(job, now, error(row), 1));
                     if !each.is_empty() {
-                        observed.error(job, now, error(each.start), each.len() as u64);
+                        observed.push_error(job, now, error(each.start), each.len() as u64);
                     }
                 }
                 FORWARDED => each.for_each(|row| {
                     let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
                     if let Some(execution) = bytes.first_chunk().copied().map(TaskId::from_bytes) {
-                        observed.event(job, now, Event::Returned { task: task(row), execution });
+                        observed.push_event(job, now, Event::Returned { task: task(row), execution });
                     }
                 }),
                 _ => {}
@@ -172,11 +172,11 @@ impl Records {
         range: TaskRange,
         cause: &Cause,
     ) {
-        let Some(observed) = &mut self.observed else { return };
+        let Some(observed) = &mut self.history_buffer else { return };
         let Some(batch_state) = state.batches.get(&batch) else { return };
         let (task, call) = (TaskId { batch, index: range.start }, batch_state.spec.label().into());
         let error = Error { task, call, cause: truncate_text(&cause.to_string()) };
-        observed.error(batch_state.job, self.now, error, range.len().into());
+        observed.push_error(batch_state.job, self.now, error, range.len().into());
     }
 
     /// Records the loss of a worker for each job that had attempts on it.
@@ -188,7 +188,7 @@ impl Records {
     ) {
         let jobs = held.iter().filter_map(|attempt| Some(attempts.get(attempt)?.job));
         for job in jobs.collect::<SortedSet<_>>() {
-            self.event(job, || Event::WorkerLost { worker });
+            self.push_event(job, || Event::WorkerLost { worker });
         }
     }
 }

@@ -32,27 +32,27 @@ pub(in crate::dispatch) struct SpanPlacement {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Observed {
-    jobs: SortedMap<JobId, OfJob>,
+pub(in crate::dispatch) struct HistoryBuffer {
+    jobs: SortedMap<JobId, JobBuffer>,
     bytes: usize,
 }
 
 #[derive(Debug, Default)]
-struct OfJob {
-    full: Vec<Details>,
-    open: Details,
-    open_bytes: usize,
+struct JobBuffer {
+    full_details: Vec<Details>,
+    current: Details,
+    current_bytes: usize,
     errors: Vec<(Moment, Error, u64)>,
     /// Index in `errors` of the last error of each kind.
-    kinds: SortedMap<String, usize>,
+    last_error_by_kind: SortedMap<String, usize>,
 }
 
-impl Observed {
+impl HistoryBuffer {
     pub(in crate::dispatch) fn is_empty(&self) -> bool {
         self.jobs.is_empty()
     }
 
-    pub(in crate::dispatch) fn span(
+    pub(in crate::dispatch) fn push_span(
         &mut self,
         job: JobId,
         stretch: Stretch,
@@ -61,7 +61,7 @@ impl Observed {
         SpanPlacement { queued_for, slots }: SpanPlacement,
     ) {
         let on: usize = stretch.pauses.iter().map(|pause| pause.awaited.len() + 1).sum();
-        let Some(details) = self.room(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };
+        let Some(details) = self.reserve(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };
         let other = details.functions.iter().rposition(|other| other == function);
         let function = other.unwrap_or_else(|| {
             details.functions.push(function.into());
@@ -70,7 +70,7 @@ impl Observed {
         details.spans.push(Span { stretch, function, parent, queued_for, slots });
     }
 
-    pub(in crate::dispatch) fn event(&mut self, job: JobId, at: Moment, event: Event) {
+    pub(in crate::dispatch) fn push_event(&mut self, job: JobId, at: Moment, event: Event) {
         let bytes = match &event {
             Event::Failed { error, .. } => error.call.len() + error.cause.len(),
             Event::Logged { line, .. } => line.bytes(),
@@ -80,19 +80,19 @@ impl Observed {
             | Event::WorkerLost { .. }
             | Event::ResultsUnread => 0,
         };
-        if let Some(details) = self.room(job, bytes) {
+        if let Some(details) = self.reserve(job, bytes) {
             details.events.push((at, event));
         }
     }
 
     /// Adds `count` tries that failed with this error.
-    pub(in crate::dispatch) fn error(&mut self, job: JobId, at: Moment, error: Error, count: u64) {
+    pub(in crate::dispatch) fn push_error(&mut self, job: JobId, at: Moment, error: Error, count: u64) {
         let (observed, kind) = (self.jobs.entry(job).or_default(), error.kind());
-        match observed.kinds.get(&kind) {
+        match observed.last_error_by_kind.get(&kind) {
             Some(last) if observed.errors.len() >= ERRORS_MAX => observed.errors[*last].2 += count,
-            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.open.is_truncated = true,
+            None if observed.errors.len() >= 2 * ERRORS_MAX => observed.current.is_truncated = true,
             Some(_) | None => {
-                observed.kinds.insert(kind, observed.errors.len());
+                observed.last_error_by_kind.insert(kind, observed.errors.len());
                 observed.errors.push((at, error, count));
             }
         }
@@ -102,27 +102,27 @@ impl Observed {
         let errors = self.jobs.iter_mut().map(|(job, of)| (*job, core::mem::take(&mut of.errors)));
         for (job, errors) in errors.collect::<Vec<_>>() {
             for (at, error, count) in errors {
-                self.event(job, at, Event::Failed { error, count });
+                self.push_event(job, at, Event::Failed { error, count });
             }
         }
         self.jobs.into_iter().flat_map(|(job, of)| {
-            of.full.into_iter().chain([of.open]).map(move |details| Details { job, ..details })
+            of.full_details.into_iter().chain([of.current]).map(move |details| Details { job, ..details })
         })
     }
 
     /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is full.
-    fn room(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
+    fn reserve(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
         let observed = self.jobs.entry(job).or_default();
         if self.bytes > BYTES_MAX {
-            observed.open.is_truncated = true;
+            observed.current.is_truncated = true;
             return None;
         }
-        if observed.open_bytes > DETAILS_BYTES_MAX {
-            observed.full.push(core::mem::take(&mut observed.open));
-            observed.open_bytes = 0;
+        if observed.current_bytes > DETAILS_BYTES_MAX {
+            observed.full_details.push(core::mem::take(&mut observed.current));
+            observed.current_bytes = 0;
         }
-        observed.open_bytes += ITEM_BYTES + bytes;
+        observed.current_bytes += ITEM_BYTES + bytes;
         self.bytes += ITEM_BYTES + bytes;
-        Some(&mut observed.open)
+        Some(&mut observed.current)
     }
 }

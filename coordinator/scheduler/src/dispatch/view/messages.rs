@@ -35,22 +35,22 @@ const JOBS_MAX: usize = 64;
 
 /// Rate limit per client. Excess messages are dropped. This bounds what a client that does not read can cost until its lease
 /// ends.
-const HEARD_BYTES_PER_SECOND_MAX: usize = 256 << 10;
+const FORWARDED_BYTES_PER_SECOND_MAX: usize = 256 << 10;
 
 /// The messages of tasks, by job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
-    jobs: SortedMap<JobId, OfJob>,
+    jobs: SortedMap<JobId, JobMessages>,
     findings: SortedMap<JobId, Findings>,
     /// What the leader has to tell programs at the end of this step.
     notices: Vec<(JobId, Note)>,
 }
 
 #[derive(Debug, Default)]
-struct OfJob {
+struct JobMessages {
     lines: VecDeque<(Moment, Note)>,
     bytes: usize,
-    forgotten: u64,
+    dropped_lines: u64,
     progress: SortedMap<TaskId, (u64, u64)>,
 }
 
@@ -58,7 +58,7 @@ struct OfJob {
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct MessageBudget {
     /// Start of the current second.
-    since: Instant,
+    window_start: Instant,
     /// Bytes counted in the current second.
     bytes: usize,
     /// A `Dropped` note with the number of unsent lines, and the task of the last one.
@@ -68,16 +68,16 @@ pub(in crate::dispatch) struct MessageBudget {
 impl MessageBudget {
     /// Counts `bytes`, and returns whether they are within the limit.
     fn admit(&mut self, now: Instant, bytes: usize) -> bool {
-        if now.since(self.since).as_secs() >= 1 {
-            (self.since, self.bytes) = (now, 0);
+        if now.since(self.window_start).as_secs() >= 1 {
+            (self.window_start, self.bytes) = (now, 0);
         }
         self.bytes += bytes;
-        self.bytes <= HEARD_BYTES_PER_SECOND_MAX
+        self.bytes <= FORWARDED_BYTES_PER_SECOND_MAX
     }
 }
 
 impl TaskMessages {
-    fn note(&mut self, now: Moment, job: JobId, note: &Note) {
+    fn store(&mut self, now: Moment, job: JobId, note: &Note) {
         if !self.jobs.contains_key(&job) && self.jobs.len() >= JOBS_MAX {
             self.jobs.pop_first();
         }
@@ -90,7 +90,7 @@ impl TaskMessages {
                     messages.progress.insert(note.task, (*done, *total));
                 }
             }
-            TaskMessage::Dropped(lines) => messages.forgotten += u64::from(*lines),
+            TaskMessage::Dropped(lines) => messages.dropped_lines += u64::from(*lines),
             TaskMessage::Line(_) => {
                 messages.bytes += note.bytes();
                 messages.lines.push_back((now, note.clone()));
@@ -99,7 +99,7 @@ impl TaskMessages {
         while messages.lines.len() > LINES_MAX || messages.bytes > LINES_BYTES_MAX {
             let Some((_, gone)) = messages.lines.pop_front() else { return };
             messages.bytes -= gone.bytes();
-            messages.forgotten += 1;
+            messages.dropped_lines += 1;
         }
     }
 
@@ -111,7 +111,7 @@ impl TaskMessages {
     }
 
     /// Has the program of `job` print `text` on its standard error. It is kept with the lines of `task`.
-    pub(in crate::dispatch) fn notice(
+    pub(in crate::dispatch) fn queue_notice(
         &mut self,
         job: JobId,
         task: TaskId,
@@ -123,7 +123,7 @@ impl TaskMessages {
     }
 
     /// Forgets the progress of tasks that have left their attempt.
-    pub(in crate::dispatch) fn ended(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
+    pub(in crate::dispatch) fn forget_progress(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
         let messages = self.jobs.get_mut(&job).filter(|messages| !messages.progress.is_empty());
         let Some(messages) = messages else { return };
         let at = |index| TaskId { batch, index };
@@ -143,7 +143,7 @@ impl Dispatcher {
         notes: Vec<Note>,
         out: &mut Vec<Action>,
     ) {
-        let mut told: SortedMap<SessionId, Vec<Note>> = SortedMap::new();
+        let mut outgoing: SortedMap<SessionId, Vec<Note>> = SortedMap::new();
         for note in notes {
             let attempt = self.attempts.get(&note.attempt).filter(|attempt| {
                 let theirs = attempt.worker == worker && attempt.batch == note.task.batch;
@@ -163,23 +163,23 @@ impl Dispatcher {
             // A `Dropped` note is short, and is never dropped itself. Executors limit their findings themselves.
             let is_exempt = matches!(note.said, TaskMessage::Dropped(_)) || note.is_finding();
             if !is_exempt && !message_budget.admit(now, note.bytes()) {
-                let before = message_budget.dropped.as_ref().map_or(0, lines_of);
-                let lines = before.saturating_add(lines_of(&note));
+                let before = message_budget.dropped.as_ref().map_or(0, line_count);
+                let lines = before.saturating_add(line_count(&note));
                 message_budget.dropped =
                     (lines > 0).then_some(Note { said: TaskMessage::Dropped(lines), ..note });
                 continue;
             }
-            let notes = told.entry(session).or_default();
+            let notes = outgoing.entry(session).or_default();
             notes.extend(message_budget.dropped.take());
             notes.push(note);
         }
-        for (session, notes) in told {
-            self.clients.tell(session, ToClient::Notes(notes), out);
+        for (session, notes) in outgoing {
+            self.clients.send(session, ToClient::Notes(notes), out);
         }
     }
 
     /// Sends a client that has just attached the findings of its jobs.
-    pub(in crate::dispatch) fn repeat_findings(
+    pub(in crate::dispatch) fn resend_findings(
         &mut self,
         state: &State,
         session: SessionId,
@@ -188,24 +188,24 @@ impl Dispatcher {
         let is_theirs = |job| state.jobs.get(job).is_some_and(|job| job.session == session);
         let theirs = self.messages.findings.iter().filter(|(job, _)| is_theirs(*job));
         for notes in theirs.flat_map(|(_, findings)| findings.messages()) {
-            self.clients.tell(session, ToClient::Notes(notes), out);
+            self.clients.send(session, ToClient::Notes(notes), out);
         }
     }
 
     /// Stores and sends the leader's own notices. They are few, so no rate limit drops them.
-    pub(in crate::dispatch) fn tell_notices(&mut self, state: &State, out: &mut Vec<Action>) {
+    pub(in crate::dispatch) fn flush_notices(&mut self, state: &State, out: &mut Vec<Action>) {
         for (job, note) in core::mem::take(&mut self.messages.notices) {
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
             self.keep_note(job, &note);
-            self.clients.tell(session, ToClient::Notes(alloc::vec![note]), out);
+            self.clients.send(session, ToClient::Notes(alloc::vec![note]), out);
         }
     }
 
     fn keep_note(&mut self, job: JobId, note: &Note) {
-        self.messages.note(self.records.now, job, note);
+        self.messages.store(self.records.now, job, note);
         if let Note { task, attempt, said: TaskMessage::Line(line) } = note {
             let (task, attempt) = (*task, *attempt);
-            self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
+            self.records.push_event(job, || Event::Logged { task, attempt, line: line.clone() });
         }
     }
 
@@ -220,14 +220,14 @@ impl Dispatcher {
         Some(NotesView {
             now,
             lines: messages.lines.iter().cloned().collect(),
-            dropped_lines: messages.forgotten,
+            dropped_lines: messages.dropped_lines,
             progress: progress.map(|(task, (done, total))| (*task, *done, *total)).collect(),
         })
     }
 }
 
 /// How many lines are lost with a note.
-const fn lines_of(note: &Note) -> u32 {
+const fn line_count(note: &Note) -> u32 {
     match note.said {
         TaskMessage::Progress { .. } => 0,
         TaskMessage::Line(_) => 1,

@@ -23,8 +23,8 @@ use allhands_common::wire::record::{
 };
 use smallvec::SmallVec;
 
-use super::history_buffer::{Observed, SpanPlacement};
-use crate::dispatch::attempts::report::Origin;
+use super::history_buffer::{HistoryBuffer, SpanPlacement};
+use crate::dispatch::attempts::report::ReportOrigin;
 use crate::state::Batch;
 
 /// Maximum stretches per job. At about 250 bytes each, that is a megabyte.
@@ -34,16 +34,16 @@ const STRETCHES_MAX: usize = 4096;
 const EDGES_MAX: usize = 16_384;
 
 /// Maximum stretches of all jobs. Beyond it the oldest jobs are forgotten.
-const STRETCHES_IN_ALL_MAX: usize = 16 * STRETCHES_MAX;
+const TOTAL_STRETCHES_MAX: usize = 16 * STRETCHES_MAX;
 
 /// Maximum number of recorded jobs.
 const JOBS_MAX: usize = 256;
 
 /// Maximum number of unassigned ranges whose ready time is remembered.
-const READY_MAX: usize = 16_384;
+const READY_TIMES_MAX: usize = 16_384;
 
 /// The invariant check recounts only records with at most this many stretches.
-const CHECKED_MAX: usize = 200;
+const CHECKED_STRETCHES_MAX: usize = 200;
 
 /// What is recorded of all jobs.
 #[derive(Debug, Default)]
@@ -51,12 +51,12 @@ pub(in crate::dispatch) struct Records {
     /// The time of the current step.
     pub(in crate::dispatch) now: Moment,
     /// The buffer for the history, if there is one.
-    pub(in crate::dispatch) observed: Option<Observed>,
+    pub(in crate::dispatch) history_buffer: Option<HistoryBuffer>,
     jobs: BTreeMap<JobId, Record>,
     /// The stretches of open attempts.
-    live: BTreeMap<AttemptId, OpenAttempt>,
+    open_attempts: BTreeMap<AttemptId, OpenAttempt>,
     /// Ranges that became ready after submission, by first task: the range's end, and the time.
-    ready: SortedMap<(BatchId, u32), (u32, Moment)>,
+    ready_times: SortedMap<(BatchId, u32), (u32, Moment)>,
     /// Number of stretches of all jobs.
     stretches: usize,
 }
@@ -65,14 +65,14 @@ pub(in crate::dispatch) struct Records {
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Record {
     /// Number of the first retained stretch.
-    first: u64,
+    first_number: u64,
     /// In order of assignment. An empty stretch was merged into another.
     stretches: VecDeque<Stretch>,
     /// Evicted stretches of open attempts, by number. The history still needs them.
-    overdue: SortedMap<u64, Stretch>,
+    evicted: SortedMap<u64, Stretch>,
     /// Batches of these stretches.
     batches: HashMap<BatchId, RecordedBatch>,
-    edges: usize,
+    edge_count: usize,
 }
 
 /// A batch that has recorded stretches.
@@ -88,22 +88,22 @@ pub(in crate::dispatch) struct RecordedBatch {
 struct OpenAttempt {
     job: JobId,
     /// Whether outcomes that arrive in order are merged into one stretch.
-    joins: bool,
+    merges_stretches: bool,
     placement: SpanPlacement,
-    numbers: SmallVec<[u64; 2]>,
+    stretch_numbers: SmallVec<[u64; 2]>,
 }
 
 impl Records {
     /// Records that tasks were assigned to a worker `since_us` microseconds ago.
-    pub(in crate::dispatch) fn assigned(
+    pub(in crate::dispatch) fn note_assigned(
         &mut self,
-        origin: Origin,
+        origin: ReportOrigin,
         batch: &Batch,
         range: TaskRange,
         placement: SpanPlacement,
         since_us: u64,
     ) {
-        let Origin { batch: id, attempt, worker } = origin;
+        let ReportOrigin { batch: id, attempt, worker } = origin;
         let ready = self.take_ready(id, range);
         if !batch.spec.policy.record {
             return;
@@ -115,14 +115,14 @@ impl Records {
         stretch.ready = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
         stretch.assigned = Some(at);
         let number = self.push(batch, stretch);
-        let joins = !batch.kept || batch.is_read_in_segments();
-        let live = OpenAttempt { job: batch.job, joins, placement, numbers: SmallVec::new() };
-        self.live.entry(attempt).or_insert(live).numbers.push(number);
-        self.make_room(batch.job);
+        let merges_stretches = !batch.kept || batch.is_read_in_segments();
+        let live = OpenAttempt { job: batch.job, merges_stretches, placement, stretch_numbers: SmallVec::new() };
+        self.open_attempts.entry(attempt).or_insert(live).stretch_numbers.push(number);
+        self.enforce_limits(batch.job);
     }
 
     /// Records tasks that ended without an attempt.
-    pub(in crate::dispatch) fn not_run(
+    pub(in crate::dispatch) fn note_not_run(
         &mut self,
         id: BatchId,
         batch: &Batch,
@@ -137,39 +137,39 @@ impl Records {
         let stretch = new_stretch(id, batch, range);
         let finished = Some(self.now);
         let stretch = Stretch { ready, finished, end: Some(end), ..stretch };
-        if let Some(observed) = &mut self.observed {
+        if let Some(observed) = &mut self.history_buffer {
             let (function, placement) =
                 (batch.spec.label(), SpanPlacement { queued_for, slots: 0 });
-            observed.span(batch.job, stretch.clone(), function, batch.parent(), placement);
+            observed.push_span(batch.job, stretch.clone(), function, batch.parent(), placement);
         }
         self.push(batch, stretch);
-        self.make_room(batch.job);
+        self.enforce_limits(batch.job);
     }
 
     /// Records when waiting tasks became ready.
-    pub(in crate::dispatch) fn became_ready(
+    pub(in crate::dispatch) fn note_ready(
         &mut self,
         batch: BatchId,
         range: TaskRange,
         at: Moment,
     ) {
-        if self.ready.len() < READY_MAX || self.ready.contains_key(&(batch, range.start)) {
-            self.ready.insert((batch, range.start), (range.end, at));
+        if self.ready_times.len() < READY_TIMES_MAX || self.ready_times.contains_key(&(batch, range.start)) {
+            self.ready_times.insert((batch, range.start), (range.end, at));
         }
     }
 
     /// When an unassigned task became ready, if that was recorded.
     pub(in crate::dispatch) fn ready_at(&self, batch: BatchId, index: u32) -> Option<Moment> {
-        let before = self.ready.range((batch, 0)..=(batch, index)).next_back();
+        let before = self.ready_times.range((batch, 0)..=(batch, index)).next_back();
         before.filter(|(_, (end, _))| index < *end).map(|(_, (_, at))| *at)
     }
 
     /// Records that an attempt has started by now.
-    pub(in crate::dispatch) fn runs(&mut self, attempt: AttemptId) {
+    pub(in crate::dispatch) fn note_running(&mut self, attempt: AttemptId) {
         let now = self.now;
-        let Some(live) = self.live.get(&attempt) else { return };
+        let Some(live) = self.open_attempts.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        for number in &live.numbers {
+        for number in &live.stretch_numbers {
             if let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) {
                 stretch.started.get_or_insert(now);
             }
@@ -177,7 +177,7 @@ impl Records {
     }
 
     /// Records that a task blocked `since_us` microseconds ago, after running for `run_us`.
-    pub(in crate::dispatch) fn blocked(
+    pub(in crate::dispatch) fn note_blocked(
         &mut self,
         attempt: AttemptId,
         index: u32,
@@ -186,7 +186,7 @@ impl Records {
         run_us: Option<u64>,
     ) {
         let since = self.now.before(since_us);
-        self.each(attempt, TaskRange::new(index, index + 1), |stretch| {
+        self.update_unfinished(attempt, TaskRange::new(index, index + 1), |stretch| {
             if stretch.pauses.is_empty() {
                 let started = run_us.map(|run_us| Some(since.before(run_us)).max(stretch.assigned));
                 stretch.started = started.unwrap_or(stretch.started);
@@ -204,9 +204,9 @@ impl Records {
     }
 
     /// Records that a blocked task has resumed.
-    pub(in crate::dispatch) fn resumed(&mut self, attempt: AttemptId, index: u32) {
+    pub(in crate::dispatch) fn note_resumed(&mut self, attempt: AttemptId, index: u32) {
         let now = self.now;
-        self.each(attempt, TaskRange::new(index, index + 1), |stretch| {
+        self.update_unfinished(attempt, TaskRange::new(index, index + 1), |stretch| {
             if let Some(last) = stretch.pauses.last_mut() {
                 last.until = Some(now);
             }
@@ -214,7 +214,7 @@ impl Records {
     }
 
     /// Records the end of tasks that ran for `run_us` in total, on `lanes` threads.
-    pub(in crate::dispatch) fn ended(
+    pub(in crate::dispatch) fn note_ended(
         &mut self,
         attempt: AttemptId,
         range: TaskRange,
@@ -224,7 +224,7 @@ impl Records {
     ) {
         let now = self.now;
         let mut frees_lane = false;
-        self.each(attempt, range, |stretch| {
+        self.update_unfinished(attempt, range, |stretch| {
             let (part, whole) = (stretch.range.len().into(), u64::from(range.len()).max(1));
             stretch.run_us = run_us.saturating_mul(part) / whole;
             match end {
@@ -248,92 +248,92 @@ impl Records {
             (stretch.finished, stretch.end) = (Some(now), Some(end));
         });
         // The usual attempt ends whole, and has nothing to follow or to join.
-        if end != EndReason::Ran || self.live.get(&attempt).is_none_or(|live| live.numbers.len() == 1) {
+        if end != EndReason::Ran || self.open_attempts.get(&attempt).is_none_or(|live| live.stretch_numbers.len() == 1) {
             return;
         }
         if frees_lane && lanes <= 1 {
             // The rest of the range has inherited the start time of its first task.
-            self.each(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
+            self.update_unfinished(attempt, TaskRange::new(range.end, u32::MAX), |rest| {
                 if rest.range.start == range.end && rest.pauses.is_empty() {
                     rest.started = rest.started.and(Some(now));
                 }
             });
         }
-        self.join(attempt, range);
+        self.merge_with_previous(attempt, range);
     }
 
     /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have ended otherwise.
-    pub(in crate::dispatch) fn given_up(&mut self, attempt: AttemptId, range: TaskRange) {
-        self.ended(attempt, range, EndReason::GivenUp, 0, 1);
+    pub(in crate::dispatch) fn note_given_up(&mut self, attempt: AttemptId, range: TaskRange) {
+        self.note_ended(attempt, range, EndReason::GivenUp, 0, 1);
     }
 
     /// Records how many of the tasks that just ended have failed, and how many need another round.
-    pub(in crate::dispatch) fn without_value(
+    pub(in crate::dispatch) fn note_failures_and_rounds(
         &mut self,
         attempt: AttemptId,
         range: TaskRange,
         mut failed: u32,
         mut rounds: u32,
     ) {
-        self.ran(attempt, range, |stretch| {
+        self.update_finished(attempt, range, |stretch| {
             stretch.failed += core::mem::take(&mut failed);
             stretch.rounds += core::mem::take(&mut rounds);
         });
     }
 
     /// Records that outcomes of an attempt are committed.
-    pub(in crate::dispatch) fn committed(&mut self, attempt: AttemptId, range: TaskRange) {
+    pub(in crate::dispatch) fn note_committed(&mut self, attempt: AttemptId, range: TaskRange) {
         let now = self.now;
-        self.ran(attempt, range, |stretch| stretch.committed = Some(now));
+        self.update_finished(attempt, range, |stretch| stretch.committed = Some(now));
     }
 
     /// Closes an attempt. Its unfinished tasks count as given up.
     pub(in crate::dispatch) fn close(&mut self, attempt: AttemptId) {
-        self.given_up(attempt, TaskRange::new(0, u32::MAX));
-        let Some((live, observed)) = self.live.remove(&attempt).zip(self.observed.as_mut()) else {
+        self.note_given_up(attempt, TaskRange::new(0, u32::MAX));
+        let Some((live, observed)) = self.open_attempts.remove(&attempt).zip(self.history_buffer.as_mut()) else {
             return;
         };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        record.spans(&live, observed);
-        live.numbers.iter().for_each(|number| record.drop_overdue(*number));
+        record.copy_spans(&live, observed);
+        live.stretch_numbers.iter().for_each(|number| record.drop_evicted(*number));
     }
 
     /// Copies the stretches of a job's open attempts.
-    pub(super) fn open_spans(&self, job: JobId, into: &mut Observed) {
+    pub(super) fn copy_open_spans(&self, job: JobId, into: &mut HistoryBuffer) {
         let Some(record) = self.jobs.get(&job) else { return };
-        self.live.values().filter(|live| live.job == job).for_each(|live| record.spans(live, into));
+        self.open_attempts.values().filter(|live| live.job == job).for_each(|live| record.copy_spans(live, into));
     }
 
     /// Passes an event of a job to the history, if there is one.
-    pub(in crate::dispatch) fn event(&mut self, job: JobId, event: impl FnOnce() -> Event) {
-        if let Some(observed) = &mut self.observed {
-            observed.event(job, self.now, event());
+    pub(in crate::dispatch) fn push_event(&mut self, job: JobId, event: impl FnOnce() -> Event) {
+        if let Some(observed) = &mut self.history_buffer {
+            observed.push_event(job, self.now, event());
         }
     }
 
     /// The open attempts that have stretches.
-    pub(in crate::dispatch) fn live(&self) -> impl Iterator<Item = &AttemptId> {
-        self.live.keys()
+    pub(in crate::dispatch) fn open_attempts(&self) -> impl Iterator<Item = &AttemptId> {
+        self.open_attempts.keys()
     }
 
     /// Whether the counters match the contents.
-    pub(in crate::dispatch) fn is_counted_right(&self) -> bool {
+    pub(in crate::dispatch) fn is_consistent(&self) -> bool {
         let all: usize = self.jobs.values().map(|record| record.stretches.len()).sum();
-        all == self.stretches && self.jobs.values().all(Record::is_counted_right)
+        all == self.stretches && self.jobs.values().all(Record::is_consistent)
     }
 
     /// What is recorded of a job.
-    pub(in crate::dispatch) fn of(&self, job: JobId) -> Option<&Record> {
+    pub(in crate::dispatch) fn get(&self, job: JobId) -> Option<&Record> {
         self.jobs.get(&job)
     }
 
     /// Applies `change` to an attempt's unfinished stretches within `range`, splitting them at its ends.
-    fn each(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
-        let Some(live) = self.live.get_mut(&attempt) else { return };
+    fn update_unfinished(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
+        let Some(live) = self.open_attempts.get_mut(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         let (mut rest, mut moved) = (Vec::new(), 0);
-        for number in &live.numbers {
-            let is_counted = *number >= record.first;
+        for number in &live.stretch_numbers {
+            let is_counted = *number >= record.first_number;
             let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) else {
                 continue;
             };
@@ -354,20 +354,20 @@ impl Records {
             moved += if is_counted { edges - stretch.edges.len() } else { 0 };
             change(stretch);
         }
-        record.edges -= moved;
+        record.edge_count -= moved;
         if !rest.is_empty() {
             self.stretches += rest.len();
-            live.numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
+            live.stretch_numbers.extend(rest.into_iter().map(|stretch| record.push(stretch)));
             let job = live.job;
-            self.make_room(job);
+            self.enforce_limits(job);
         }
     }
 
     /// Applies `change` to an attempt's stretches that ran and overlap `range`.
-    fn ran(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
-        let Some(live) = self.live.get(&attempt) else { return };
+    fn update_finished(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
+        let Some(live) = self.open_attempts.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
-        for number in &live.numbers {
+        for number in &live.stretch_numbers {
             let stretch = record.get_mut(*number).filter(|one| one.end == Some(EndReason::Ran));
             if let Some(stretch) = stretch.filter(|one| !one.range.intersection(range).is_empty()) {
                 change(stretch);
@@ -376,11 +376,11 @@ impl Records {
     }
 
     /// Merges the stretch of `range`, which has just ended, into the one before it.
-    fn join(&mut self, attempt: AttemptId, range: TaskRange) {
-        let Some(live) = self.live.get_mut(&attempt).filter(|live| live.joins) else { return };
+    fn merge_with_previous(&mut self, attempt: AttemptId, range: TaskRange) {
+        let Some(live) = self.open_attempts.get_mut(&attempt).filter(|live| live.merges_stretches) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
         let (mut this, mut before) = (None, None);
-        for number in &live.numbers {
+        for number in &live.stretch_numbers {
             let plain = |one: &&mut Stretch| {
                 one.end == Some(EndReason::Ran) && one.pauses.is_empty() && one.edges.is_empty()
             };
@@ -398,39 +398,39 @@ impl Records {
             before.finished = this.finished;
             before.run_us += this.run_us;
         }
-        live.numbers.retain(|other| *other != number);
+        live.stretch_numbers.retain(|other| *other != number);
         let length = record.stretches.len();
-        record.drop_joined(number);
+        record.drop_merged(number);
         self.stretches -= length - record.stretches.len();
     }
 
     /// Removes the ready times of `range`, and returns the latest.
     fn take_ready(&mut self, batch: BatchId, range: TaskRange) -> Option<Moment> {
-        if self.ready.is_empty() {
+        if self.ready_times.is_empty() {
             return None;
         }
         // An entry that begins earlier may overlap the range.
-        let before = self.ready.range((batch, 0)..(batch, range.start)).next_back();
+        let before = self.ready_times.range((batch, 0)..(batch, range.start)).next_back();
         let reaches = before.filter(|(_, (end, _))| *end > range.start).map(|((_, at), _)| *at);
         let first = reaches.unwrap_or(range.start);
-        let noted = self.ready.range((batch, first)..(batch, range.end));
-        let noted: SmallVec<[(u32, u32, Moment); 2]> =
-            noted.map(|((_, start), (end, at))| (*start, *end, *at)).collect();
-        for (start, end, at) in &noted {
-            self.ready.remove(&(batch, *start));
+        let overlapping = self.ready_times.range((batch, first)..(batch, range.end));
+        let overlapping: SmallVec<[(u32, u32, Moment); 2]> =
+            overlapping.map(|((_, start), (end, at))| (*start, *end, *at)).collect();
+        for (start, end, at) in &overlapping {
+            self.ready_times.remove(&(batch, *start));
             if *start < range.start {
-                self.ready.insert((batch, *start), (range.start, *at));
+                self.ready_times.insert((batch, *start), (range.start, *at));
             }
             if *end > range.end {
-                self.ready.insert((batch, range.end), (*end, *at));
+                self.ready_times.insert((batch, range.end), (*end, *at));
             }
         }
-        noted.iter().map(|(_, _, at)| *at).max()
+        overlapping.iter().map(|(_, _, at)| *at).max()
     }
 
     /// Drops the ready times of a forgotten batch.
     pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
-        if !self.ready.is_empty() {
+        if !self.ready_times.is_empty() {
             self.take_ready(batch, TaskRange::new(0, u32::MAX));
         }
     }
@@ -448,23 +448,23 @@ impl Records {
     }
 
     /// Enforces the limits by dropping the job's oldest stretches, and then the oldest jobs.
-    fn make_room(&mut self, job: JobId) {
-        let is_wanted = |attempt| self.observed.is_some() && self.live.contains_key(&attempt);
+    fn enforce_limits(&mut self, job: JobId) {
+        let is_wanted = |attempt| self.history_buffer.is_some() && self.open_attempts.contains_key(&attempt);
         if let Some(record) = self.jobs.get_mut(&job) {
             let before = record.stretches.len();
-            while record.stretches.len() > STRETCHES_MAX || record.edges > EDGES_MAX {
+            while record.stretches.len() > STRETCHES_MAX || record.edge_count > EDGES_MAX {
                 record.drop_first(is_wanted);
             }
             self.stretches -= before - record.stretches.len();
         }
         let (mut from, mut stay) = (JobId(0), 0);
-        while self.stretches > STRETCHES_IN_ALL_MAX || self.jobs.len() > JOBS_MAX + stay {
+        while self.stretches > TOTAL_STRETCHES_MAX || self.jobs.len() > JOBS_MAX + stay {
             let Some((&id, oldest)) = self.jobs.range_mut(from..).next() else { return };
             self.stretches -= oldest.stretches.len();
             while !oldest.stretches.is_empty() {
                 oldest.drop_first(is_wanted);
             }
-            match oldest.overdue.is_empty() {
+            match oldest.evicted.is_empty() {
                 true => _ = self.jobs.remove(&id),
                 false => (from, stay) = (JobId(id.0 + 1), stay + 1),
             }
@@ -474,14 +474,14 @@ impl Records {
 
 impl Record {
     /// Number of stretches that were dropped from the front.
-    pub(in crate::dispatch) const fn forgotten(&self) -> u64 {
-        self.first
+    pub(in crate::dispatch) const fn dropped_count(&self) -> u64 {
+        self.first_number
     }
 
     /// The stretches from number `from` on, each with its number.
-    pub(in crate::dispatch) fn from(&self, from: u64) -> impl Iterator<Item = (u64, &Stretch)> {
-        let skipped = usize::try_from(from.saturating_sub(self.first)).unwrap_or(usize::MAX);
-        let numbered = (self.first..).zip(&self.stretches).skip(skipped);
+    pub(in crate::dispatch) fn stretches_from(&self, from: u64) -> impl Iterator<Item = (u64, &Stretch)> {
+        let skipped = usize::try_from(from.saturating_sub(self.first_number)).unwrap_or(usize::MAX);
+        let numbered = (self.first_number..).zip(&self.stretches).skip(skipped);
         numbered.filter(|(_, stretch)| !stretch.range.is_empty())
     }
 
@@ -490,33 +490,33 @@ impl Record {
         self.batches.get(&id)
     }
 
-    fn is_counted_right(&self) -> bool {
+    fn is_consistent(&self) -> bool {
         // This runs after each step, so long records are skipped. They were checked while short.
-        if self.stretches.len() > CHECKED_MAX {
+        if self.stretches.len() > CHECKED_STRETCHES_MAX {
             return true;
         }
         let edges: usize = self.stretches.iter().map(|stretch| stretch.edges.len()).sum();
         let counted: usize = self.batches.values().map(|entry| entry.stretches).sum();
-        edges == self.edges && counted == self.stretches.len() + self.overdue.len()
+        edges == self.edge_count && counted == self.stretches.len() + self.evicted.len()
     }
 
     fn get_mut(&mut self, number: u64) -> Option<&mut Stretch> {
-        match number.checked_sub(self.first) {
+        match number.checked_sub(self.first_number) {
             Some(place) => self.stretches.get_mut(usize::try_from(place).ok()?),
-            None => self.overdue.get_mut(&number),
+            None => self.evicted.get_mut(&number),
         }
     }
 
     /// Copies the stretches of an attempt.
-    fn spans(&self, live: &OpenAttempt, into: &mut Observed) {
+    fn copy_spans(&self, live: &OpenAttempt, into: &mut HistoryBuffer) {
         let stretches =
-            live.numbers.iter().filter_map(|number| match number.checked_sub(self.first) {
+            live.stretch_numbers.iter().filter_map(|number| match number.checked_sub(self.first_number) {
                 Some(place) => self.stretches.get(usize::try_from(place).ok()?),
-                None => self.overdue.get(number),
+                None => self.evicted.get(number),
             });
         for stretch in stretches {
             if let Some(RecordedBatch { spec, parent, .. }) = self.batches.get(&stretch.batch) {
-                into.span(live.job, stretch.clone(), spec.label(), *parent, live.placement);
+                into.push_span(live.job, stretch.clone(), spec.label(), *parent, live.placement);
             }
         }
     }
@@ -526,39 +526,39 @@ impl Record {
         if let Some(entry) = self.batches.get_mut(&stretch.batch) {
             entry.stretches += 1;
         }
-        self.edges += stretch.edges.len();
+        self.edge_count += stretch.edges.len();
         self.stretches.push_back(stretch);
-        self.first + self.stretches.len() as u64 - 1
+        self.first_number + self.stretches.len() as u64 - 1
     }
 
     fn drop_first(&mut self, is_wanted: impl Fn(AttemptId) -> bool) {
         let Some(oldest) = self.stretches.pop_front() else { return };
-        self.edges -= oldest.edges.len();
+        self.edge_count -= oldest.edges.len();
         match !oldest.range.is_empty() && oldest.attempt.is_some_and(|(id, _)| is_wanted(id)) {
-            true => _ = self.overdue.insert(self.first, oldest),
-            false => self.gone(&oldest),
+            true => _ = self.evicted.insert(self.first_number, oldest),
+            false => self.release_batch_of(&oldest),
         }
-        self.first += 1;
+        self.first_number += 1;
     }
 
-    fn drop_overdue(&mut self, number: u64) {
-        if let Some(gone) = self.overdue.remove(&number) {
-            self.gone(&gone);
+    fn drop_evicted(&mut self, number: u64) {
+        if let Some(gone) = self.evicted.remove(&number) {
+            self.release_batch_of(&gone);
         }
     }
 
     /// Drops a stretch that was merged into another. It had no edges.
-    fn drop_joined(&mut self, number: u64) {
-        self.drop_overdue(number);
+    fn drop_merged(&mut self, number: u64) {
+        self.drop_evicted(number);
         if let Some(stretch) = self.get_mut(number) {
             stretch.range = TaskRange::default();
         }
         while let Some(gone) = self.stretches.pop_back_if(|last| last.range.is_empty()) {
-            self.gone(&gone);
+            self.release_batch_of(&gone);
         }
     }
 
-    fn gone(&mut self, stretch: &Stretch) {
+    fn release_batch_of(&mut self, stretch: &Stretch) {
         if let Some(entry) = self.batches.get_mut(&stretch.batch) {
             entry.stretches -= 1;
             if entry.stretches == 0 {
@@ -578,7 +578,7 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     let edges: Vec<Dependency> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
     let more_edges = all.count();
     let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
-    let submitted = Moment(batch.opened.after(argument.into()).0.saturating_mul(1000));
+    let submitted = Moment(batch.opened_at.after(argument.into()).0.saturating_mul(1000));
     let omitted_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
     Stretch { edges, omitted_edges, ..Stretch::new(id, range, submitted) }
 }

@@ -23,15 +23,15 @@ const EDGE_BYTES: usize = 32;
 
 impl Dispatcher {
     /// One page of a job's record, from stretch `from` on. `None` if the job neither exists nor has a record.
-    pub fn record(&self, now: Instant, state: &State, job: JobId, from: u64) -> Option<Page> {
-        let record = self.records.of(job);
+    pub fn record_page(&self, now: Instant, state: &State, job: JobId, from: u64) -> Option<Page> {
+        let record = self.records.get(job);
         if record.is_none() && !state.jobs.contains_key(&job) {
             return None;
         }
-        let dropped_stretches = record.map_or(0, Record::forgotten);
+        let dropped_stretches = record.map_or(0, Record::dropped_count);
         let mut page = Page { job, now: self.timers.moment(now), dropped_stretches, ..Page::default() };
         let mut bytes = 0;
-        for (number, stretch) in record.into_iter().flat_map(|record| record.from(from)) {
+        for (number, stretch) in record.into_iter().flat_map(|record| record.stretches_from(from)) {
             bytes += bytes_of(stretch);
             if bytes > PAGE_BYTES_MAX && !page.stretches.is_empty() {
                 page.next = Some(number);
@@ -40,7 +40,7 @@ impl Dispatcher {
             page.stretches.push(stretch.clone());
         }
         if page.next.is_none() {
-            (page.waiting, page.omitted_waiting) = self.waiting(state, job, usize::MAX);
+            (page.waiting, page.omitted_waiting) = self.waiting_stretches(state, job, usize::MAX);
         }
         let all = || page.stretches.iter().chain(&page.waiting);
         let batches: SortedSet<BatchId> = all().map(|stretch| stretch.batch).collect();
@@ -49,9 +49,9 @@ impl Dispatcher {
             .into_iter()
             .filter_map(|id| {
                 let entry = record.and_then(|record| record.batch(id));
-                entry.map(|entry| recorded(id, &entry.spec, entry.parent)).or_else(|| {
+                entry.map(|entry| recorded_batch(id, &entry.spec, entry.parent)).or_else(|| {
                     let batch = state.batches.get(&id)?;
-                    Some(recorded(id, &batch.spec, batch.parent()))
+                    Some(recorded_batch(id, &batch.spec, batch.parent()))
                 })
             })
             .collect();
@@ -60,21 +60,21 @@ impl Dispatcher {
     }
 
     /// A job's unassigned tasks, from at most `batches_max` batches, and the number of stretches that are left out.
-    pub(super) fn waiting(
+    pub(super) fn waiting_stretches(
         &self,
         state: &State,
         job: JobId,
         batches_max: usize,
     ) -> (Vec<Stretch>, u64) {
         let open =
-            state.batches_of(job).filter(|(_, batch)| !batch.over() && batch.spec.policy.record);
+            state.batches_of(job).filter(|(_, batch)| !batch.is_over() && batch.spec.policy.record);
         let batches: SortedMap<(u32, BatchId), &Batch> =
             open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
         let (mut waiting, mut more, mut bytes) = (Vec::new(), 0, 0);
         for ((_, id), batch) in batches {
             let whole = TaskRange::new(0, batch.tasks);
             let idle: Vec<TaskRange> = match self.backlog.get(&id) {
-                Some(active) => active.idle(whole).collect(),
+                Some(active) => active.unassigned(whole).collect(),
                 None => batch.unfinished(whole).iter().collect(),
             };
             for range in idle.into_iter().filter(|range| !range.is_empty()) {
@@ -84,7 +84,7 @@ impl Dispatcher {
                 }
                 let stretch = new_stretch(id, batch, range);
                 bytes += bytes_of(&stretch);
-                let waits = self.backlog.get(&id).is_some_and(|active| active.waits(range.start));
+                let waits = self.backlog.get(&id).is_some_and(|active| active.has_unmet_dependencies(range.start));
                 let ready = (!waits).then(|| self.records.ready_at(id, range.start));
                 let ready = ready.map(|at| at.unwrap_or(stretch.submitted));
                 waiting.push(Stretch { ready, ..stretch });
@@ -94,7 +94,7 @@ impl Dispatcher {
     }
 }
 
-fn recorded(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> PageBatch {
+fn recorded_batch(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> PageBatch {
     PageBatch { batch, function: spec.label().into(), parent }
 }
 

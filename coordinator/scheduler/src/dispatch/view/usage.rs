@@ -18,26 +18,26 @@ use crate::State;
 use crate::dispatch::Dispatcher;
 
 /// How long a worker's list holds. One that runs tasks sends a new one every second.
-const LIST_HOLDS: Duration = Duration::from_secs(3);
+const REPORT_TTL: Duration = Duration::from_secs(3);
 
 /// A straggler has run this many times as long as its peers did, and at least [`STRAGGLER_MS_MIN`].
-const STRAGGLER_TIMES: u64 = 5;
+const STRAGGLER_FACTOR: u64 = 5;
 pub(in crate::dispatch) const STRAGGLER_MS_MIN: u64 = 3000;
 
 /// Maximum number of functions whose usage is tracked for one job.
-const FUNCTIONS_OF_JOB_MAX: usize = 64;
+const FUNCTIONS_PER_JOB_MAX: usize = 64;
 const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Usages {
-    workers: BTreeMap<WorkerId, List>,
+    workers: BTreeMap<WorkerId, UsageReport>,
     functions: BTreeMap<JobId, BTreeMap<String, FunctionUsage>>,
     /// The jobs whose programs were told of a straggler.
-    advised: BTreeSet<JobId>,
+    warned_jobs: BTreeSet<JobId>,
 }
 
 #[derive(Debug)]
-struct List {
+struct UsageReport {
     at: Instant,
     load: Load,
     tasks: Vec<TaskSample>,
@@ -51,34 +51,34 @@ impl Usages {
         load: Load,
         tasks: Vec<TaskSample>,
     ) {
-        self.workers.insert(worker, List { at: now, load, tasks });
+        self.workers.insert(worker, UsageReport { at: now, load, tasks });
     }
 
     pub(in crate::dispatch) fn note_used(&mut self, state: &State, all: &[(JobId, String, FunctionUsage)]) {
         for (job, function, used) in all.iter().filter(|(job, ..)| state.jobs.contains_key(job)) {
             let (usages, function) = (self.functions.entry(*job).or_default(), truncate_name(function));
-            if usages.len() < FUNCTIONS_OF_JOB_MAX || usages.contains_key(&function) {
+            if usages.len() < FUNCTIONS_PER_JOB_MAX || usages.contains_key(&function) {
                 usages.entry(function).or_default().add(*used);
             }
         }
     }
 
-    pub(in crate::dispatch) fn is_advised(&self, job: JobId) -> bool {
-        self.advised.contains(&job)
+    pub(in crate::dispatch) fn was_warned(&self, job: JobId) -> bool {
+        self.warned_jobs.contains(&job)
     }
 
-    pub(in crate::dispatch) fn note_advised(&mut self, job: JobId) {
-        self.advised.insert(job);
+    pub(in crate::dispatch) fn mark_warned(&mut self, job: JobId) {
+        self.warned_jobs.insert(job);
     }
 
     pub(in crate::dispatch) fn forget_job(&mut self, now: Instant, job: JobId) {
         self.functions.remove(&job);
-        self.advised.remove(&job);
-        self.workers.retain(|_, list| now < list.at + LIST_HOLDS);
+        self.warned_jobs.remove(&job);
+        self.workers.retain(|_, list| now < list.at + REPORT_TTL);
     }
 
-    fn lists(&self, now: Instant) -> impl Iterator<Item = (WorkerId, &List)> {
-        let fresh = self.workers.iter().filter(move |(_, list)| now < list.at + LIST_HOLDS);
+    fn fresh_reports(&self, now: Instant) -> impl Iterator<Item = (WorkerId, &UsageReport)> {
+        let fresh = self.workers.iter().filter(move |(_, list)| now < list.at + REPORT_TTL);
         fresh.map(|(id, list)| (*id, list))
     }
 }
@@ -95,18 +95,18 @@ pub(in crate::dispatch) struct Straggler {
 }
 
 /// A listed task that has not ended since.
-struct Open<'a> {
+struct OpenTask<'a> {
     job: JobId,
     worker: WorkerId,
     running: &'a TaskSample,
     /// The age of its list.
-    late_ms: u64,
+    report_age_ms: u64,
     peers_us: Option<u64>,
 }
 
-impl Open<'_> {
+impl OpenTask<'_> {
     const fn age_ms(&self) -> u64 {
-        self.running.age_ms.saturating_add(self.late_ms)
+        self.running.age_ms.saturating_add(self.report_age_ms)
     }
 }
 
@@ -114,7 +114,7 @@ impl Dispatcher {
     /// What workers use now, and what the functions of unfinished jobs have used.
     pub fn usage(&self, now: Instant, state: &State) -> Usage {
         let workers =
-            self.usages.lists(now).map(|(id, list)| (id, state.worker_name(id), list.load));
+            self.usages.fresh_reports(now).map(|(id, list)| (id, state.worker_name(id), list.load));
         let functions = self.usages.functions.iter().rev().flat_map(|(job, all)| {
             all.iter().map(|(function, used)| (*job, function.clone(), *used))
         });
@@ -131,13 +131,13 @@ impl Dispatcher {
 
     /// The running tasks of a job.
     pub fn running_tasks(&self, now: Instant, state: &State, job: JobId) -> RunningTasks {
-        let mut all: Vec<Open<'_>> =
+        let mut all: Vec<OpenTask<'_>> =
             self.open_tasks(now, state).filter(|one| one.job == job).collect();
         all.sort_by_key(|one| Reverse(one.age_ms()));
         let tasks = all.iter().take(TASKS_SHOWN_MAX).map(|one| {
             let TaskSample { call, stack, .. } = one.running;
             let stack =
-                stack.clone().map(|(age_ms, text)| (age_ms.saturating_add(one.late_ms), text));
+                stack.clone().map(|(age_ms, text)| (age_ms.saturating_add(one.report_age_ms), text));
             let running = TaskSample { call: truncate_text(call), age_ms: one.age_ms(), stack, ..*one.running };
             RunningView { running, worker: state.worker_name(one.worker), peers_us: one.peers_us }
         });
@@ -162,7 +162,7 @@ impl Dispatcher {
         worker: WorkerId,
     ) -> impl Iterator<Item = Straggler> {
         let listed = self.usages.workers.get(&worker).into_iter();
-        listed.flat_map(move |list| self.open_in(now, state, worker, list)).filter_map(|one| {
+        listed.flat_map(move |list| self.open_tasks_in(now, state, worker, list)).filter_map(|one| {
             let TaskSample { task, attempt, age_ms, .. } = *one.running;
             let peers_us = one.peers_us?;
             Some(Straggler {
@@ -188,19 +188,19 @@ impl Dispatcher {
         Some(attempts.collect::<Option<BTreeSet<_>>>()?.len())
     }
 
-    fn open_tasks<'a>(&'a self, now: Instant, state: &'a State) -> impl Iterator<Item = Open<'a>> {
+    fn open_tasks<'a>(&'a self, now: Instant, state: &'a State) -> impl Iterator<Item = OpenTask<'a>> {
         self.usages
-            .lists(now)
-            .flat_map(move |(worker, list)| self.open_in(now, state, worker, list))
+            .fresh_reports(now)
+            .flat_map(move |(worker, list)| self.open_tasks_in(now, state, worker, list))
     }
 
-    fn open_in<'a>(
+    fn open_tasks_in<'a>(
         &'a self,
         now: Instant,
         state: &'a State,
         worker: WorkerId,
-        list: &'a List,
-    ) -> impl Iterator<Item = Open<'a>> {
+        list: &'a UsageReport,
+    ) -> impl Iterator<Item = OpenTask<'a>> {
         list.tasks.iter().filter_map(move |running| {
             let attempt = self.attempts.get(&running.attempt).filter(|attempt| {
                 let index = running.task.index;
@@ -213,14 +213,14 @@ impl Dispatcher {
             // The peers may have ended under an earlier leader. Then a needless copy is better than a job that hangs.
             // A call that a task submits is a batch of its own, which does not show its peers.
             let is_inherited_single_call = batch.tasks == 1 && running.attempt.term < self.term();
-            let may_have_peers = batch.ended() > 0 || is_inherited_single_call;
+            let may_have_peers = batch.ended_count() > 0 || is_inherited_single_call;
             let unmeasured = (batch.spec.options.speculates && may_have_peers).then_some(0);
             let peers_us = measured.or(unmeasured).map(|ns| ns / 1000);
             // The list's own age does not count: the task may have ended, with its outcome on the way.
-            let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_TIMES);
+            let least_ms = |us: u64| STRAGGLER_MS_MIN.max(us / 1000 * STRAGGLER_FACTOR);
             let peers_us = peers_us.filter(|us| running.age_ms >= least_ms(*us));
-            let late_ms = now.since(list.at).as_millis() as u64;
-            Some(Open { job: attempt.job, worker, running, late_ms, peers_us })
+            let report_age_ms = now.since(list.at).as_millis() as u64;
+            Some(OpenTask { job: attempt.job, worker, running, report_age_ms, peers_us })
         })
     }
 }

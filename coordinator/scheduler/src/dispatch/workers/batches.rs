@@ -11,7 +11,7 @@ use crate::State;
 impl Workers {
     /// Notes that a worker is sent a batch's shared part. Returns `false` if it has it already.
     pub(in crate::dispatch) fn note_batch_sent(&mut self, id: WorkerId, batch: BatchId) -> bool {
-        self.list_holder(id, batch).is_some_and(|is_sent| !core::mem::replace(is_sent, true))
+        self.add_holder(id, batch).is_some_and(|is_sent| !core::mem::replace(is_sent, true))
     }
 
     /// Notes that a worker may lack a batch's shared part.
@@ -22,7 +22,7 @@ impl Workers {
     }
 
     /// Notes the batches of which a worker keeps results, or has tasks that may still store some.
-    pub(super) fn note_brought(
+    pub(super) fn note_held_batches(
         &mut self,
         state: &State,
         id: WorkerId,
@@ -32,14 +32,14 @@ impl Workers {
         let all = results.iter().take(WORKER_RESULTS_MAX).chain(held.iter().map(|it| &it.batch));
         for &batch in all {
             match state.batches.contains_key(&batch) {
-                true => _ = self.list_holder(id, batch),
+                true => _ = self.add_holder(id, batch),
                 false => self.order(id, Order::Forget { batch }),
             }
         }
     }
 
     /// Returns whether the worker has the batch's shared part.
-    fn list_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
+    fn add_holder(&mut self, id: WorkerId, batch: BatchId) -> Option<&mut bool> {
         Some(self.by_id.get_mut(&id)?.batches.entry(batch).or_insert_with(|| {
             self.batch_holders.entry(batch).or_default().push(id);
             false
@@ -47,7 +47,7 @@ impl Workers {
     }
 
     /// Removes a worker from the holders of all batches, because its registration has ended.
-    pub(super) fn delist_holder(&mut self, id: WorkerId) {
+    pub(super) fn remove_holder(&mut self, id: WorkerId) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
         for batch in core::mem::take(&mut worker.batches).keys() {
             let Some(holders) = self.batch_holders.get_mut(batch) else { continue };
@@ -59,7 +59,7 @@ impl Workers {
     }
 
     /// Tells workers that the client has fetched the results of `tasks`.
-    pub(in crate::dispatch) fn tell_fetched(&mut self, batch: BatchId, tasks: &[TaskRange]) {
+    pub(in crate::dispatch) fn notify_fetched(&mut self, batch: BatchId, tasks: &[TaskRange]) {
         for id in self.batch_holders.get(&batch).cloned().unwrap_or_default() {
             self.order(id, Order::Fetched { batch, tasks: tasks.to_vec() });
         }

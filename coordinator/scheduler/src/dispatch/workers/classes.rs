@@ -23,14 +23,14 @@ pub(in crate::dispatch) struct Class {
     pub(in crate::dispatch) need: Resources,
     pub(in crate::dispatch) program: Program,
     /// Suitable workers with their loads, least loaded first.
-    pub(in crate::dispatch) able: BTreeSet<(u32, WorkerId)>,
-    unable_since: Option<Instant>,
+    pub(in crate::dispatch) eligible: BTreeSet<(u32, WorkerId)>,
+    unplaceable_since: Option<Instant>,
 }
 
 impl Class {
     /// Workers that can hold a task and have less than this load, least loaded first.
-    pub(in crate::dispatch) fn below(&self, load: u32) -> impl Iterator<Item = WorkerId> + '_ {
-        self.able.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
+    pub(in crate::dispatch) fn workers_below_load(&self, load: u32) -> impl Iterator<Item = WorkerId> + '_ {
+        self.eligible.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
     }
 }
 
@@ -39,34 +39,34 @@ impl Class {
 pub(super) struct Classes {
     pub(super) by_id: SortedMap<ClassId, Class>,
     by_need: SortedMap<(ProgramId, Resources), ClassId>,
-    next: u32,
+    next_id: u32,
 }
 
 impl Classes {
     /// Adds a worker to the classes that it suits.
-    pub(super) fn enlist(&mut self, id: WorkerId, worker: &Worker) {
+    pub(super) fn add_worker(&mut self, id: WorkerId, worker: &Worker) {
         for class in self.by_id.values_mut() {
-            if worker.suits(&class.need, &class.program) {
-                class.able.insert((worker.load(), id));
+            if worker.can_run(&class.need, &class.program) {
+                class.eligible.insert((worker.load(), id));
             }
         }
     }
 
     /// Removes a worker from all classes.
-    pub(super) fn delist(&mut self, worker: WorkerId, load: u32) {
+    pub(super) fn remove_worker(&mut self, worker: WorkerId, load: u32) {
         for class in self.by_id.values_mut() {
-            class.able.remove(&(load, worker));
+            class.eligible.remove(&(load, worker));
         }
     }
 
     /// Updates a worker's load in all classes.
-    pub(super) fn reload(&mut self, worker: WorkerId, old: u32, new: u32) {
+    pub(super) fn update_load(&mut self, worker: WorkerId, old: u32, new: u32) {
         if old == new {
             return;
         }
         for class in self.by_id.values_mut() {
-            if class.able.remove(&(old, worker)) {
-                class.able.insert((new, worker));
+            if class.eligible.remove(&(old, worker)) {
+                class.eligible.insert((new, worker));
             }
         }
     }
@@ -82,14 +82,14 @@ impl Workers {
         let mut class = Class {
             need: need.clone(),
             program: program.clone(),
-            able: BTreeSet::new(),
-            unable_since: None,
+            eligible: BTreeSet::new(),
+            unplaceable_since: None,
         };
         let able =
-            self.by_id.iter().filter(|(_, worker)| worker.usable() && worker.suits(need, program));
-        class.able.extend(able.map(|(id, worker)| (worker.load(), *id)));
-        let id = ClassId(self.classes.next);
-        self.classes.next += 1;
+            self.by_id.iter().filter(|(_, worker)| worker.is_usable() && worker.can_run(need, program));
+        class.eligible.extend(able.map(|(id, worker)| (worker.load(), *id)));
+        let id = ClassId(self.classes.next_id);
+        self.classes.next_id += 1;
         self.classes.by_need.insert((program.id, need.clone()), id);
         self.classes.by_id.insert(id, class);
         id
@@ -104,11 +104,11 @@ impl Workers {
     }
 
     /// Since when tasks of a class have been queued that no present worker can run.
-    pub(in crate::dispatch) fn unable_since(
+    pub(in crate::dispatch) fn unplaceable_since(
         &mut self,
         id: ClassId,
     ) -> Option<&mut Option<Instant>> {
-        Some(&mut self.classes.by_id.get_mut(&id)?.unable_since)
+        Some(&mut self.classes.by_id.get_mut(&id)?.unplaceable_since)
     }
 
     /// The class of `need` and `program`, if it exists.

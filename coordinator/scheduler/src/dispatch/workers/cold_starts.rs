@@ -8,13 +8,13 @@ use allhands_common::id::{AttemptId, JobId, WorkerId};
 use allhands_common::sorted::SortedMap;
 
 use super::classes::ClassId;
-use super::{ALL_SLOTS, Worker, Workers};
+use super::{FULL_LOAD, Worker, Workers};
 use crate::dispatch::attempts::{Attempt, Attempts};
 
 impl Worker {
     /// The occupied slots, without those that other jobs lend to `job`.
     pub(in crate::dispatch) fn slots_held(&self, job: Option<JobId>) -> u32 {
-        let others = self.lent.iter().filter(|(by, _)| job.is_some_and(|job| job != **by));
+        let others = self.lent_slots.iter().filter(|(by, _)| job.is_some_and(|job| job != **by));
         self.held.cpus.saturating_sub(others.map(|(_, slots)| *slots).sum())
     }
 }
@@ -25,66 +25,66 @@ impl Workers {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
         let mut lent = SortedMap::<JobId, u32>::new();
         for attempt in all.iter().filter_map(|attempt| attempts.get(attempt)) {
-            if attempt.worker == id && attempt.occupies() {
+            if attempt.worker == id && attempt.occupies_slots() {
                 let slots = lent.entry(attempt.job).or_insert(0);
                 *slots = slots.saturating_add(attempt.need.cpus).min(worker.held.cpus);
             }
         }
-        worker.lent = lent;
+        worker.lent_slots = lent;
         worker.starting = all.iter().copied().collect();
-        self.lenders.insert(id);
+        self.slot_lenders.insert(id);
     }
 
     pub(super) fn forget_starting(&mut self, id: WorkerId) {
-        if self.lenders.remove(&id)
+        if self.slot_lenders.remove(&id)
             && let Some(worker) = self.by_id.get_mut(&id)
         {
-            worker.lent.clear();
+            worker.lent_slots.clear();
             worker.starting.clear();
         }
     }
 
     pub(in crate::dispatch) fn note_warm(&mut self, id: WorkerId, job: JobId) {
-        self.warm.entry(job).or_default().insert(id);
+        self.warm_by_job.entry(job).or_default().insert(id);
     }
 
     pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
-        self.warm.remove(&job);
+        self.warm_by_job.remove(&job);
     }
 
     /// Whether an attempt waits for a start on a cold worker, while others are warm.
-    pub(in crate::dispatch) fn starts_cold(&self, id: AttemptId, attempt: &Attempt) -> bool {
+    pub(in crate::dispatch) fn is_cold_starting(&self, id: AttemptId, attempt: &Attempt) -> bool {
         self.get(&attempt.worker).is_some_and(|worker| worker.starting.contains(&id))
-            && self.warm.get(&attempt.job).is_some_and(|warm| !warm.contains(&attempt.worker))
+            && self.warm_by_job.get(&attempt.job).is_some_and(|warm| !warm.contains(&attempt.worker))
     }
 
     /// The warm workers that could start a task of `job` at once, least loaded first.
-    pub(in crate::dispatch) fn idle_and_warm(
+    pub(in crate::dispatch) fn idle_warm_workers(
         &self,
         class: ClassId,
         job: JobId,
     ) -> impl Iterator<Item = WorkerId> {
-        self.class(class).zip(self.warm.get(&job)).into_iter().flat_map(move |(class, warm)| {
+        self.class(class).zip(self.warm_by_job.get(&job)).into_iter().flat_map(move |(class, warm)| {
             let is_idle = |worker: &Worker| worker.is_idle_for(&class.need, None);
-            let warm = class.below(ALL_SLOTS).filter(|id| warm.contains(id));
+            let warm = class.workers_below_load(FULL_LOAD).filter(|id| warm.contains(id));
             warm.filter(move |id| self.get(id).is_some_and(is_idle))
         })
     }
 
     /// The workers on which some job lends slots.
     pub(in crate::dispatch) fn lenders(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
-        self.lenders.iter().filter_map(|id| Some((*id, self.get(id).filter(|one| one.usable())?)))
+        self.slot_lenders.iter().filter_map(|id| Some((*id, self.get(id).filter(|one| one.is_usable())?)))
     }
 
     /// Whether ranges of `job` wait for a start on some worker.
     pub(in crate::dispatch) fn is_starting(&self, job: JobId) -> bool {
-        self.lenders().any(|(_, worker)| worker.lent.contains_key(&job))
+        self.lenders().any(|(_, worker)| worker.lent_slots.contains_key(&job))
     }
 
     /// A worker that could start a task of `job` at once on lent slots.
     pub(in crate::dispatch) fn idle_lender(&self, class: ClassId, job: JobId) -> Option<WorkerId> {
         let class = self.class(class)?;
-        let mut able = self.lenders().filter(|(_, one)| one.suits(&class.need, &class.program));
+        let mut able = self.lenders().filter(|(_, one)| one.can_run(&class.need, &class.program));
         able.find(|(_, worker)| worker.is_idle_for(&class.need, Some(job))).map(|(id, _)| id)
     }
 }

@@ -15,7 +15,7 @@ use crate::State;
 use crate::dispatch::Dispatcher;
 
 /// A fault is over after this many heartbeats that do not repeat it.
-const HEARTBEATS_UNREPEATED: u64 = 3;
+const FAULT_EXPIRY_HEARTBEATS: u64 = 3;
 
 /// How long a reinstated worker stays in use.
 const REINSTATEMENT_PERIOD: Duration = Duration::from_secs(10);
@@ -43,11 +43,11 @@ impl Workers {
 
     /// Reinstates the quarantined workers that can run a class, if no other worker can. Returns whether there were any.
     pub(in crate::dispatch) fn reinstate_for(&mut self, now: Instant, id: ClassId) -> bool {
-        let Some(class) = self.class(id).filter(|class| class.able.is_empty()) else {
+        let Some(class) = self.class(id).filter(|class| class.eligible.is_empty()) else {
             return false;
         };
         let helps =
-            |worker: &Worker| worker.is_quarantined && worker.suits(&class.need, &class.program);
+            |worker: &Worker| worker.is_quarantined && worker.can_run(&class.need, &class.program);
         let all: Vec<_> = self.iter().filter(|(_, it)| helps(it)).map(|(id, _)| *id).collect();
         all.iter().for_each(|id| self.reinstate(now, *id));
         !all.is_empty()
@@ -56,7 +56,7 @@ impl Workers {
     /// Puts a worker to use for a while, if it is quarantined.
     pub(in crate::dispatch) fn reinstate(&mut self, now: Instant, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| worker.is_quarantined) {
-            self.change(id, |worker| {
+            self.update(id, |worker| {
                 worker.is_quarantined = false;
                 worker.bad_disk.iter_mut().for_each(|disk| disk.reinstated_until = now + REINSTATEMENT_PERIOD);
             });
@@ -71,17 +71,17 @@ impl Dispatcher {
     }
 
     /// Notes the fault that a worker repeats with each heartbeat.
-    pub(super) fn note_disk(
+    pub(super) fn note_disk_fault(
         &mut self,
         now: Instant,
         state: &State,
         id: WorkerId,
         fault: DiskFault,
     ) {
-        let has_others = self.workers.iter().any(|(other, it)| *other != id && it.usable());
-        self.workers.change(id, |worker| {
+        let has_others = self.workers.iter().any(|(other, it)| *other != id && it.is_usable());
+        self.workers.update(id, |worker| {
             let reinstated_until = worker.bad_disk.as_ref().map_or(now, |disk| disk.reinstated_until);
-            worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.heartbeat, reinstated_until });
+            worker.bad_disk = Some(BadDisk { fault, heartbeat: worker.last_heartbeat, reinstated_until });
             worker.is_quarantined = has_others && reinstated_until <= now;
         });
         if self.workers.get(&id).is_some_and(|worker| worker.is_quarantined) {
@@ -90,13 +90,13 @@ impl Dispatcher {
     }
 
     /// Forgets a fault that the worker has stopped to report.
-    pub(super) fn forget_disk(&mut self, id: WorkerId) {
+    pub(super) fn expire_disk_fault(&mut self, id: WorkerId) {
         let is_over = |worker: &Worker| {
             let last = worker.bad_disk.as_ref().map(|disk| disk.heartbeat);
-            last.is_some_and(|last| last + HEARTBEATS_UNREPEATED < worker.heartbeat)
+            last.is_some_and(|last| last + FAULT_EXPIRY_HEARTBEATS < worker.last_heartbeat)
         };
         if self.workers.get(&id).is_some_and(is_over) {
-            self.workers.change(id, |worker| (worker.bad_disk, worker.is_quarantined) = (None, false));
+            self.workers.update(id, |worker| (worker.bad_disk, worker.is_quarantined) = (None, false));
             self.blob_handler().plan_under_replicated();
         }
     }

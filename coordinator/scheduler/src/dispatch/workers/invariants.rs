@@ -12,28 +12,28 @@ use crate::dispatch::attempts::Attempts;
 
 impl Workers {
     /// Checks each worker's load, and the slot counts.
-    pub(in crate::dispatch) fn check(&self, attempts: &Attempts) -> Result<(), Violation> {
+    pub(in crate::dispatch) fn check_invariants(&self, attempts: &Attempts) -> Result<(), Violation> {
         let mut sums: SortedMap<WorkerId, Resources> = SortedMap::new();
         let mut long: SortedMap<WorkerId, u32> = SortedMap::new();
         for (id, attempt) in attempts.all() {
             if attempt.blocked.iter().any(|range| !attempt.open.covers(range)) {
                 return violated("what is blocked is open", format!("attempt {id}"));
             }
-            if attempt.hold != attempt.due() {
-                let what = format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.due());
+            if attempt.hold != attempt.expected_hold() {
+                let what = format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.expected_hold());
                 return violated("a range occupies a slot unless all of it waits", what);
             }
             let long = long.entry(attempt.worker).or_insert(0);
-            *long += u32::from(attempt.occupies()) * attempt.long();
-            sums.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held());
+            *long += u32::from(attempt.occupies_slots()) * attempt.long_range_count();
+            sums.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held_resources());
         }
         for (id, worker) in self.iter() {
-            if worker.long != long.remove(id).unwrap_or(0) {
-                let what = format!("worker {id}: books say {}", worker.long);
+            if worker.long_ranges != long.remove(id).unwrap_or(0) {
+                let what = format!("worker {id}: books say {}", worker.long_ranges);
                 return violated("a worker's long ranges are counted", what);
             }
             let sum = sums.remove(id).unwrap_or(Resources::cpus(0));
-            if occupied(&sum) != occupied(&worker.held) {
+            if without_zero_counts(&sum) != without_zero_counts(&worker.held) {
                 let what = format!("worker {id} holds {sum:?}, books say {:?}", worker.held);
                 return violated("a worker's load is the sum of its ranges", what);
             }
@@ -43,9 +43,9 @@ impl Workers {
                 return violated("a custom resource is not given out twice", what);
             }
             for (number, class) in self.classes() {
-                let listed = class.able.iter().filter(|(_, worker)| worker == id).count();
-                let able = worker.usable() && worker.suits(&class.need, &class.program);
-                let there = class.able.contains(&(worker.load(), *id));
+                let listed = class.eligible.iter().filter(|(_, worker)| worker == id).count();
+                let able = worker.is_usable() && worker.can_run(&class.need, &class.program);
+                let there = class.eligible.contains(&(worker.load(), *id));
                 if listed != usize::from(able) || able != there {
                     let what = format!(
                         "worker {id} in class {number:?}: {listed} times, load {}",
@@ -62,14 +62,14 @@ impl Workers {
         {
             return violated("batches and their holders list each other", format!("{listed} listed"));
         }
-        let slots: u32 = self.values().filter(|worker| worker.usable()).map(|w| w.total.cpus).sum();
+        let slots: u32 = self.values().filter(|worker| worker.is_usable()).map(|w| w.total.cpus).sum();
         if slots != self.slots() {
             return violated(
                 "slots are those of usable workers",
                 format!("{slots}, not {}", self.slots()),
             );
         }
-        let idle = self.values().filter(|worker| worker.usable());
+        let idle = self.values().filter(|worker| worker.is_usable());
         let idle: u32 = idle.map(|w| w.total.cpus.saturating_sub(w.held.cpus)).sum();
         if idle != self.idle_slots() {
             let what = format!("{idle}, not {}", self.idle_slots());
@@ -80,7 +80,7 @@ impl Workers {
 }
 
 /// `held` without custom resources whose count is zero, for comparison.
-fn occupied(held: &Resources) -> Resources {
+fn without_zero_counts(held: &Resources) -> Resources {
     let mut occupied = held.clone();
     occupied.custom.retain(|_, count| *count > 0);
     occupied

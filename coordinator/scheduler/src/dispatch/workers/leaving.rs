@@ -9,7 +9,7 @@ use crate::dispatch::Dispatcher;
 
 impl Workers {
     /// Whether a worker may be given blobs to keep.
-    pub(in crate::dispatch) fn stays(&self, id: WorkerId) -> bool {
+    pub(in crate::dispatch) fn is_staying(&self, id: WorkerId) -> bool {
         self.is_usable(id) && !self.leaving.contains(&id)
     }
 }
@@ -21,10 +21,10 @@ impl Dispatcher {
     }
 
     /// Handles the wish that a worker repeats with each heartbeat.
-    pub(super) fn note_leaving(&mut self, id: WorkerId, wish: bool) {
+    pub(super) fn note_leaving(&mut self, id: WorkerId, wants_to_leave: bool) {
         let workers = &mut self.workers;
         let may_leave =
-            wish && workers.iter().any(|(other, _)| *other != id && workers.stays(*other));
+            wants_to_leave && workers.iter().any(|(other, _)| *other != id && workers.is_staying(*other));
         let has_changed = match may_leave {
             true => workers.leaving.insert(id),
             false => workers.leaving.remove(&id),

@@ -15,11 +15,11 @@ use allhands_common::wire::worker::InventoryEntry;
 
 use super::Workers;
 use crate::dispatch::attempts::UNSENT;
-use crate::dispatch::attempts::report::Origin;
+use crate::dispatch::attempts::report::ReportOrigin;
 use crate::dispatch::handlers::AttemptHandler;
-use crate::dispatch::place::ANY;
+use crate::dispatch::place::FULL_RANGE;
 use crate::dispatch::{Dispatcher, Timer};
-use crate::{Action, Charge, Command, State};
+use crate::{Action, RerunReason, Command, State};
 
 /// Number of lost workers that are remembered for display.
 const LOST_MAX: usize = 256;
@@ -63,7 +63,7 @@ impl Dispatcher {
     }
 
     /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
-    pub(super) fn lose_worker(
+    pub(super) fn declare_worker_lost(
         &mut self,
         now: Instant,
         state: &State,
@@ -77,19 +77,19 @@ impl Dispatcher {
             let (name, resources) = (worker.name.clone(), worker.total.clone());
             self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
         }
-        self.workers.change(id, |worker| worker.present = false);
+        self.workers.update(id, |worker| worker.present = false);
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
-        worker.given_up = true;
+        worker.is_declared_lost = true;
         worker.drop_orders();
-        worker.given.clear();
+        worker.outcomes_in_flight.clear();
         worker.batches.values_mut().for_each(|is_sent| *is_sent = false);
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
         self.records.note_worker_lost(&self.attempts, id, &attempts);
         for attempt in attempts {
-            self.attempt_handler(now, state).lose_attempt(attempt, out);
+            self.attempt_handler(now, state).abandon_attempt(attempt, out);
         }
-        self.graph.forget_watches(id);
+        self.graph.clear_worker_waits(id);
         self.workers.forget_starting(id);
         self.blob_handler().replan_worker_blobs(id);
         if !connected {
@@ -100,23 +100,23 @@ impl Dispatcher {
 
     fn forget_worker(&mut self, id: WorkerId) {
         self.workers.forget_starting(id);
-        self.workers.delist_holder(id);
+        self.workers.remove_holder(id);
         self.workers.by_id.remove(&id);
         self.blobs.forget_worker(id);
     }
 
     /// Handles a worker's disconnection.
-    pub(in crate::dispatch) fn worker_gone(&mut self, id: WorkerId) {
+    pub(in crate::dispatch) fn on_worker_disconnected(&mut self, id: WorkerId) {
         self.blobs.forget_wants(id);
-        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
+        if self.workers.get(&id).is_some_and(|worker| worker.is_declared_lost) {
             self.forget_worker(id);
         }
-        self.workers.change(id, |worker| worker.present = false);
+        self.workers.update(id, |worker| worker.present = false);
         self.blob_handler().on_replica_disconnected(id);
     }
 
     /// Restores a worker that was given up and has reappeared on its old connection.
-    pub(super) fn take_back(
+    pub(super) fn restore_lost_worker(
         &mut self,
         now: Instant,
         state: &State,
@@ -126,32 +126,32 @@ impl Dispatcher {
     ) {
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         self.workers.lost.remove(&id);
-        worker.given_up = false;
+        worker.is_declared_lost = false;
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
             boot: worker.boot,
             name: worker.name.clone(),
             resources: worker.total.clone(),
         }));
-        self.workers.change(id, |worker| worker.present = true);
-        self.workers.orders_due(id);
-        self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
+        self.workers.update(id, |worker| worker.present = true);
+        self.workers.flush_delayed_orders(id);
+        self.timers.set(now + self.config.worker_timeout, Timer::Worker(id));
         // The worker has already reported its unacknowledged outcomes, and will not repeat them.
         let open: Vec<InventoryEntry> =
             held.iter().map(|held| InventoryEntry { unacknowledged: Vec::new(), ..held.clone() }).collect();
         self.attempt_handler(now, state).adopt(id, &open);
-        self.blob_handler().store_is_back(id, out);
+        self.blob_handler().reinstate_store(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
     }
 }
 
 impl AttemptHandler<'_> {
     /// Gives up an attempt. Outcomes that it has already reported are still committed.
-    fn lose_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
-        self.forget_originals(id, ANY);
+    fn abandon_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
+        self.forget_originals(id, FULL_RANGE);
         let Some(attempt) = self.attempts.get(&id) else { return };
-        let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
-        let unsent = attempt.sent == UNSENT;
+        let origin = ReportOrigin { batch: attempt.batch, attempt: id, worker: attempt.worker };
+        let unsent = attempt.sent_in_message == UNSENT;
         let blocked = attempt.blocked.clone();
         let mut open: Vec<TaskRange> = blocked.iter().collect();
         for range in attempt.open.iter() {
@@ -182,24 +182,24 @@ impl AttemptHandler<'_> {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        blocked.iter().for_each(|range| self.task_handler().put_back(origin.batch, *range));
+        blocked.iter().for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
         let mut rest = open.iter();
         // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
             self.charge_loss(origin, first.start, out);
-            self.task_handler().put_back(origin.batch, TaskRange::new(first.start + 1, first.end));
+            self.task_handler().return_to_pending(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
-        rest.chain(&unreported).for_each(|range| self.task_handler().put_back(origin.batch, *range));
+        rest.chain(&unreported).for_each(|range| self.task_handler().return_to_pending(origin.batch, *range));
     }
 
-    fn charge_loss(&mut self, origin: Origin, index: u32, out: &mut Vec<Action>) {
+    fn charge_loss(&mut self, origin: ReportOrigin, index: u32, out: &mut Vec<Action>) {
         let batch_state = self.state.batches.get(&origin.batch);
-        let losses = batch_state.map_or(0, |batch| batch.exception(index).losses);
+        let losses = batch_state.map_or(0, |batch| batch.try_counts(index).losses);
         if losses + 1 > SYSTEM_RETRIES {
             let range = TaskRange::new(index, index + 1);
             self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);
         } else {
-            self.charge(origin, index, Charge::Loss, 0, out);
+            self.charge(origin, index, RerunReason::WorkerLost, 0, out);
         }
     }
 }

@@ -10,7 +10,7 @@ use allhands_common::wire::resident::FromReader;
 use allhands_common::wire::worker::{FromWorker, InventoryEntry};
 
 use crate::dispatch::attempts::cancel;
-use crate::dispatch::clients::refusal;
+use crate::dispatch::clients::refusal_reason;
 use crate::dispatch::{Dispatcher, cancelled};
 use crate::{Action, Requester, Command, State};
 
@@ -24,11 +24,11 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         if let FromWorker::Register(registration) = message {
-            self.values.registered(id);
+            self.values.on_worker_registered(id);
             return self.register(now, state, registration, out);
         }
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
-        worker.last_heard = now;
+        worker.last_seen = now;
         match message {
             // The shell joins the parts of inventories, serves programs, and arranges direct links.
             FromWorker::Register(_)
@@ -40,34 +40,34 @@ impl Dispatcher {
             | FromWorker::Reader(FromReader::WantAddress(_))
             | FromWorker::WantArguments(_) => {}
             FromWorker::Reader(FromReader::Want(ids)) => {
-                self.values.want(state, (Requester::Worker(id), None), ids, out)
+                self.values.on_values_requested(state, (Requester::Worker(id), None), ids, out)
             }
-            FromWorker::Value(value) => self.values.received(id, value, out),
-            FromWorker::HoldsResults(batches) => self.workers.note_brought(state, id, &batches, &[]),
+            FromWorker::Value(value) => self.values.on_value_received(id, value, out),
+            FromWorker::HoldsResults(batches) => self.workers.note_held_batches(state, id, &batches, &[]),
             FromWorker::WantBlob { blob, use_relay } => {
-                if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
+                if !self.blobs.notify_source_changed(&self.workers, id, blob.id, out)
                     && !self.blob_handler().try_relay(now, Requester::Worker(id), blob, use_relay, out)
                 {
-                    self.blob_handler().want_blob(id, blob, out);
+                    self.blob_handler().on_blob_wanted(id, blob, out);
                 }
             }
             FromWorker::CorruptData { node, blob } => self.blobs.distrust(id, node, blob),
             FromWorker::HaveBlobs { added, removed } => {
-                self.blob_handler().blobs_changed(id, &added, &removed, out)
+                self.blob_handler().on_blobs_changed(id, &added, &removed, out)
             }
             FromWorker::Heartbeat { number, processed, inventory } => {
-                if self.take_beat(now, id, number, processed) {
-                    self.take_inventory(now, state, id, processed, &inventory, out);
+                if self.accept_heartbeat(now, id, number, processed) {
+                    self.handle_inventory(now, state, id, processed, &inventory, out);
                 }
             }
-            FromWorker::ShortHeartbeat { .. } if worker.given_up => {
+            FromWorker::ShortHeartbeat { .. } if worker.is_declared_lost => {
                 out.push(Action::WantInventory { worker: id })
             }
             FromWorker::ShortHeartbeat { number, processed, running } => {
-                if self.take_beat(now, id, number, processed) {
+                if self.accept_heartbeat(now, id, number, processed) {
                     running
                         .into_iter()
-                        .for_each(|it| self.attempt_handler(now, state).pulse(id, it));
+                        .for_each(|it| self.attempt_handler(now, state).on_heartbeat(id, it));
                 }
             }
             FromWorker::Measured(measurements) => {
@@ -77,15 +77,15 @@ impl Dispatcher {
                             self.workers.note_starting(&self.attempts, id, &all)
                         }
                         Measurement::Leaving(wish) => self.note_leaving(id, wish),
-                        Measurement::Disk(fault) => self.note_disk(now, state, id, fault),
+                        Measurement::Disk(fault) => self.note_disk_fault(now, state, id, fault),
                         Measurement::Paths(paths) => {
-                            self.workers.change(id, |worker| worker.paths = Some(paths));
+                            self.workers.update(id, |worker| worker.paths = Some(paths));
                         }
                         Measurement::Slots(slots) => {
-                            self.workers.change_ability(id, |it| it.total.cpus = slots.max(1));
+                            self.workers.update_capabilities(id, |it| it.total.cpus = slots.max(1));
                             self.clients.announce_slots(self.workers.slots(), out);
                         }
-                        Measurement::MemoryNeeds(needs) => self.note_needs(now, id, &needs),
+                        Measurement::MemoryNeeds(needs) => self.record_memory_needs(now, id, &needs),
                         Measurement::Used(used) => self.usages.note_used(state, &used),
                         Measurement::Running(load, tasks) => {
                             self.usages.note_running(now, id, load, tasks);
@@ -95,14 +95,14 @@ impl Dispatcher {
                 }
             }
             FromWorker::Report { processed, ended } => {
-                self.workers.forget_given(id, processed);
+                self.workers.forget_processed_outcomes(id, processed);
                 for one in ended {
-                    self.attempt_handler(now, state).report(id, one, out);
-                    self.blobs.tell_missed(&mut self.clients, out);
+                    self.attempt_handler(now, state).handle_report(id, one, out);
+                    self.blobs.request_recomputation(&mut self.clients, out);
                 }
             }
             FromWorker::Watch { owner, awaited } => {
-                self.graph.watch_for(&mut self.workers, state, id, &owner, awaited)
+                self.graph.add_worker_waits(&mut self.workers, state, id, &owner, awaited)
             }
             FromWorker::Poll { owner, awaited } => {
                 self.graph.poll_outcome(&mut self.workers, state, id, &owner, awaited)
@@ -114,28 +114,28 @@ impl Dispatcher {
                 let failed = cancelled(reason);
                 out.push(Action::Propose(match group {
                     Some(group) => Command::CancelGroup { job, group, failed },
-                    None => Command::StopJob { job, rest: failed },
+                    None => Command::StopJob { job, remaining_failure: failed },
                 }));
             }
             FromWorker::Submit(children) => {
                 for child in children {
-                    let (batch, refusal) = (child.batch, refusal(&child.spec));
+                    let (batch, refusal) = (child.batch, refusal_reason(&child.spec));
                     out.push(Action::Propose(Command::Call { worker: id, child }));
                     // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
                     if let Some(message) = refusal {
                         let cause = Cause::Unplaceable { message };
-                        let rest = Failed { cause, worker: None, attempt: None, tries: 0 };
-                        out.push(Action::Propose(Command::Stop { batch, rest }));
+                        let remaining_failure = Failed { cause, worker: None, attempt: None, tries: 0 };
+                        out.push(Action::Propose(Command::Stop { batch, remaining_failure }));
                     }
                 }
             }
-            FromWorker::CannotKeep { blob, reason } => self.blob_handler().cannot_keep(id, blob, reason),
+            FromWorker::CannotKeep { blob, reason } => self.blob_handler().on_keep_refused(id, blob, reason),
             FromWorker::Notes(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => {
                 self.records.note_observation(&self.attempts, id, attempt, what)
             }
             FromWorker::Draining => {
-                self.workers.change(id, |worker| worker.draining = true);
+                self.workers.update(id, |worker| worker.draining = true);
                 // Any worker may be needed for its blobs. The next heartbeats decide anew who can leave.
                 self.workers.leaving.clear();
                 self.blob_handler().replan_worker_blobs(id);
@@ -144,25 +144,25 @@ impl Dispatcher {
     }
 
     /// Does what every heartbeat needs. Returns `false` for one that was overtaken.
-    fn take_beat(&mut self, now: Instant, id: WorkerId, number: u64, processed: u64) -> bool {
-        let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.heartbeat)
+    fn accept_heartbeat(&mut self, now: Instant, id: WorkerId, number: u64, processed: u64) -> bool {
+        let Some(worker) = self.workers.by_id.get_mut(&id).filter(|it| number > it.last_heartbeat)
         else {
             return false;
         };
-        worker.heartbeat = number;
-        if processed < core::mem::replace(&mut worker.sent_before, worker.sent) {
+        worker.last_heartbeat = number;
+        if processed < core::mem::replace(&mut worker.last_message_at_heartbeat, worker.last_message) {
             // The last message may have been lost. An empty one reveals the gap.
             self.workers.mark_for_flush(id);
         }
         self.workers.forget_starting(id);
         // This precedes the inventory, so that tasks that still wait for a sent outcome are answered again.
-        self.workers.forget_given(id, processed);
-        self.workers.forget_refusals(now, id);
-        self.forget_disk(id);
+        self.workers.forget_processed_outcomes(id, processed);
+        self.workers.expire_refusals(now, id);
+        self.expire_disk_fault(id);
         true
     }
 
-    fn take_inventory(
+    fn handle_inventory(
         &mut self,
         now: Instant,
         state: &State,
@@ -171,8 +171,8 @@ impl Dispatcher {
         held: &[InventoryEntry],
         out: &mut Vec<Action>,
     ) {
-        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
-            self.take_back(now, state, id, held, out);
+        if self.workers.get(&id).is_some_and(|worker| worker.is_declared_lost) {
+            self.restore_lost_worker(now, state, id, held, out);
         }
         self.attempt_handler(now, state).reconcile(id, Some(processed), held, out);
         self.attempt_handler(now, state).stop_all_cancelled(id);

@@ -17,13 +17,13 @@ use crate::dispatch::timers::{Timer, Timers};
 const ORDER_DELAY: Duration = Duration::from_millis(5);
 
 /// Number of non-urgent orders that are sent without further waiting.
-const IDLE_ORDERS_MAX: usize = 64;
+const DELAYED_ORDERS_MAX: usize = 64;
 
 /// Weighted size of a short order: about 60 bytes of head.
 const ORDER_BYTES: usize = 4 * 60;
 
 /// Whether an order waits for a silent worker. Nothing repeats a release, and it must not overtake an order to keep.
-const fn outlasts_silence(order: &Order) -> bool {
+const fn is_kept_for_absent_worker(order: &Order) -> bool {
     matches!(
         order,
         Order::Forget { .. } | Order::Fetched { .. } | Order::Release { .. } | Order::Keep { .. }
@@ -40,12 +40,12 @@ impl Workers {
     /// because a message's head may be only a quarter of its bulk.
     pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let worker = self.by_id.get_mut(&id);
-        let Some(worker) = worker.filter(|worker| worker.present || outlasts_silence(&order))
+        let Some(worker) = worker.filter(|worker| worker.present || is_kept_for_absent_worker(&order))
         else {
             return;
         };
         if worker.bundle_bytes + bytes > BUNDLE_BYTES_MAX && worker.bundle_bytes > 0 {
-            worker.cuts.push(worker.orders.len());
+            worker.message_boundaries.push(worker.orders.len());
             worker.bundle_bytes = 0;
         }
         worker.bundle_bytes += bytes;
@@ -77,17 +77,17 @@ impl Workers {
             if !worker.present {
                 continue;
             }
-            let idle = |order: &Order| {
+            let is_deferrable = |order: &Order| {
                 matches!(
                     order,
                     Order::Committed { .. } | Order::Forget { .. } | Order::Fetched { .. }
                 )
             };
-            let patient = !worker.orders.is_empty()
-                && worker.orders.len() < IDLE_ORDERS_MAX
-                && worker.orders.iter().all(idle);
+            let may_wait = !worker.orders.is_empty()
+                && worker.orders.len() < DELAYED_ORDERS_MAX
+                && worker.orders.iter().all(is_deferrable);
             let due = *worker.orders_due.get_or_insert(now + ORDER_DELAY);
-            if patient && now < due {
+            if may_wait && now < due {
                 timers.set(due, Timer::Orders(id));
                 continue;
             }
@@ -95,39 +95,39 @@ impl Workers {
             worker.bundle_bytes = 0;
             let mut orders = core::mem::take(&mut worker.orders);
             let mut begun = 0;
-            for cut in core::mem::take(&mut worker.cuts) {
+            for cut in core::mem::take(&mut worker.message_boundaries) {
                 let rest = orders.split_off(cut - begun);
-                worker.sent += 1;
-                out.push(Action::Order { worker: id, number: worker.sent, orders });
+                worker.last_message += 1;
+                out.push(Action::Order { worker: id, number: worker.last_message, orders });
                 (orders, begun) = (rest, cut);
             }
-            worker.sent += 1;
-            out.push(Action::Order { worker: id, number: worker.sent, orders });
+            worker.last_message += 1;
+            out.push(Action::Order { worker: id, number: worker.last_message, orders });
         }
     }
 
     /// Whether an outcome has been sent to a worker that has not processed it yet.
-    pub(in crate::dispatch) fn was_given(&self, worker: WorkerId, awaited: Awaited) -> bool {
-        self.get(&worker).is_some_and(|worker| worker.given.contains_key(&awaited))
+    pub(in crate::dispatch) fn is_outcome_in_flight(&self, worker: WorkerId, awaited: Awaited) -> bool {
+        self.get(&worker).is_some_and(|worker| worker.outcomes_in_flight.contains_key(&awaited))
     }
 
     /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
     /// again.
-    pub(super) fn forget_given(&mut self, id: WorkerId, processed: u64) {
+    pub(super) fn forget_processed_outcomes(&mut self, id: WorkerId, processed: u64) {
         if let Some(worker) = self.by_id.get_mut(&id) {
-            worker.given.retain(|_, number| *number > processed);
+            worker.outcomes_in_flight.retain(|_, number| *number > processed);
         }
     }
 
     /// Records that the order that was added last carries the outcome `of`. Does nothing for an absent worker, to which nothing is sent.
-    pub(in crate::dispatch) fn note_given(&mut self, id: WorkerId, of: Awaited) {
+    pub(in crate::dispatch) fn note_outcome_sent(&mut self, id: WorkerId, of: Awaited) {
         if let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) {
-            worker.given.insert(of, worker.open_message());
+            worker.outcomes_in_flight.insert(of, worker.current_message_number());
         }
     }
 
     /// Has a worker's delayed orders sent. They may have been sent already: avoid an empty message.
-    pub(in crate::dispatch) fn orders_due(&mut self, id: WorkerId) {
+    pub(in crate::dispatch) fn flush_delayed_orders(&mut self, id: WorkerId) {
         if self.get(&id).is_some_and(|worker| !worker.orders.is_empty()) {
             self.mark_for_flush(id);
         }
@@ -137,14 +137,14 @@ impl Workers {
 impl Worker {
     /// Drops the unsent orders of a worker that is given up, except those that wait for its return.
     pub(super) fn drop_orders(&mut self) {
-        self.orders.retain(outlasts_silence);
+        self.orders.retain(is_kept_for_absent_worker);
         // Their sizes are not known any more, so each ends a message.
-        self.cuts = (1..=self.orders.len()).collect();
+        self.message_boundaries = (1..=self.orders.len()).collect();
         self.bundle_bytes = 0;
     }
 
     /// Number of the message that carries the order that was added last.
-    pub(in crate::dispatch) const fn open_message(&self) -> u64 {
-        self.sent + 1 + self.cuts.len() as u64
+    pub(in crate::dispatch) const fn current_message_number(&self) -> u64 {
+        self.last_message + 1 + self.message_boundaries.len() as u64
     }
 }

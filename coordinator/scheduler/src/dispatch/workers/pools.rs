@@ -9,7 +9,7 @@ use allhands_common::time::Instant;
 use super::Workers;
 
 /// How long a pool is remembered after its last request. This leaves time for a restart, or for a new tunnel.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const POOL_TTL: Duration = Duration::from_secs(30);
 
 impl Workers {
     pub(in crate::dispatch) fn note_pool(
@@ -19,11 +19,11 @@ impl Workers {
         arch: Option<&str>,
     ) {
         self.pools.retain(|_, until| now < *until);
-        self.pools.insert((offer.clone(), arch.map(Into::into)), now + SILENCE_MAX);
+        self.pools.insert((offer.clone(), arch.map(Into::into)), now + POOL_TTL);
     }
 
     /// Whether a pool has the resources or the processor that all present workers lack. It is no help against other obstacles.
-    pub(in crate::dispatch) fn awaits_pool(
+    pub(in crate::dispatch) fn can_pool_provide(
         &self,
         now: Instant,
         platform: &Platform,
@@ -31,7 +31,7 @@ impl Workers {
     ) -> bool {
         self.pools.iter().any(|((offer, arch), until)| {
             let mut able =
-                self.values().filter(|worker| worker.usable() && need.fits(&worker.total));
+                self.values().filter(|worker| worker.is_usable() && need.fits(&worker.total));
             now < *until
                 && need.fits(offer)
                 && arch.as_ref().is_none_or(|arch| platform.runs_on(arch))

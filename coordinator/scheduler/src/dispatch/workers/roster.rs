@@ -8,14 +8,14 @@ use allhands_common::wire::worker::Registration;
 
 use super::losses::LostWorker;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::timers::{Silence, Timer};
+use crate::dispatch::timers::{SilenceCheck, Timer};
 use crate::{Action, Command, State};
 
 impl Dispatcher {
     /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
     /// two daemons share an identity.
     pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
-        self.workers.get(&worker).is_some_and(|worker_state| worker_state.earlier.contains(&boot))
+        self.workers.get(&worker).is_some_and(|worker_state| worker_state.earlier_boots.contains(&boot))
     }
 
     /// Handles a worker's first or repeated registration.
@@ -29,7 +29,7 @@ impl Dispatcher {
         let id = new.worker;
         let (earlier, has_restarted) = self.workers.boots_before(id, new.boot);
         if has_restarted {
-            self.lose_worker(now, state, id, out);
+            self.declare_worker_lost(now, state, id, out);
         }
         let record = state.workers.get(&id);
         if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
@@ -42,18 +42,18 @@ impl Dispatcher {
             }));
         }
         self.workers.register(now, &new, earlier);
-        self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
+        self.timers.set(now + self.config.worker_timeout, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
         let results = core::mem::take(&mut new.store_info.results);
         // Orders to keep blobs come before those that release results.
         self.blob_handler().register_store(id, *new.store_info, out);
-        self.workers.note_brought(state, id, &results, &new.inventory);
+        self.workers.note_held_batches(state, id, &results, &new.inventory);
         if let Some(worker) = self.workers.get(&id) {
-            self.attempts.registered(worker);
+            self.attempts.on_worker_registered(worker);
         }
         self.attempt_handler(now, state).adopt(id, &new.inventory);
         self.attempt_handler(now, state).reconcile(id, None, &new.inventory, out);
-        if let Some(awaited) = &mut self.workers.awaited {
+        if let Some(awaited) = &mut self.workers.awaiting_registration {
             awaited.remove(&id);
             if awaited.is_empty() {
                 self.finish_resume(now, state, out);
@@ -63,7 +63,7 @@ impl Dispatcher {
     }
 
     /// Gives up a worker that has been silent too long. `at` is when this check was due.
-    pub(in crate::dispatch) fn check_worker(
+    pub(in crate::dispatch) fn check_worker_timeout(
         &mut self,
         at: Instant,
         now: Instant,
@@ -71,17 +71,17 @@ impl Dispatcher {
         id: WorkerId,
         out: &mut Vec<Action>,
     ) {
-        if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
+        if self.workers.get(&id).is_some_and(|worker| worker.is_declared_lost) {
             return;
         }
-        let allowed = self.config.worker_lost;
+        let allowed = self.config.worker_timeout;
         let worker = self.workers.get(&id);
         // A worker of the roster may not have registered with this leader yet.
-        let last_heard = worker.map_or_else(|| self.timers.began(), |worker| worker.last_heard);
-        match Silence::of(last_heard + allowed, at, now, allowed) {
-            Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
-            Silence::TimedOut if worker.is_some() => self.lose_worker(now, state, id, out),
-            Silence::TimedOut => {
+        let last_seen = worker.map_or_else(|| self.timers.started_at(), |worker| worker.last_seen);
+        match SilenceCheck::evaluate(last_seen + allowed, at, now, allowed) {
+            SilenceCheck::RecheckAt(then) => self.timers.set(then, Timer::Worker(id)),
+            SilenceCheck::TimedOut if worker.is_some() => self.declare_worker_lost(now, state, id, out),
+            SilenceCheck::TimedOut => {
                 let Some(record) = state.workers.get(&id) else { return };
                 let (name, resources) = (record.name.clone(), record.resources.clone());
                 self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });
@@ -97,17 +97,17 @@ impl Dispatcher {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        if self.workers.awaited.take().is_none() {
+        if self.workers.awaiting_registration.take().is_none() {
             return;
         }
         self.blob_handler().plan_under_replicated();
         self.attempt_handler(now, state).fail_abandoned(out);
         self.attempt_handler(now, state).supersede_all(out);
-        self.single_flight.look_up_held(&self.attempts, state);
+        self.single_flight.look_up_adopted(&self.attempts, state);
     }
 
     /// Handles a worker's addition to the roster, or its removal.
-    pub(in crate::dispatch) fn roster_changed(
+    pub(in crate::dispatch) fn on_roster_changed(
         &mut self,
         now: Instant,
         worker: WorkerId,
@@ -116,10 +116,10 @@ impl Dispatcher {
     ) {
         match self.workers.get(&worker) {
             None if present => {
-                self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
+                self.timers.set(now + self.config.worker_timeout, Timer::Worker(worker));
             }
             // It came back while its `LeaveWorker` entry was being committed.
-            Some(worker_state) if !present && !worker_state.given_up => {
+            Some(worker_state) if !present && !worker_state.is_declared_lost => {
                 out.push(Action::Propose(Command::JoinWorker {
                     worker,
                     boot: worker_state.boot,

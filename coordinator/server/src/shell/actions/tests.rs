@@ -25,10 +25,10 @@ fn opened() -> Vec<Command> {
         Command::OpenJob {
             session: CLIENT,
             request: RequestId(0),
-            low: RequestId(0),
+            low_water_mark: RequestId(0),
             program: program(b"p"),
             name: "j".into(),
-            detached: None,
+            detached_retention_ms: None,
         },
         Command::OpenBatch {
             session: CLIENT,
@@ -41,7 +41,7 @@ fn opened() -> Vec<Command> {
             tasks: 1,
             segment: Bytes::from_static(b"a").into(),
             sealed: false,
-            kept: false,
+            keeps_outcomes: false,
             dependencies: Vec::new(),
         },
     ]
@@ -83,7 +83,7 @@ fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
     let entry = rig.shell.proposals.take(ClusterTime(1)).unwrap();
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
-    let Cause::Cancelled { reason } = &stop.rest.cause else { panic!("{stop:?}") };
+    let Cause::Cancelled { reason } = &stop.failure.cause else { panic!("{stop:?}") };
     assert!(reason.contains("more than the limit of"), "{reason}");
 }
 

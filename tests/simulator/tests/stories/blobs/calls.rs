@@ -118,7 +118,7 @@ fn worker_that_repeats_an_ended_call_retains_the_blob_that_was_passed_on() {
 #[test]
 fn worker_that_repeats_a_compacted_call_retains_the_blob_that_another_call_needs() {
     let (mut leader, parent) = with_parent(3, None);
-    leader.state.keep_whole(0);
+    leader.state.set_unshrunk_max(0);
     let first = child(parent, 0);
     let (worker, by) = begun(&leader.call(1, vec![given(parent, attempt(0), 0, true)]), first);
     leader.call(1, vec![given(parent, attempt(0), 1, true)]);
@@ -139,7 +139,7 @@ fn draining_worker_hands_over_blobs_that_calls_need() {
 fn worker_that_reruns_a_parent_task_retains_the_blob_that_its_children_need() {
     let (mut leader, parent) = with_parent(2, None);
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
-    leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     let lost = leader.live(&[2], 2500);
     assert_eq!(words(&lost), [], "nobody has it");
     let again = full_runs(&lost).into_iter().find(|(_, run)| run.batch == parent.batch);
@@ -153,7 +153,7 @@ fn worker_that_recreates_a_blob_lost_during_replication_is_told_to_keep_it() {
     leader.call(1, vec![given(parent, attempt(0), 0, true)]);
     // The second is asked to get it from the first, which is then lost.
     drain(&mut leader, 1);
-    leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     let lost = leader.live(&[2, 3], 2500);
     let again = full_runs(&lost).into_iter().find(|(_, run)| run.batch == parent.batch);
     let (_, run) = again.unwrap();

@@ -115,7 +115,7 @@ fn second_worker_is_told_to_retain_its_copy_of_a_blob_while_the_first_is_offline
     let mut leader = with_workers(3);
     assert_eq!(keep(&mut leader, 1, Some(1)), [(1, true)]);
     assert_eq!(words(&have(&mut leader, 2, true)), []);
-    let gone = leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    let gone = leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     assert_eq!(words(&gone), [(2, true)], "and nobody copies it yet");
     assert_eq!(words(&register(&mut leader, 1, &[(BLOB, true)])).len(), 2, "one is enough again");
 }
@@ -161,11 +161,11 @@ fn worker_retains_a_blob_that_it_recomputed_after_failing_to_download_it() {
 
 /// Cached results need it, or do not any more.
 fn cache_needs(leader: &mut Leader, needed: bool) -> Vec<Action> {
-    let (blobs, no_more) = match needed {
+    let (blobs, released) = match needed {
         true => (vec![BlobRef { id: BLOB, bytes: BYTES }], vec![]),
         false => (vec![], vec![BLOB]),
     };
-    leader.step(Event::CacheNeeds { blobs, no_more })
+    leader.step(Event::CacheBlobsChanged { blobs, released })
 }
 
 #[test]
@@ -177,15 +177,15 @@ fn cached_result_has_two_replicas_whether_or_not_a_client_needs_it() {
     assert_eq!(needs(&mut leader, true), [], "they know");
     have(&mut leader, 2, true);
     assert_eq!(release(&mut leader), [(1, true), (2, true)], "only for the cache from now on");
-    assert!(leader.dispatcher.has_all(&[BLOB]));
-    assert!(!leader.dispatcher.has_all(&[BLOB, BlobId([1; 32])]));
+    assert!(leader.dispatcher.has_all_blobs(&[BLOB]));
+    assert!(!leader.dispatcher.has_all_blobs(&[BLOB, BlobId([1; 32])]));
     assert_eq!(keep(&mut leader, 1, None), [(1, true), (2, true)]);
     assert_eq!(needs(&mut leader, false).len(), 1, "one is enough for a session");
     assert_eq!(release(&mut leader).len(), 1);
     assert_eq!(needs(&mut leader, false), []);
-    assert!(leader.dispatcher.has_all(&[BLOB]), "nobody has removed it");
-    (1..=3).for_each(|worker| _ = leader.step(Event::WorkerGone { worker: WorkerId(worker) }));
-    assert!(!leader.dispatcher.has_all(&[BLOB]));
+    assert!(leader.dispatcher.has_all_blobs(&[BLOB]), "nobody has removed it");
+    (1..=3).for_each(|worker| _ = leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) }));
+    assert!(!leader.dispatcher.has_all_blobs(&[BLOB]));
 }
 
 /// Who is told to keep it, and whether only for the cache.
@@ -216,9 +216,9 @@ fn workers_may_evict_a_blob_that_only_the_result_cache_needs() {
 
     // The workers need the space. A third worker might evict another result to take this one, and so on.
     assert_eq!(cannot(&mut leader, 1), (vec![], vec![]));
-    assert!(leader.dispatcher.has_all(&[BLOB]));
+    assert!(leader.dispatcher.has_all_blobs(&[BLOB]));
     assert_eq!(cannot(&mut leader, 2), (vec![], vec![]));
-    assert!(!leader.dispatcher.has_all(&[BLOB]), "nobody is told that it is there");
+    assert!(!leader.dispatcher.has_all_blobs(&[BLOB]), "nobody is told that it is there");
 
     // So it is computed again, and kept anew, also by those.
     have(&mut leader, 3, true);
@@ -251,7 +251,7 @@ fn lost_replica_is_replaced_from_a_surviving_one() {
     let mut leader = with_workers(3);
     keep(&mut leader, 2, Some(1));
     have(&mut leader, 2, true);
-    leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     let told = leader.live(&[2, 3], 2500);
     assert_eq!(words(&told), [(3, true)]);
     have(&mut leader, 3, true);
@@ -259,7 +259,7 @@ fn lost_replica_is_replaced_from_a_surviving_one() {
     assert_eq!(words(&register(&mut leader, 1, &[(BLOB, true)])), []);
     // The last ones are lost: there is nobody to ask.
     for worker in [1, 2, 3] {
-        leader.step(Event::WorkerGone { worker: WorkerId(worker) });
+        leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) });
     }
     register(&mut leader, 4, &[]);
     assert_eq!(words(&leader.live(&[4], 2500)), []);
@@ -270,9 +270,9 @@ fn blob_is_unavailable_after_its_only_worker_reconnects_without_it() {
     let mut leader = with_workers(2);
     have(&mut leader, 1, true);
     cache_needs(&mut leader, true);
-    assert!(leader.dispatcher.has_all(&[BLOB]));
+    assert!(leader.dispatcher.has_all_blobs(&[BLOB]));
     assert_eq!(words(&register(&mut leader, 1, &[])), [(1, true)]);
-    assert!(!leader.dispatcher.has_all(&[BLOB]));
+    assert!(!leader.dispatcher.has_all_blobs(&[BLOB]));
 }
 
 #[test]
@@ -317,7 +317,7 @@ fn new_leader_learns_from_clients_which_blobs_workers_must_retain() {
 fn blob_that_a_disconnected_client_dropped_is_released_when_it_reconnects() {
     let mut leader = with_workers(1);
     keep(&mut leader, 1, Some(1));
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     assert_eq!(words(&leader.attach(&[])), []);
     let again = FromClient::Keep { blobs: vec![keep_of(1, Some(1))], is_complete: true };
     assert_eq!(words(&leader.client(again)), []);
@@ -404,7 +404,7 @@ proptest! {
                 }
                 Step::Gone(worker) => {
                     there.remove(&worker);
-                    leader.step(Event::WorkerGone { worker: WorkerId(worker) })
+                    leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) })
                 }
                 Step::Drain(worker) | Step::Have(worker) | Step::Cannot(worker)
                     if !there.contains(&worker) => continue,
@@ -421,7 +421,7 @@ proptest! {
                 }
                 Step::Release => leader.client(FromClient::Release { blobs: vec![BLOB] }),
                 Step::Away => {
-                    leader.step(Event::ClientGone { session: SESSION });
+                    leader.step(Event::ClientDisconnected { session: SESSION });
                     leader.attach(&[])
                 }
                 Step::Wait => {
@@ -437,7 +437,7 @@ proptest! {
             told(words(&actions));
         }
         let nothing = FromClient::Keep { blobs: Vec::new(), is_complete: true };
-        leader.step(Event::ClientGone { session: SESSION });
+        leader.step(Event::ClientDisconnected { session: SESSION });
         leader.attach(&[]);
         let actions = leader.client(nothing);
         let keeping = told(words(&actions));

@@ -108,7 +108,7 @@ fn new_leader_waits_for_all_workers_before_adding_replicas() {
     assert_eq!(words(&register(&mut leader, 2, &[(BLOB, true)])), [(2, true)]);
     assert_eq!(words(&leader.live(&[1, 2, 3], 2500)), []);
     // One is killed: the third takes its place, and then all are started again.
-    leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     assert_eq!(words(&leader.live(&[2, 3], 2500)), [(3, true)]);
     have(&mut leader, 3, true);
     let mut leader = leader.succeed();

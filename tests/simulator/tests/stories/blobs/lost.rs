@@ -45,7 +45,7 @@ fn task_is_retried_without_limit_while_its_lost_input_blob_can_be_recomputed() {
         assert_eq!(runs(&leader.live(&[1], 200)), [(1, attempt(number + 1), range(0, 1))]);
     }
     leader.finish(1, attempt(9), 0, range(0, 1));
-    assert!(leader.state.batches[&batch(0)].over());
+    assert!(leader.state.batches[&batch(0)].is_over());
 }
 
 #[test]

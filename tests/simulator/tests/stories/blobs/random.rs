@@ -120,7 +120,7 @@ proptest! {
                 Step::Gone(worker) => {
                     account.there.remove(&worker);
                     account.waiting.remove(&worker);
-                    leader.step(Event::WorkerGone { worker: WorkerId(worker) })
+                    leader.step(Event::WorkerDisconnected { worker: WorkerId(worker) })
                 }
                 // The shell lets nobody speak who is not there.
                 Step::Have(worker, _) | Step::Lose(worker) | Step::Want(worker)
@@ -143,7 +143,7 @@ proptest! {
                 }
                 Step::ClientGone => {
                     (account.attached, account.session_waits) = (false, false);
-                    leader.step(Event::ClientGone { session: SESSION })
+                    leader.step(Event::ClientDisconnected { session: SESSION })
                 }
                 Step::Offer | Step::Withdraw | Step::Ask | Step::AskNoMore
                     if !account.attached => continue,

@@ -7,7 +7,7 @@ use super::*;
 /// Who is to be given the blob by way of the leader, from which workers, and how many clients are to come.
 fn passed(actions: &[Action]) -> Vec<(Requester, Vec<Holder>, usize)> {
     let passed = actions.iter().filter_map(|action| match action {
-        Action::PassOn { to, blob, from, clients } => {
+        Action::Relay { to, blob, from, clients } => {
             assert_eq!(*blob, BlobRef { id: BLOB, bytes: BYTES });
             let from = from.iter().map(|(_, holder, _)| holder.clone()).collect();
             Some((*to, from, clients.len()))
@@ -56,7 +56,7 @@ fn disconnected_blob_source_does_not_make_the_leader_relay_later_requests() {
     offer(&mut leader);
     let unreached = |leader: &mut Leader, worker| leader.worker(worker, want_of(BLOB, true));
     unreached(&mut leader, 1);
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     assert_eq!(passed(&unreached(&mut leader, 3)).len(), 1, "this once");
     for worker in [1, 3] {
         assert_eq!(passed(&want(&mut leader, worker)), []);

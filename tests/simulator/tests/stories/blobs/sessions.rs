@@ -59,7 +59,7 @@ fn client_is_not_told_of_blob_sources_after_it_stops_asking_or_disconnects() {
     assert_eq!(responses(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new());
     lose(&mut leader, 1);
     ask(&mut leader);
-    leader.step(Event::ClientGone { session: SESSION });
+    leader.step(Event::ClientDisconnected { session: SESSION });
     assert_eq!(leader.dispatcher.blobs().blobs.len(), 0);
     leader.attach(&[]);
     assert_eq!(responses(&have(&mut leader, 1, true)), Vec::<Vec<_>>::new(), "it has to ask anew");
@@ -84,7 +84,7 @@ fn new_leader_tells_a_waiting_client_where_a_blob_is_once_its_worker_registers()
 fn lost_worker_is_not_listed_as_a_blob_source() {
     let mut leader = with_workers(1);
     have(&mut leader, 1, true);
-    leader.step(Event::WorkerGone { worker: WorkerId(1) });
+    leader.step(Event::WorkerDisconnected { worker: WorkerId(1) });
     assert_eq!(responses(&ask(&mut leader)), [vec![]]);
 }
 

@@ -31,8 +31,8 @@ impl Callers {
     }
 
     fn miss(&mut self, step: TaskId) -> Vec<Action> {
-        let (keys, found) = (vec![key(7)], RangeSet::new());
-        self.leader.step(Event::CacheResponse { batch: step.batch, range: range(0, 1), keys, found })
+        let (keys, hits) = (vec![key(7)], RangeSet::new());
+        self.leader.step(Event::CacheResponse { batch: step.batch, range: range(0, 1), keys, hits })
     }
 
     /// The first caller has reserved the key. Returns the step of the second, which waits.

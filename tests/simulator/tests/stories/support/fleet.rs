@@ -128,7 +128,7 @@ impl Fleet {
     }
 
     fn is_over(&self) -> bool {
-        self.leader.state.batches[&batch(0)].over()
+        self.leader.state.batches[&batch(0)].is_over()
     }
 
     fn inventory(&self, worker: u64) -> Vec<InventoryEntry> {

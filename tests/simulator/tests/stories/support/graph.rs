@@ -9,7 +9,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, InventoryEntry, Order, RangeEnd};
-use allhands_scheduler::{Action, Located};
+use allhands_scheduler::{Action, OutcomeLocation};
 use bytes::Bytes;
 
 use super::leader::{Leader, orders};
@@ -97,7 +97,7 @@ pub(crate) fn gives(actions: &[Action]) -> Vec<(u64, TaskId)> {
 /// What `actions` give the client.
 pub(crate) fn given_to_client(actions: &[Action]) -> Vec<TaskId> {
     let given = actions.iter().filter_map(|action| match action {
-        Action::Give { of, .. } => Some(of.iter().map(|of| of.task)),
+        Action::SendAwaited { awaited, .. } => Some(awaited.iter().map(|of| of.task)),
         _ => None,
     });
     given.flatten().collect()
@@ -175,13 +175,13 @@ impl Leader {
     /// Why a kept task ended without a value, as whoever waits for it is told.
     pub(crate) fn cause(&self, task: TaskId) -> Option<Cause> {
         match self.state.locate(of(task), None) {
-            Located::Failed(failed) => Some(failed.cause),
-            Located::Row { segment, row } => {
+            OutcomeLocation::Failed(failed) => Some(failed.cause),
+            OutcomeLocation::Row { segment, row } => {
                 let segment = Segment::parse(self.segments[&segment].clone()).unwrap();
                 let (tag, text) = segment.value(row).unwrap();
                 (tag == ERROR).then(|| codec::decode::<Failed>(text).unwrap().cause)
             }
-            Located::Rows { .. } => None,
+            OutcomeLocation::Rows { .. } => None,
         }
     }
 

@@ -101,10 +101,10 @@ impl Leader {
         self.state.apply(index, Entry { at, commands }, &mut effects);
         self.state.check().unwrap();
         for effect in &effects {
-            if let Effect::Keep { segment, bytes } = effect {
+            if let Effect::StoreSegment { segment, bytes } = effect {
                 self.segments.insert(*segment, bytes.clone());
             }
-            if let Effect::Drop { segment } = effect {
+            if let Effect::DeleteSegment { segment } = effect {
                 self.segments.remove(segment).expect("only kept segments are dropped");
             }
         }
@@ -349,7 +349,7 @@ pub(crate) fn delivered(actions: &[Action]) -> Vec<(u32, TaskRange)> {
 /// What `actions` tell the client.
 pub(crate) fn told(actions: &[Action]) -> Vec<ToClient> {
     let told = actions.iter().filter_map(|action| match action {
-        Action::Tell { message, .. } => Some(message.clone()),
+        Action::SendToClient { message, .. } => Some(message.clone()),
         _ => None,
     });
     told.collect()

@@ -5,12 +5,12 @@ use alloc::format;
 use allhands_common::sorted::SortedMap;
 use allhands_common::violation::{Violation, violated};
 
-use super::{Needs, SESSION_RUNS_MAX};
+use super::{ChunkNeeds, SESSION_RUNS_MAX};
 use crate::dispatch::clients::Clients;
 
-impl Needs {
+impl ChunkNeeds {
     /// Runs do not overlap, are counted, and belong to sessions that are known.
-    pub(in crate::dispatch) fn check(&self, clients: &Clients) -> Result<(), Violation> {
+    pub(in crate::dispatch) fn check_invariants(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what| violated("what tasks map is of one piece", what);
         let mut counts = SortedMap::new();
         for (batch, wanted) in &self.batches {
@@ -26,10 +26,10 @@ impl Needs {
             }
             *counts.entry(wanted.session).or_insert(0) += wanted.runs.len();
         }
-        if counts != self.runs_of {
-            return wrong(format!("{counts:?}, books say {:?}", self.runs_of));
+        if counts != self.run_counts {
+            return wrong(format!("{counts:?}, books say {:?}", self.run_counts));
         }
-        if let Some(session) = counts.keys().find(|id| !clients.knows(id)) {
+        if let Some(session) = counts.keys().find(|id| !clients.contains(id)) {
             return wrong(format!("session {session} is not known"));
         }
         match counts.iter().find(|(_, runs)| **runs > SESSION_RUNS_MAX) {

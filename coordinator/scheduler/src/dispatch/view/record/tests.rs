@@ -18,7 +18,7 @@ fn batch(job: u64) -> Batch {
         call: 0,
         tasks: 100,
         spec: BatchSpec { name, functions, policy, options }.into(),
-        opened: ClusterTime(0),
+        opened_at: ClusterTime(0),
         arguments: SmallVec::new(),
         sealed: true,
         kept: false,
@@ -28,8 +28,8 @@ fn batch(job: u64) -> Batch {
 
 fn assign(records: &mut Records, job: u64, range: TaskRange, number: u64) -> AttemptId {
     let attempt = AttemptId { term: Term(1), number };
-    let origin = Origin { batch: BATCH, attempt, worker: WorkerId(1) };
-    records.assigned(origin, &batch(job), range, PLACEMENT, 0);
+    let origin = ReportOrigin { batch: BATCH, attempt, worker: WorkerId(1) };
+    records.note_assigned(origin, &batch(job), range, PLACEMENT, 0);
     attempt
 }
 
@@ -40,16 +40,16 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
     for job in 0..JOBS_MAX as u64 + 10 {
         assign(&mut records, job, one, job);
     }
-    assert!(records.of(JobId(9)).is_none() && records.of(JobId(10)).is_some());
-    let jobs = 1000..1000 + 2 * (STRETCHES_IN_ALL_MAX / STRETCHES_MAX) as u64;
+    assert!(records.get(JobId(9)).is_none() && records.get(JobId(10)).is_some());
+    let jobs = 1000..1000 + 2 * (TOTAL_STRETCHES_MAX / STRETCHES_MAX) as u64;
     for job in jobs.clone() {
         let each = 0..STRETCHES_MAX as u64 + 5;
         each.for_each(|number| _ = assign(&mut records, job, one, job << 32 | number));
     }
     let kept: usize = records.jobs.values().map(|record| record.stretches.len()).sum();
-    assert_eq!((kept, records.stretches), (STRETCHES_IN_ALL_MAX, STRETCHES_IN_ALL_MAX));
-    let newest = records.of(JobId(jobs.end - 1)).unwrap();
-    assert_eq!((newest.stretches.len(), newest.forgotten()), (STRETCHES_MAX, 5));
+    assert_eq!((kept, records.stretches), (TOTAL_STRETCHES_MAX, TOTAL_STRETCHES_MAX));
+    let newest = records.get(JobId(jobs.end - 1)).unwrap();
+    assert_eq!((newest.stretches.len(), newest.dropped_count()), (STRETCHES_MAX, 5));
     // What is not there any more ends without a trace.
     records.close(AttemptId { term: Term(1), number: 0 });
 }
@@ -57,8 +57,8 @@ fn leader_drops_the_timelines_of_the_oldest_jobs_at_its_limit() {
 #[test]
 fn recorded_ready_time_is_removed_only_for_the_requested_range_of_tasks() {
     let mut records = Records::default();
-    records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
-    records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
+    records.note_ready(BATCH, TaskRange::new(0, 10), Moment(5));
+    records.note_ready(BATCH, TaskRange::new(20, 30), Moment(7));
     assert_eq!(records.take_ready(BATCH, TaskRange::new(12, 20)), None);
     assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), Some(Moment(7)));
     assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), None, "it is given out");
@@ -66,7 +66,7 @@ fn recorded_ready_time_is_removed_only_for_the_requested_range_of_tasks() {
     let (five, seven) = (Some(Moment(5)), Some(Moment(7)));
     assert_eq!(at, [five, five, None, None, None, seven, seven, None]);
     records.forget_batch(BATCH);
-    assert!(records.ready.is_empty());
+    assert!(records.ready_times.is_empty());
 }
 
 #[test]
@@ -76,17 +76,17 @@ fn timeline_entry_is_small_in_memory() {
 
 #[test]
 fn slow_task_is_recorded_in_the_job_history_even_after_many_newer_tasks_have_ended() {
-    let mut records = Records { observed: Some(Observed::default()), ..Records::default() };
+    let mut records = Records { history_buffer: Some(HistoryBuffer::default()), ..Records::default() };
     let long = assign(&mut records, 0, TaskRange::new(0, 2), 0);
     let jobs = core::iter::repeat_n(0, 2 * STRETCHES_MAX).chain(1..2 * JOBS_MAX as u64);
     for (job, number) in jobs.zip(1..) {
         let short = assign(&mut records, job, TaskRange::new(2, 3), number);
         records.close(short);
     }
-    records.ended(long, TaskRange::new(0, 1), EndReason::Ran, 7, 1);
+    records.note_ended(long, TaskRange::new(0, 1), EndReason::Ran, 7, 1);
     records.close(long);
-    assert!(records.is_counted_right());
-    let spans = records.observed.unwrap().into_details().flat_map(|details| details.spans);
+    assert!(records.is_consistent());
+    let spans = records.history_buffer.unwrap().into_details().flat_map(|details| details.spans);
     let theirs = spans.map(|span| span.stretch).filter(|one| one.range.start < 2);
     assert_eq!(theirs.map(|one| one.end.unwrap()).collect::<Vec<_>>(), [EndReason::Ran, EndReason::GivenUp]);
 }
