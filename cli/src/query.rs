@@ -9,7 +9,7 @@ use allhands_common::net::host_port::HostPort;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{AdminResponse, InspectRequest, NotesView, AdminRequest};
 use allhands_common::wire::record::Page;
-use allhands_server::cache::ask_directory;
+use allhands_server::cache::query_directory;
 use tokio::runtime::Builder;
 
 use crate::args::{Batch, Cache, Cancel, Clear, Query, QueryJob, QueryTask, Target, Tasks};
@@ -210,7 +210,7 @@ pub(crate) fn cache(command: &Cache) -> anyhow::Result<()> {
     };
     let (query, json) = (&cache.query, cache.query.json);
     let response = match cache.directory()? {
-        Some(directory) => ask_directory(&directory, request)?,
+        Some(directory) => query_directory(&directory, request)?,
         None => with_operator(query, async |operator| {
             match operator.request(&AdminRequest::Cache(request)).await? {
                 AdminResponse::Cache(response) => Ok(response),

@@ -164,7 +164,7 @@ impl Acceptor {
             self.log_refusal(&applicant.refuse(refusal).await);
             return Ok(());
         };
-        self.server.clone().client(owner, applicant.welcome(BUILD).await?.into()).await;
+        self.server.clone().serve_client(owner, applicant.welcome(BUILD).await?.into()).await;
         Ok(())
     }
 
@@ -174,7 +174,7 @@ impl Acceptor {
             Purpose::Client => self.serve_program(applicant, peer.name).await,
             Purpose::Worker => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    self.server.worker(&peer.name, link.into()).await;
+                    self.server.serve_worker(&peer.name, link.into()).await;
                     Ok(())
                 }
                 Err(error) => Err(error),

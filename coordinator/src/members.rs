@@ -12,7 +12,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::trust;
 use allhands_common::wire::admin::{AdminResponse, MemberChange, AdminRequest};
-use allhands_server::peers::name_of;
+use allhands_server::peers::certificate_name;
 use allhands_server::{Requester, ServerHandle};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -247,7 +247,7 @@ impl MembershipChanger {
         let Ok(place) = HostPort::new(at) else {
             return refused(format!("the address `{at}` does not have the form HOST:PORT"));
         };
-        if self.identity.is_revoked(&name_of(id)) {
+        if self.identity.is_revoked(&certificate_name(id)) {
             return refused(format!(
                 "coordinator {id} was removed, and numbers are never reused: give the new coordinator another number"
             ));
@@ -290,8 +290,8 @@ impl MembershipChanger {
             return Err(MembershipError::Busy);
         }
         if let Some(gone) = change.remove {
-            let revoke = AdminRequest::Trust(trust::TrustChange::Revoke { name: name_of(gone) });
-            match self.server.ask(Requester::Operator(operator.to_owned()), revoke).await {
+            let revoke = AdminRequest::Trust(trust::TrustChange::Revoke { name: certificate_name(gone) });
+            match self.server.request(Requester::Operator(operator.to_owned()), revoke).await {
                 Some(AdminResponse::Done(_)) => {}
                 Some(response @ AdminResponse::Refused(_)) => return Ok(response),
                 _ => return Err(MembershipError::NotLeader { leader: None }),

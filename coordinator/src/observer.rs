@@ -162,26 +162,26 @@ impl Observer {
             }
             // The leader's history is the newest.
             AdminRequest::FinishedJobs if self.raft_status().is_leader => {
-                let is_seen = move |job: &Summary| requester.sees(&job.owner);
+                let is_seen = move |job: &Summary| requester.may_access(&job.owner);
                 AdminResponse::Summaries(self.history.finished_jobs(JOBS_SHOWN_MAX, is_seen).await)
             }
             AdminRequest::History { job, from } if self.raft_status().is_leader => {
                 AdminResponse::History(Box::new(self.excerpt(requester, job, from).await?))
             }
             AdminRequest::Batches(prefix) => self.batches(requester, prefix).await?,
-            request => self.server.ask(requester, request).await?,
+            request => self.server.request(requester, request).await?,
         })
     }
 
     /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
     async fn batches(&self, requester: Requester, prefix: BatchPrefix) -> Option<AdminResponse> {
-        let response = self.server.ask(requester.clone(), AdminRequest::Batches(prefix)).await?;
+        let response = self.server.request(requester.clone(), AdminRequest::Batches(prefix)).await?;
         if response != AdminResponse::Batches(Vec::new()) {
             return Some(response);
         }
         let Some((job, batch)) = self.history.find(prefix).await else { return Some(response) };
         let is_seen =
-            matches!(self.server.ask(requester.clone(), AdminRequest::Job(job)).await?, AdminResponse::Job(_))
+            matches!(self.server.request(requester.clone(), AdminRequest::Job(job)).await?, AdminResponse::Job(_))
                 || self.excerpt(requester, job, u64::MAX).await?.summary.is_some();
         Some(if is_seen { AdminResponse::Batches(vec![batch]) } else { response })
     }
@@ -193,14 +193,14 @@ impl Observer {
             Requester::Operator(_) => true,
             Requester::Owner(_) => {
                 matches!(
-                    self.server.ask(requester.clone(), AdminRequest::Job(job)).await?,
+                    self.server.request(requester.clone(), AdminRequest::Job(job)).await?,
                     AdminResponse::Job(_)
                 )
             }
         };
         let stored = self.history.locate_job(job).await;
         let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
-        let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.sees(&job.owner));
+        let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| requester.may_access(&job.owner));
         Some(if is_seen {
             excerpt
         } else {
@@ -216,7 +216,7 @@ impl Observer {
         let live = self.ask(AdminRequest::LiveJob(job)).await?.into_live();
         let stored = self.history.locate_job(job).await;
         let explain =
-            move || stored.run(live).filter(|run| requester.sees(&run.summary.owner))?.explain(task);
+            move || stored.run(live).filter(|run| requester.may_access(&run.summary.owner))?.explain(task);
         Some(spawn_blocking(explain).await.ok()?.map_or(response, AdminResponse::Explanation))
     }
 

@@ -7,7 +7,7 @@ use allhands_common::bulk::Bulk;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::link::Link;
 use allhands_common::wire::admin::AdminRequest;
-use allhands_server::peers::{name_of, named};
+use allhands_server::peers::{certificate_name, parse_certificate_name};
 use allhands_server::{Requester, ServerHandle, piece_of_program};
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -38,7 +38,7 @@ impl PeerService {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(frame)) = receiver.recv_message().await {
             let reply = match frame {
-                PeerFrame::Log { request, .. } if name_of(CoordinatorId(request.from)) != peer => {
+                PeerFrame::Log { request, .. } if certificate_name(CoordinatorId(request.from)) != peer => {
                     tracing::warn!(
                         peer,
                         claims = request.from,
@@ -61,11 +61,11 @@ impl PeerService {
                     PeerResponseFrame::Program(read.await.ok().flatten().map(Bulk::from))
                 }
                 PeerFrame::Results { from } => {
-                    let results = self.server.results(from).await;
+                    let results = self.server.cache_page(from).await;
                     PeerResponseFrame::Results(results.map(|(applied, page)| (applied, page.into())))
                 }
                 PeerFrame::LogStatus => {
-                    let Some(CoordinatorId(caller)) = named(peer) else { return };
+                    let Some(CoordinatorId(caller)) = parse_certificate_name(peer) else { return };
                     match self.node.log_status_for(caller).await {
                         Ok(status) => PeerResponseFrame::LogStatus(status),
                         // This coordinator has stopped.

@@ -24,7 +24,7 @@ use allhands_common::program::{Piece, ProgramId};
 use allhands_common::wire::admin::{AdminResponse, NodeStatusView, AdminRequest};
 use allhands_common::wire::members::Members;
 use allhands_history::{FileId, FileInfo};
-use allhands_server::peers::{Asked, Peers, name_of};
+use allhands_server::peers::{PeerResponse, Peers, certificate_name};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
@@ -282,7 +282,7 @@ impl QuicPeers {
             let text = |error: &dyn std::error::Error| Arc::from(chain(error));
             let addresses = place.addresses().await.map_err(|error| text(&error))?;
             let addresses = host_port::reachable_from(listen, addresses);
-            let name = name_of(CoordinatorId(node));
+            let name = certificate_name(CoordinatorId(node));
             let expected = ExpectedPeer { role: Role::Coordinator, name: Some(&name) };
             let connecting = dial::connect(&endpoint, &addresses, expected, CONNECT_TIMEOUT);
             connecting.await.map_err(|error| text(&error))
@@ -294,7 +294,7 @@ impl QuicPeers {
 }
 
 impl Peers for QuicPeers {
-    fn program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> Asked<'_, Bytes> {
+    fn fetch_program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> PeerResponse<'_, Bytes> {
         let asked = async move {
             let frame = PeerFrame::Program { program, piece };
             match self.exchange(of.0, TrafficClass::Snapshot, frame, PROGRAM_TIMEOUT).await? {
@@ -305,7 +305,7 @@ impl Peers for QuicPeers {
         asked.boxed()
     }
 
-    fn results(&self, of: CoordinatorId, from: Bound<CacheKey>) -> Asked<'_, (LogIndex, Bytes)> {
+    fn fetch_cache_page(&self, of: CoordinatorId, from: Bound<CacheKey>) -> PeerResponse<'_, (LogIndex, Bytes)> {
         let asked = async move {
             let frame = PeerFrame::Results { from };
             match self.exchange(of.0, TrafficClass::Snapshot, frame, RESULTS_TIMEOUT).await? {

@@ -25,7 +25,7 @@ pub(crate) async fn raise_while_leading(node: Node, peers: Arc<QuicPeers>, serve
         // `None` is the minimum: a coordinator that was never reached may run an older release.
         let common = others.map(|id| peers.protocol(id)).chain([Some(newest_version())]).min().flatten();
         if let Some(protocol) = common {
-            server.raise(protocol).await;
+            server.raise_protocol(protocol).await;
         }
     }
 }

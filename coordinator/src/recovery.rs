@@ -11,8 +11,8 @@ use std::pin::pin;
 use allhands_common::codec::EncodeError;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
-use allhands_server::peers::{name_of, named};
-use allhands_server::{Durability, revocation};
+use allhands_server::peers::{certificate_name, parse_certificate_name};
+use allhands_server::{Durability, encode_revocation};
 use futures_util::StreamExt as _;
 use openraft::RaftLogReader as _;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
@@ -91,7 +91,7 @@ impl Survivor {
     ) -> Result<Self, RecoveryError> {
         let own = identity.own();
         let name = own.name.clone();
-        let Some(id) = named(&name) else { return Err(RecoveryError::Identity { name }) };
+        let Some(id) = parse_certificate_name(&name) else { return Err(RecoveryError::Identity { name }) };
         let (raft, empty) = (dir.join("raft"), || RecoveryError::Empty { dir: dir.to_owned() });
         if !raft.join("log").exists() {
             return Err(empty());
@@ -153,7 +153,7 @@ impl Survivor {
         let voted = self.log.get_log_reader().await.read_vote().await?;
         let term = voted.map_or(0, |vote: Vote| vote.leader_id.term).max(self.last.leader_id.term);
         let leader_id = LeaderId { term: term + TERM_INCREMENT, node_id: own };
-        let revoked = revocation(self.others().into_keys().map(name_of))?;
+        let revoked = encode_revocation(self.others().into_keys().map(certificate_name))?;
         let member = self.membership.membership().get_node(&own).cloned().unwrap_or_default();
         let alone = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, member)]))
             .map_err(io::Error::other)?;

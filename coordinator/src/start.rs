@@ -15,7 +15,7 @@ use allhands_common::net::renewal;
 use allhands_common::wire::members::Members;
 use allhands_history::History;
 use allhands_server::log::{CORE_REQUESTS_MAX, Leadership};
-use allhands_server::peers::{Others, Peers, name_of};
+use allhands_server::peers::{OtherCoordinators, Peers, certificate_name};
 use allhands_server::segments::{CACHE_BYTES, Segments};
 use allhands_server::{ClusteredConfig, cache};
 use rustix::io::Errno;
@@ -125,7 +125,7 @@ pub struct Coordinator {
 /// When its address, directory or identity are not what they should be.
 pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let own = config.identity.own().clone();
-    let expected = name_of(config.id);
+    let expected = certificate_name(config.id);
     if own.name != expected {
         return Err(RunError::Identity { name: own.name, expected });
     }
@@ -168,11 +168,11 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         id: config.id,
         segments: segments.clone(),
         programs: programs_dir.clone(),
-        others: Others { peers: Arc::clone(&peers) as Arc<dyn Peers>, ids },
+        others: OtherCoordinators { peers: Arc::clone(&peers) as Arc<dyn Peers>, ids },
         identity: config.identity.clone(),
         issuing: issuing.clone(),
         data_listen: config.data_listen,
-        reached_at: advertised_ip(&config).await,
+        advertised_ip: advertised_ip(&config).await,
         cache: cache::Config {
             directory: config.dir.join("cache"),
             bytes_max: config.cache_bytes,

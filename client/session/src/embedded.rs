@@ -166,10 +166,10 @@ pub(super) fn start(
             _ = coordinators.set(chain(&error));
         }
     });
-    spawn_local(entrance.clone().client(OWNER.into(), clients_end.into()));
+    spawn_local(entrance.clone().serve_client(OWNER.into(), clients_end.into()));
     let core = coordinator.abort_handle();
     spawn_local(async move {
-        entrance.worker("", workers_end.into()).await;
+        entrance.serve_worker("", workers_end.into()).await;
         // Without its worker nothing would ever run.
         core.abort();
     });

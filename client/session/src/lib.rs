@@ -55,7 +55,7 @@ use allhands_common::limit::SESSION_PINS_MAX;
 use allhands_common::wire::client::{KeepRequest, Offer};
 use allhands_common::wire::report::Exit;
 #[cfg(feature = "embedded")]
-use allhands_server::cache::{Found, Lookup};
+use allhands_server::cache::{CacheHit, Lookup};
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use allhands_calls::error::NoLink;
@@ -351,7 +351,7 @@ impl Session {
         if found.is_none() {
             self.warn_without_cache();
         }
-        let Found { tag, codec, value: bytes, blobs } = found?;
+        let CacheHit { tag, codec, value: bytes, blobs } = found?;
         let arrays = blobs.into_iter().map(|blob| Mapping::from_task_result(Stored::local(cluster, blob)));
         Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
     }
@@ -365,7 +365,7 @@ impl Session {
     /// Tells the user, once, if the cache of an embedded cluster cannot be used.
     pub fn warn_without_cache(&self) {
         #[cfg(feature = "embedded")]
-        if let Some(why) = self.lookup.get().and_then(Lookup::refusal) {
+        if let Some(why) = self.lookup.get().and_then(Lookup::take_open_error) {
             notice(format_args!(
                 "results are not cached: {why} (set `ALLHANDS_CACHE` to use another directory)"
             ));
@@ -376,7 +376,7 @@ impl Session {
     pub fn record_cache_hits(&self) {
         #[cfg(feature = "embedded")]
         if let Some(lookup) = self.lookup.get() {
-            lookup.count();
+            lookup.flush_hits();
         }
     }
 

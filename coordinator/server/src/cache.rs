@@ -52,8 +52,8 @@ use bytes::Bytes;
 use tokio::sync::{mpsc as answers, oneshot};
 
 use entry::Head;
-pub use lookup::{Found, Lookup};
-use refresh::{PendingRefresh, Unwritten};
+pub use lookup::{CacheHit, Lookup};
+use refresh::{PendingRefresh, UnwrittenKeys};
 use service::Service;
 pub(crate) use table::{Page, Table};
 
@@ -85,7 +85,7 @@ pub struct Config {
 pub struct LocalStore {
     open: Arc<dyn Fn() -> Option<Store> + Send + Sync>,
     /// Keys that the program must not read from the table yet.
-    unwritten: Arc<Unwritten>,
+    unwritten: Arc<UnwrittenKeys>,
 }
 
 impl LocalStore {
@@ -111,13 +111,13 @@ pub(crate) struct Owner([u8; 8]);
 
 impl Owner {
     /// The owner with this certificate name.
-    pub(crate) fn of(name: &str) -> Self {
+    pub(crate) fn from_name(name: &str) -> Self {
         let [a, b, c, d, e, f, g, h, ..] = *blake3::hash(name.as_bytes()).as_bytes();
         Self([a, b, c, d, e, f, g, h])
     }
 
     /// Converts the owner's key to the key in the table.
-    pub(crate) fn key(self, key: &CacheKey) -> CacheKey {
+    pub(crate) fn table_key(self, key: &CacheKey) -> CacheKey {
         let mut own = *key;
         own.0[..8].copy_from_slice(&self.0);
         own
@@ -129,7 +129,7 @@ const SKEW_MS: u64 = 10_000;
 
 /// Wall-clock time in milliseconds. Results outlive the cluster, so they cannot use the cluster's time.
 #[expect(clippy::disallowed_methods, reason = "nothing else outlives a restart")]
-pub(crate) fn machine_ms() -> u64 {
+pub(crate) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
@@ -188,18 +188,18 @@ pub(crate) enum Request {
         owner: String,
         caching: Caching,
         /// The segment of the arguments, which orders calls in time.
-        made: SegmentId,
+        argument_segment: SegmentId,
         at_ms: u64,
         task_us: u32,
     },
     /// Remove these keys, and reject results of calls with arguments before segment `made`. Replaces a dropped `Publish`.
-    Outdate { keys: Vec<CacheKey>, made: SegmentId, pending_refresh: Option<Arc<PendingRefresh>> },
+    Invalidate { keys: Vec<CacheKey>, argument_segment: SegmentId, pending_refresh: Option<Arc<PendingRefresh>> },
     /// Remove results until the rest fits `room`, and report how many were removed. Calls made after this request have their
     /// arguments in segment `since` or later.
     Reduce {
         owner: Option<String>,
-        which: CacheSelection,
-        room: CacheLimits,
+        selection: CacheSelection,
+        limits: CacheLimits,
         now_ms: u64,
         since: SegmentId,
         responder: Option<Responder>,
@@ -209,17 +209,17 @@ pub(crate) enum Request {
     /// Write the results, and remove the batch's spool.
     EndSpool { batch: BatchId },
     /// Report the blobs that results need.
-    Needed,
+    ListNeededBlobs,
     /// Report the statistics of functions.
-    Count { owner: Option<String>, now_ms: u64, responder: Responder },
+    Statistics { owner: Option<String>, now_ms: u64, responder: Responder },
     /// Report which keys have results.
     Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, responder: Responder },
     /// Report what remains to be copied from other coordinators. If entries were `missed`, clear the table first.
     CatchUp { missed: bool },
     /// Store a page from another coordinator.
-    Copy(CopiedPage),
+    ImportPage(CopiedPage),
     /// Write everything up to entry `applied`, then hand out the table for another coordinator to copy.
-    Show { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
+    Export { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
 /// A callback that takes the response to a request.
@@ -247,11 +247,11 @@ pub(crate) enum ServiceEvent {
     /// The response to a [`Request::LookUp`].
     LookedUp(LookupResult),
     /// Results need `blobs`, and no longer need `no_more`.
-    Needed { blobs: Vec<BlobRef>, no_more: Vec<BlobId> },
+    BlobsChanged { blobs: Vec<BlobRef>, released: Vec<BlobId> },
     /// Results after this key remain to be copied from other coordinators.
-    Lacks(Bound<CacheKey>),
+    CatchUpFrom(Bound<CacheKey>),
     /// A [`Request::Peek`] had a miss, although the client's previous one had only hits.
-    Missed,
+    PeekMissed,
 }
 
 /// The response to a [`Request::LookUp`].
@@ -264,17 +264,17 @@ pub(crate) struct LookupResult {
     pub(crate) rest: TaskRange,
     /// The key of each task in `range`, if it has one.
     pub(crate) keys: Vec<Option<CacheKey>>,
-    pub(crate) found: RangeSet,
+    pub(crate) hits: RangeSet,
     /// Outcome segments of the hits.
     pub(crate) outcomes: Vec<(TaskRange, Bytes)>,
     /// Hits that need blobs from workers.
-    pub(crate) needs: Vec<(u32, Vec<BlobId>)>,
+    pub(crate) needed_blobs: Vec<(u32, Vec<BlobId>)>,
     /// Blobs that the hits need, in the embedded worker's store. Held until the batch is forgotten.
-    pub(crate) lent: Vec<Blob>,
+    pub(crate) held_blobs: Vec<Blob>,
 }
 
 /// Limit on unanswered lookups. At 1 MiB of hits each, up to 64 MiB of responses may wait for the loop.
-const ASKED_MAX: usize = 64;
+const LOOKUPS_IN_FLIGHT_MAX: usize = 64;
 
 /// Limit on outcomes waiting to be published, in bytes. If the disk cannot keep up, further outcomes are not cached.
 const UNPUBLISHED_BYTES_MAX: usize = 256 << 20;
@@ -285,24 +285,24 @@ pub(crate) struct Cache {
     config: Config,
     service: Option<(mpsc::Sender<Request>, JoinHandle<()>)>,
     /// Bytes of outcomes that the service has not processed yet.
-    unpublished: Arc<AtomicUsize>,
+    unpublished_bytes: Arc<AtomicUsize>,
     /// Holds at most [`LOOKUPS_IN_FLIGHT_MAX`] lookup results, plus the service's other events.
     events: answers::UnboundedReceiver<ServiceEvent>,
     event_sender: answers::UnboundedSender<ServiceEvent>,
     /// Ranges waiting to be looked up.
-    later: VecDeque<(BatchId, TaskRange)>,
+    queued_lookups: VecDeque<(BatchId, TaskRange)>,
     /// Number of unanswered lookups.
-    asked: usize,
+    lookups_in_flight: usize,
     /// Blobs held for each batch in the embedded worker's store.
-    lent: BTreeMap<BatchId, Vec<Blob>>,
+    held_blobs: BTreeMap<BatchId, Vec<Blob>>,
     /// Batches that have a spool.
     spooled: BTreeSet<BatchId>,
     /// Callers waiting for the result of a `ReduceCache` entry, by its number.
-    pub(crate) waiting: BTreeMap<u64, Responder>,
+    pub(crate) pending_reductions: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
-    pub(crate) numbered: u64,
+    pub(crate) reductions_proposed: u64,
     /// Calls of the current step whose clients will probably get cache hits before the commit, by batch and first task.
-    pub(crate) found_soon: BTreeSet<(BatchId, u32)>,
+    pub(crate) expected_hits: BTreeSet<(BatchId, u32)>,
 }
 
 impl Cache {
@@ -311,47 +311,47 @@ impl Cache {
         Self {
             config,
             service: None,
-            unpublished: Arc::default(),
+            unpublished_bytes: Arc::default(),
             events,
             event_sender,
-            later: VecDeque::new(),
-            asked: 0,
-            lent: BTreeMap::new(),
+            queued_lookups: VecDeque::new(),
+            lookups_in_flight: 0,
+            held_blobs: BTreeMap::new(),
             spooled: BTreeSet::new(),
-            waiting: BTreeMap::new(),
-            numbered: 0,
-            found_soon: BTreeSet::new(),
+            pending_reductions: BTreeMap::new(),
+            reductions_proposed: 0,
+            expected_hits: BTreeSet::new(),
         }
     }
 
     /// Queues a range for lookup. The rest of a partly answered lookup goes `first`.
     pub(crate) fn queue_lookup(&mut self, batch: BatchId, range: TaskRange, first: bool) {
         match first {
-            true => self.later.push_front((batch, range)),
-            false => self.later.push_back((batch, range)),
+            true => self.queued_lookups.push_front((batch, range)),
+            false => self.queued_lookups.push_back((batch, range)),
         }
     }
 
     /// The next queued range, unless too many lookups are unanswered.
     pub(crate) fn next_lookup(&mut self) -> Option<(BatchId, TaskRange)> {
-        if self.asked >= ASKED_MAX {
+        if self.lookups_in_flight >= LOOKUPS_IN_FLIGHT_MAX {
             return None;
         }
-        self.later.pop_front()
+        self.queued_lookups.pop_front()
     }
 
     /// Drops queued lookups when this node steps down. The next leader repeats them.
     pub(crate) fn clear_lookups(&mut self) {
-        self.later.clear();
+        self.queued_lookups.clear();
     }
 
     /// Whether results may exist: the service runs, or its directory exists.
-    pub(crate) fn is_begun(&self) -> bool {
+    pub(crate) fn may_have_results(&self) -> bool {
         self.service.is_some() || self.config.directory.exists()
     }
 
     /// Holds the blobs that these outcomes need in the embedded worker's store, which might otherwise drop them.
-    pub(crate) fn hold(&self, outcomes: &Rows) -> Vec<Blob> {
+    pub(crate) fn hold_blobs(&self, outcomes: &Rows) -> Vec<Blob> {
         let Some(local_store) = &self.config.local_store else { return Vec::new() };
         let Rows { segment, rows, .. } = outcomes;
         let naming = segment.ranges_with_names().flat_map(|some| {
@@ -386,15 +386,15 @@ impl Cache {
     }
 
     /// Holds blobs until `batch` is forgotten.
-    pub(crate) fn lend(&mut self, batch: BatchId, blobs: Vec<Blob>) {
+    pub(crate) fn hold_for_batch(&mut self, batch: BatchId, blobs: Vec<Blob>) {
         if !blobs.is_empty() {
-            self.lent.entry(batch).or_default().extend(blobs);
+            self.held_blobs.entry(batch).or_default().extend(blobs);
         }
     }
 
     /// Releases the blobs held for a batch.
     pub(crate) fn forget(&mut self, batch: &BatchId) {
-        drop(self.lent.remove(batch));
+        drop(self.held_blobs.remove(batch));
         self.end_spool(*batch);
     }
 
@@ -402,27 +402,27 @@ impl Cache {
     fn begin_spool(&mut self, batch: BatchId, owner: &str, caching: &Caching) {
         let is_embedded = self.config.local_store.is_some();
         if is_embedded && caching.namespace.starts_with(RUN_PREFIX) && self.spooled.insert(batch) {
-            self.ask(Request::BeginSpool { batch, owner: owner.into(), caching: caching.clone() });
+            self.send(Request::BeginSpool { batch, owner: owner.into(), caching: caching.clone() });
         }
     }
 
     /// Removes the spool of a batch that is over. Results of its cancelled tasks must not be recovered.
     pub(crate) fn end_spool(&mut self, batch: BatchId) {
         if self.spooled.remove(&batch) {
-            self.ask(Request::EndSpool { batch });
+            self.send(Request::EndSpool { batch });
         }
     }
 
     /// Sends a request to the service, and starts its thread on first use.
-    pub(crate) fn ask(&mut self, request: Request) {
+    pub(crate) fn send(&mut self, request: Request) {
         if let Request::LookUp { batch, owner, caching, .. } = &request {
-            self.asked += 1;
+            self.lookups_in_flight += 1;
             self.begin_spool(*batch, owner, caching);
         }
         if self.service.is_none() {
-            let (requests, taken) = mpsc::channel();
-            let (config, unpublished) = (self.config.clone(), Arc::clone(&self.unpublished));
-            let service = Service::new(config, taken, self.event_sender.clone(), unpublished);
+            let (requests, receiver) = mpsc::channel();
+            let (config, unpublished) = (self.config.clone(), Arc::clone(&self.unpublished_bytes));
+            let service = Service::new(config, receiver, self.event_sender.clone(), unpublished);
             let thread = thread::Builder::new().name("allhands-cache".into());
             match thread.spawn(move || service.run()) {
                 Ok(thread) => self.service = Some((requests, thread)),
@@ -435,7 +435,7 @@ impl Cache {
                 }
             }
         }
-        let request = self.unless_too_much(request);
+        let request = self.shed_if_overloaded(request);
         if let Some((requests, _)) = &self.service {
             // The thread runs until this sender is dropped.
             _ = requests.send(request);
@@ -444,22 +444,22 @@ impl Cache {
 
     /// Turns a `Publish` into an `Outdate` if too much waits to be published. The results are then not stored, and a refresh
     /// removes the old ones.
-    fn unless_too_much(&self, request: Request) -> Request {
-        let Request::Publish { outcomes, arguments, owner, caching, made, .. } = &request else {
+    fn shed_if_overloaded(&self, request: Request) -> Request {
+        let Request::Publish { outcomes, arguments, owner, caching, argument_segment, .. } = &request else {
             return request;
         };
         let bytes = outcomes.segment.bytes().len();
-        if self.unpublished.load(Ordering::Relaxed) + bytes <= UNPUBLISHED_BYTES_MAX {
-            self.unpublished.fetch_add(bytes, Ordering::Relaxed);
+        if self.unpublished_bytes.load(Ordering::Relaxed) + bytes <= UNPUBLISHED_BYTES_MAX {
+            self.unpublished_bytes.fetch_add(bytes, Ordering::Relaxed);
             return request;
         }
         let results = outcomes.rows.len();
         tracing::warn!(results, "the result cache's disk is too slow; results were not cached");
         let keys = if caching.refresh { keys_for(owner, arguments) } else { Vec::new() };
-        let made = *made;
+        let argument_segment = *argument_segment;
         match request {
             Request::Publish { pending_refresh, .. } => {
-                Request::Outdate { keys, made, pending_refresh }
+                Request::Invalidate { keys, argument_segment, pending_refresh }
             }
             other => other,
         }
@@ -468,7 +468,7 @@ impl Cache {
     /// Waits for the next event from the service.
     pub(crate) async fn next_event(&mut self) -> Option<ServiceEvent> {
         let event = self.events.recv().await;
-        self.asked -= usize::from(matches!(event, Some(ServiceEvent::LookedUp(_))));
+        self.lookups_in_flight -= usize::from(matches!(event, Some(ServiceEvent::LookedUp(_))));
         event
     }
 }
@@ -485,8 +485,8 @@ impl Drop for Cache {
 
 /// The table keys of these calls.
 fn keys_for(owner: &str, arguments: &Rows) -> Vec<CacheKey> {
-    let whose = Owner::of(owner);
-    service::keys_of(arguments).map(|(_, key)| whose.key(&key)).collect()
+    let whose = Owner::from_name(owner);
+    service::keys_of(arguments).map(|(_, key)| whose.table_key(&key)).collect()
 }
 
 /// Whether `directory` has a table of results, even an empty one.
@@ -498,7 +498,7 @@ pub fn has_results(directory: &Path) -> bool {
 ///
 /// # Errors
 /// The table cannot be opened.
-pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheResponse, OpenError> {
+pub fn query_directory(directory: &Path, request: CacheRequest) -> Result<CacheResponse, OpenError> {
     // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
     let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
@@ -507,12 +507,12 @@ pub fn ask_directory(directory: &Path, request: CacheRequest) -> Result<CacheRes
     let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, local_store });
     let (sender, receiver) = mpsc::channel();
     let responder = Responder::new(move |reply| _ = sender.send(reply));
-    let now_ms = machine_ms();
+    let now_ms = wall_clock_ms();
     match request {
-        CacheRequest::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),
+        CacheRequest::Functions => cache.send(Request::Statistics { owner: None, now_ms, responder }),
         CacheRequest::Reduce { selection, limits } => {
             let (since, responder) = (SegmentId(0), Some(responder));
-            cache.ask(Request::Reduce { owner: None, which: selection, room: limits, now_ms, since, responder });
+            cache.send(Request::Reduce { owner: None, selection, limits, now_ms, since, responder });
         }
         // Keys need an owner.
         CacheRequest::Find(_) => {}

@@ -48,7 +48,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Writes `bytes` into a new file of a log in `dir`, after some others.
-    pub(crate) fn logged(dir: &Path, number: u64, bytes: &[u8]) -> Extent {
+    pub(crate) fn write_log_file(dir: &Path, number: u64, bytes: &[u8]) -> Extent {
         let path = dir.join(format!("log-{number}"));
         std::fs::write(&path, [b"other", bytes].concat()).unwrap();
         Extent { file: Arc::new(LogFile { number, path }), offset: 5 }
@@ -59,7 +59,7 @@ pub(crate) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let buffer: Vec<u8> = (0..40_000_u32).map(|at| (at % 251) as u8).collect();
         let entry = &buffer[100..30_000];
-        let extent = logged(dir.path(), 0, entry);
+        let extent = write_log_file(dir.path(), 0, entry);
         assert_eq!(
             extent.part(entry, &entry[7..]).unwrap().read(entry.len() - 7).unwrap(),
             entry[7..]

@@ -62,7 +62,7 @@ impl ServerHandle {
     }
 
     /// Serves a client until its link ends.
-    pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
+    pub async fn serve_client(self, owner: String, link: Transport<ToClient, FromClient>) {
         let convert = |link, event| match event {
             Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
             Event::Received(message) => LinkEvent::Client { link, message },
@@ -72,7 +72,7 @@ impl ServerHandle {
     }
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
-    pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
+    pub async fn serve_worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
         let convert = |link, event| match event {
             Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
             Event::Received(message) => LinkEvent::Worker { link, message },
@@ -87,13 +87,13 @@ impl ServerHandle {
         convert: impl Fn(LinkId, Event<Out, In>) -> LinkEvent,
     ) {
         let id = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
-        let tell = |event| {
+        let forward = |event| {
             let event = convert(id, event);
             async { self.link_events.send(event).await.is_ok() }
         };
         let down = match link {
-            Transport::Link(link) => dial::serve(*link, None, tell).await,
-            Transport::Channel(channel) => channel.serve(tell).await,
+            Transport::Link(link) => dial::serve(*link, None, forward).await,
+            Transport::Channel(channel) => channel.serve(forward).await,
         };
         // `None` means that the loop has dropped the link.
         let down = down.unwrap_or(LinkDown::Ended);
@@ -110,13 +110,13 @@ impl ServerHandle {
             _ => tracing::debug!(target: LOG_TARGET, cause = chain(&down), "a link ended"),
         }
         // This fails only if the loop is gone, and its record of the link with it.
-        tell(Event::Down(down)).await;
+        forward(Event::Down(down)).await;
     }
 
     /// Sends an administrative request to the loop and returns its response; `None` if the loop has ended.
-    pub async fn ask(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
+    pub async fn request(&self, requester: Requester, request: AdminRequest) -> Option<AdminResponse> {
         let (sender, reply) = oneshot::channel();
-        self.link_events.send(LinkEvent::Ask { requester, request, response: sender }).await.ok()?;
+        self.link_events.send(LinkEvent::Admin { requester, request, response: sender }).await.ok()?;
         reply.await.ok()
     }
 
@@ -128,15 +128,15 @@ impl ServerHandle {
     }
 
     /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's protocol to that.
-    pub async fn raise(&self, protocol: u16) {
+    pub async fn raise_protocol(&self, protocol: u16) {
         // The loop may have ended.
-        _ = self.link_events.send(LinkEvent::Raise { protocol }).await;
+        _ = self.link_events.send(LinkEvent::RaiseProtocol { protocol }).await;
     }
 
     /// An encoded page of cached results after `from`, with the last entry applied before it; `None` if it cannot be read.
-    pub async fn results(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
+    pub async fn cache_page(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
-        self.link_events.send(LinkEvent::Copy { to }).await.ok()?;
+        self.link_events.send(LinkEvent::ExportCache { to }).await.ok()?;
         let (applied, table) = table.await.ok()?;
         let read = move || {
             let page = table.page(from).ok()?;

@@ -30,5 +30,5 @@ pub use durability::Durability;
 pub use handle::{ServerHandle, Transport};
 pub use shell::history::Recorder;
 pub use shell::programs::serve as piece_of_program;
-pub use shell::trust::revocation;
+pub use shell::trust::encode_revocation;
 pub use start::{ClusteredConfig, StartError, clustered, embedded};

@@ -46,7 +46,7 @@ impl Leadership {
 pub type ProposalError = Box<dyn Error + Send + Sync>;
 
 /// Resolves when a proposal is committed and applied, or never will be. Dropping it does not withdraw the proposal.
-pub type Decision = BoxFuture<'static, Result<(), ProposalError>>;
+pub type CommitFuture = BoxFuture<'static, Result<(), ProposalError>>;
 
 /// What the core loop asks of the replicated log.
 pub trait ReplicatedLog: Debug + Send + Sync {
@@ -58,7 +58,7 @@ pub trait ReplicatedLog: Debug + Send + Sync {
         &self,
         entry: Bytes,
         fence: Leader,
-    ) -> BoxFuture<'_, Result<Decision, ProposalError>>;
+    ) -> BoxFuture<'_, Result<CommitFuture, ProposalError>>;
 
     /// All members, as this coordinator sees them while it leads.
     fn coordinators(&self) -> Vec<CoordinatorView>;
@@ -69,7 +69,7 @@ pub trait ReplicatedLog: Debug + Send + Sync {
 
 /// One applied entry.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Applied {
+pub struct AppliedEntry {
     /// Its index in the log.
     pub index: u64,
     /// The leader that wrote it. Once a leader's first entry is applied, all entries of earlier leaders are too.
@@ -95,7 +95,7 @@ pub enum CoreRequest {
     /// Apply committed entries, in order, without a gap.
     Apply {
         /// At most [`APPLY_BYTES_MAX`] or one entry.
-        entries: Vec<Applied>,
+        entries: Vec<AppliedEntry>,
         /// Signalled when the state and the segments contain the entries.
         done: oneshot::Sender<()>,
     },
@@ -111,7 +111,7 @@ pub enum CoreRequest {
         /// The leader that wrote its last applied entry.
         leader: Option<Leader>,
         /// Whether a leader sent the snapshot. If so, some entries before it were never applied here.
-        is_sent: bool,
+        is_from_leader: bool,
         /// Signalled when the state is replaced.
         done: oneshot::Sender<()>,
     },

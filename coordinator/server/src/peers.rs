@@ -12,31 +12,31 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 /// The future answer of another coordinator; `None` if it does not have the item.
-pub type Asked<'a, T> = BoxFuture<'a, Result<Option<T>, Box<dyn Error + Send + Sync>>>;
+pub type PeerResponse<'a, T> = BoxFuture<'a, Result<Option<T>, Box<dyn Error + Send + Sync>>>;
 
 /// The links to the other coordinators.
 pub trait Peers: Debug + Send + Sync {
     /// Fetches a piece of a program.
-    fn program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> Asked<'_, Bytes>;
+    fn fetch_program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> PeerResponse<'_, Bytes>;
 
     /// Fetches cached results after a key, from the other's [`ServerHandle::results`](crate::ServerHandle::results).
-    fn results(&self, of: CoordinatorId, from: Bound<CacheKey>) -> Asked<'_, (LogIndex, Bytes)>;
+    fn fetch_cache_page(&self, of: CoordinatorId, from: Bound<CacheKey>) -> PeerResponse<'_, (LogIndex, Bytes)>;
 }
 
 /// The other coordinators of a cluster.
 #[derive(Debug, Clone)]
-pub struct Others {
+pub struct OtherCoordinators {
     /// The links to them.
     pub peers: Arc<dyn Peers>,
     pub ids: Vec<CoordinatorId>,
 }
 
 /// The name in a coordinator's certificate.
-pub fn name_of(id: CoordinatorId) -> String {
+pub fn certificate_name(id: CoordinatorId) -> String {
     format!("coordinator-{}", id.0)
 }
 
 /// The coordinator with this certificate name.
-pub fn named(name: &str) -> Option<CoordinatorId> {
+pub fn parse_certificate_name(name: &str) -> Option<CoordinatorId> {
     name.strip_prefix("coordinator-")?.parse().ok().map(CoordinatorId)
 }

@@ -11,7 +11,7 @@ pub enum Requester {
 
 impl Requester {
     /// Whether it may see and cancel a job of `owner`.
-    pub fn sees(&self, owner: &str) -> bool {
+    pub fn may_access(&self, owner: &str) -> bool {
         match self {
             Self::Operator(_) => true,
             Self::Owner(name) => name == owner,

@@ -30,14 +30,14 @@ use bytes::Bytes;
 pub use error::{AppendError, MaintainError, ReadError};
 pub use format::{SegmentHead, SegmentPlace};
 use index::{Index, Location};
-pub use maintain::{Check, Linked};
+pub use maintain::{CheckDepth, LinkedFiles};
 pub use scan::OpenSegmentsError;
 
 use crate::durability::Durability;
 use crate::extent::Extent;
 use cache::Cache;
-use logged::Logged;
-use unwritten::Unwritten;
+use logged::LoggedSegments;
+use unwritten::UnwrittenSegments;
 
 /// A file is closed at this size.
 pub const FILE_BYTES: u64 = 64 << 20;
@@ -65,10 +65,10 @@ struct Shared {
 struct State {
     index: Index,
     cache: Cache,
-    unwritten: Unwritten,
-    logged: Logged,
+    unwritten: UnwrittenSegments,
+    logged: LoggedSegments,
     /// Set by the first failed write or sync: the kernel may have dropped what it did not write.
-    latched: bool,
+    is_poisoned: bool,
 }
 
 impl State {
@@ -97,7 +97,7 @@ impl Segments {
         let (disk, half) = (Arc::new(RealDisk), ram_bytes / 2);
         let segments = Self::open_on(disk, dir, Durability::Process, half, file_bytes)?;
         if let Some(mut state) = segments.lock() {
-            state.unwritten = Unwritten::new(half);
+            state.unwritten = UnwrittenSegments::new(half);
         }
         Ok(segments)
     }
@@ -113,8 +113,8 @@ impl Segments {
         std::fs::create_dir_all(dir)
             .map_err(|source| OpenSegmentsError::Io { dir: dir.to_owned(), source })?;
         let index = Index::scan(&*disk, dir)?;
-        let (cache, unwritten) = (Cache::new(cache_bytes), Unwritten::new(0));
-        let state = State { index, cache, unwritten, logged: Logged::default(), latched: false };
+        let (cache, unwritten) = (Cache::new(cache_bytes), UnwrittenSegments::new(0));
+        let state = State { index, cache, unwritten, logged: LoggedSegments::default(), is_poisoned: false };
         let dir = dir.to_owned();
         let state = Mutex::new(state);
         // The index stores offsets in 32 bits.
@@ -138,28 +138,28 @@ impl Segments {
             }
         }
         let head = SegmentHead::of(id, bytes);
-        let mut state = self.lock().ok_or(AppendError::Latched)?;
-        if state.latched {
-            return Err(AppendError::Latched);
+        let mut state = self.lock().ok_or(AppendError::Poisoned)?;
+        if state.is_poisoned {
+            return Err(AppendError::Poisoned);
         }
         if let Some(logged) = state.logged.get(id) {
             return if logged.head == head { Ok(()) } else { Err(AppendError::Conflict { id }) };
         }
         if let Some(location) = state.index.get(id) {
             // A copy found by the scan at start may be torn. Keep it only if it is intact.
-            let stored = match location.proven {
-                true => self.head(&state, id, location).map(|place| place.head),
+            let stored = match location.is_verified {
+                true => self.read_head(&state, id, location).map(|place| place.head),
                 false => self.read_located(&state, id, location).map(|(head, _)| head),
             };
             match stored {
                 Ok(stored) if stored == head => {
-                    state.index.prove(id);
+                    state.index.mark_verified(id);
                     return Ok(());
                 }
-                Ok(_) if location.proven => return Err(AppendError::Conflict { id }),
+                Ok(_) if location.is_verified => return Err(AppendError::Conflict { id }),
                 _ => {}
             }
-            self.take_out(&mut state, id);
+            self.remove(&mut state, id);
         }
         let written = state.index.write(
             &*self.shared.disk,
@@ -170,14 +170,14 @@ impl Segments {
         );
         match written {
             Ok(()) => {
-                if Cache::keeps(length) {
+                if Cache::is_worth_caching(length) {
                     // The copy keeps the cache's budget honest: `bytes` is part of a whole entry.
                     state.cache.insert(id, Bytes::copy_from_slice(bytes));
                 }
                 Ok(())
             }
             Err((file, source)) => {
-                state.latched = true;
+                state.is_poisoned = true;
                 Err(AppendError::Io { id, path: format::file_path(&self.shared.dir, file), source })
             }
         }
@@ -185,15 +185,15 @@ impl Segments {
 
     /// Stores a segment without writing it: its bytes are at `extent`. Any other copy goes.
     pub fn adopt(&self, head: SegmentHead, extent: Extent) -> Result<(), AppendError> {
-        let mut state = self.lock().filter(|state| !state.latched).ok_or(AppendError::Latched)?;
-        self.take_out(&mut state, head.id);
+        let mut state = self.lock().filter(|state| !state.is_poisoned).ok_or(AppendError::Poisoned)?;
+        self.remove(&mut state, head.id);
         state.logged.insert(head, extent);
         Ok(())
     }
 
     /// Keeps a stored segment in RAM, if it is large enough. `bytes` must not be a slice of a larger buffer.
-    pub(crate) fn remember(&self, id: SegmentId, bytes: &Bytes) {
-        if Cache::keeps(bytes.len())
+    pub(crate) fn cache_in_ram(&self, id: SegmentId, bytes: &Bytes) {
+        if Cache::is_worth_caching(bytes.len())
             && let Some(mut state) = self.lock()
             && state.has(id)
         {
@@ -212,18 +212,18 @@ impl Segments {
             logged.read()?
         } else {
             let location = state.index.get(id).ok_or(ReadError::Unknown { id })?;
-            let source = state.index.source(location).ok_or(ReadError::Unknown { id })?;
+            let source = state.index.reader(location).ok_or(ReadError::Unknown { id })?;
             drop(state);
             source.read(&self.shared.dir, id, location)?.1
         };
-        self.remember(id, &bytes);
+        self.cache_in_ram(id, &bytes);
         Ok(bytes)
     }
 
     /// Forgets a segment. Its file goes with the last live segment in it. Unknown ids are ignored.
     pub fn discard(&self, id: SegmentId) {
         if let Some(mut state) = self.lock() {
-            self.take_out(&mut state, id);
+            self.remove(&mut state, id);
         }
     }
 
@@ -237,7 +237,7 @@ impl Segments {
         self.lock().map_or((0, 0), |state| state.index.disk_bytes())
     }
 
-    fn take_out(&self, state: &mut State, id: SegmentId) {
+    fn remove(&self, state: &mut State, id: SegmentId) {
         state.cache.remove(id);
         state.unwritten.remove(id);
         state.logged.remove(id);
@@ -251,14 +251,14 @@ impl Segments {
         }
     }
 
-    fn head(
+    fn read_head(
         &self,
         state: &State,
         id: SegmentId,
         location: Location,
     ) -> Result<SegmentPlace, ReadError> {
-        let source = state.index.source(location).ok_or(ReadError::Unknown { id })?;
-        source.head(&self.shared.dir, id, location)
+        let source = state.index.reader(location).ok_or(ReadError::Unknown { id })?;
+        source.read_head(&self.shared.dir, id, location)
     }
 
     fn read_located(
@@ -267,7 +267,7 @@ impl Segments {
         id: SegmentId,
         location: Location,
     ) -> Result<(SegmentHead, Bytes), ReadError> {
-        let source = state.index.source(location).ok_or(ReadError::Unknown { id })?;
+        let source = state.index.reader(location).ok_or(ReadError::Unknown { id })?;
         source.read(&self.shared.dir, id, location)
     }
 

@@ -43,7 +43,7 @@ use crate::requester::Requester;
 use crate::cache::{Cache, Request, Table};
 use crate::extent::Extent;
 use crate::log::{
-    Applied, CoreRequest, Decision, Leader, Leadership, ProposalError, ReplicatedLog,
+    AppliedEntry, CoreRequest, CommitFuture, Leader, Leadership, ProposalError, ReplicatedLog,
 };
 use crate::segments::{AppendError, SegmentHead, Segments};
 
@@ -66,7 +66,7 @@ const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 const BUSY_MAX: Duration = Duration::from_millis(2);
 
 /// Capacity of the action buffer that is kept between steps.
-const ACTIONS_KEPT: usize = 1024;
+const ACTIONS_CAPACITY: usize = 1024;
 
 /// A message from a link to the loop.
 #[derive(Debug)]
@@ -82,13 +82,13 @@ pub(crate) enum LinkEvent {
     /// A link is gone.
     Down { link: LinkId },
     /// An administrative request from the command line or the dashboard.
-    Ask { requester: Requester, request: AdminRequest, response: oneshot::Sender<AdminResponse> },
+    Admin { requester: Requester, request: AdminRequest, response: oneshot::Sender<AdminResponse> },
     /// A request to trade a token for a certificate.
     Join { request: JoinRequest, response: oneshot::Sender<JoinReply> },
     /// All coordinators speak this protocol.
-    Raise { protocol: u16 },
+    RaiseProtocol { protocol: u16 },
     /// Another coordinator wants to copy results.
-    Copy { to: oneshot::Sender<(LogIndex, Arc<Table>)> },
+    ExportCache { to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
 /// How proposals become applied entries.
@@ -130,7 +130,7 @@ pub(crate) struct Shell {
     applied_leader: Option<Leader>,
     in_flight: FuturesUnordered<InFlight>,
     /// The last term in which this node led, and its next attempt number, so that no number is used twice.
-    attempts_given: (Term, u64),
+    next_attempt: (Term, u64),
     /// Events collected for the current step.
     pub(crate) events: Vec<Event>,
     actions: Vec<Action>,
@@ -138,7 +138,7 @@ pub(crate) struct Shell {
 }
 
 /// A proposed entry that is not decided yet.
-struct InFlight(Decision);
+struct InFlight(CommitFuture);
 
 impl std::fmt::Debug for InFlight {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -193,7 +193,7 @@ impl Shell {
             members: Members::default(),
             applied_leader: None,
             in_flight: FuturesUnordered::new(),
-            attempts_given: (Term(0), 0),
+            next_attempt: (Term(0), 0),
             events: Vec::new(),
             actions: Vec::new(),
             started: Clock::now(),
@@ -225,7 +225,7 @@ impl Shell {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
             // While too many entries are in flight, due proposals wait for a decision, not for the clock. A deadline in the
             // past would keep this loop from sleeping.
-            let due = self.proposals.due().filter(|_| self.has_room());
+            let due = self.proposals.due().filter(|_| self.can_propose());
             let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
             let wait = deadline.map(|at| at.since(self.now()));
             // When the loop woke up. Only the branches that may do much work set it.
@@ -240,16 +240,16 @@ impl Shell {
                 }
                 Ok(()) = channels.leadership.changed() => {
                     self.leadership = *channels.leadership.borrow_and_update();
-                    self.leadership_changed();
+                    self.on_leadership_changed();
                 }
                 Ok(()) = channels.members.changed() => {
                     let members = channels.members.borrow_and_update().clone();
-                    self.members_changed(members);
+                    self.on_members_changed(members);
                 }
-                Some(outcome) = self.in_flight.next() => self.decided(outcome),
-                Some(done) = self.programs.done() => self.program_done(done),
+                Some(outcome) = self.in_flight.next() => self.on_proposal_result(outcome),
+                Some(done) = self.programs.next_completed() => self.handle_program_work_done(done),
                 Some(response) = self.cache.next_event() => self.handle_cache_response(response),
-                Some(copied) = catch_up::copied(&mut self.catch_up) => self.take_page(copied),
+                Some(copied) = catch_up::next_page(&mut self.catch_up) => self.on_cache_page(copied),
                 event = channels.link_events.recv() => {
                     let Some(event) = event else { return Ok(()) };
                     woken = Some(Clock::now());
@@ -274,7 +274,7 @@ impl Shell {
                     break;
                 }
             }
-            self.record_if_due();
+            self.flush_history_if_due();
             busy += woken.elapsed();
             if busy >= BUSY_MAX && matches!(self.log, Log::Replicated(_)) {
                 busy = Duration::ZERO;
@@ -310,9 +310,9 @@ impl Shell {
         let (leadership, mut members) = (log.leadership(), log.members());
         self.leadership = *leadership.borrow();
         let current = members.borrow_and_update().clone();
-        self.members_changed(current);
+        self.on_members_changed(current);
         self.log = Log::Replicated(log);
-        self.leadership_changed();
+        self.on_leadership_changed();
         self.catch_up(false);
         if let Err(error) = self.run(Channels { link_events, core, leadership, members }).await {
             tracing::error!(error = chain(&error), "coordinator stopping after an error");
@@ -332,29 +332,29 @@ impl Shell {
             dispatcher.handle(now, &self.state, self.events.drain(..), &mut self.actions);
             let mut actions = std::mem::take(&mut self.actions);
             for action in actions.drain(..) {
-                self.act(action);
+                self.run_action(action);
             }
-            actions.shrink_to(ACTIONS_KEPT);
-            self.cache.found_soon.clear();
+            actions.shrink_to(ACTIONS_CAPACITY);
+            self.cache.expected_hits.clear();
             self.actions = actions;
         }
     }
 
     /// Tells the dispatcher what an entry has changed, before the state changes again.
-    fn learn(&mut self, effects: Vec<Effect>) {
+    fn dispatch_effects(&mut self, effects: Vec<Effect>) {
         self.events.push(Event::Applied(effects));
         self.step();
     }
 
     /// Whether another entry may be in flight.
-    fn has_room(&self) -> bool {
+    fn can_propose(&self) -> bool {
         self.in_flight.len() < ENTRIES_IN_FLIGHT_MAX
     }
 
     /// Turns waiting commands into entries, and proposes them or applies them directly.
     async fn propose_waiting(&mut self) -> Result<(), AppendError> {
         loop {
-            if !self.has_room() || !self.proposals.pressing(self.now()) {
+            if !self.can_propose() || !self.proposals.should_propose(self.now()) {
                 return Ok(());
             }
             let Some(dispatcher) = &self.dispatcher else {
@@ -368,7 +368,7 @@ impl Shell {
                 Log::Direct => {
                     let index = LogIndex(self.state.applied.0 + 1);
                     let effects = self.apply(index, entry, &|_| None)?;
-                    self.learn(effects);
+                    self.dispatch_effects(effects);
                 }
                 Log::Replicated(log) => {
                     let Some(fence) = self.leadership.leader else {
@@ -385,7 +385,7 @@ impl Shell {
                     self.proposals.replicated_at = Some(self.now());
                     match log.propose(encoded, fence).await {
                         Ok(decision) => self.in_flight.push(InFlight(decision)),
-                        Err(error) => self.decided(Err(error)),
+                        Err(error) => self.on_proposal_result(Err(error)),
                     }
                 }
             }
@@ -394,16 +394,16 @@ impl Shell {
 
     /// Handles a proposal's outcome. An accepted entry has already come through the log. A failure means that this node no
     /// longer leads, and peers repeat their requests to the next leader.
-    fn decided(&mut self, outcome: Result<(), ProposalError>) {
+    fn on_proposal_result(&mut self, outcome: Result<(), ProposalError>) {
         if let Err(error) = outcome {
             tracing::debug!(%error, "cannot append to the Raft log; stepping down as leader");
             self.step_down();
         } else if self.in_flight.is_empty() {
-            self.proposals.committed(self.now());
+            self.proposals.record_commit(self.now());
         }
     }
 
-    const fn leads(&self) -> bool {
+    const fn is_leader(&self) -> bool {
         self.dispatcher.is_some()
     }
 
@@ -412,16 +412,16 @@ impl Shell {
         self.dispatcher.as_ref().map(Dispatcher::term)
     }
 
-    fn introduce_leader(&self, say: impl FnOnce(Term, CoordinatorId)) {
+    fn announce_leader(&self, send: impl FnOnce(Term, CoordinatorId)) {
         match (&self.log, self.leadership.leader) {
-            (Log::Direct, _) => say(Term(1), self.id),
-            (Log::Replicated(_), Some(leader)) => say(term_of(leader), leader.id),
+            (Log::Direct, _) => send(Term(1), self.id),
+            (Log::Replicated(_), Some(leader)) => send(term_of(leader), leader.id),
             (Log::Replicated(_), None) => {}
         }
     }
 
     /// Tells all peers who the coordinators are. Until the log names any, those given at start remain in use.
-    fn members_changed(&mut self, members: Members) {
+    fn on_members_changed(&mut self, members: Members) {
         if members.all.is_empty() {
             return;
         }
@@ -443,7 +443,7 @@ impl Shell {
     }
 
     /// Tells all peers who leads, and takes the lead or steps down.
-    fn leadership_changed(&mut self) {
+    fn on_leadership_changed(&mut self) {
         if let Some(leader) = self.leadership.leader {
             let (term, leader) = (term_of(leader), leader.id);
             for link in self.links.clients.values() {
@@ -469,13 +469,13 @@ impl Shell {
             return;
         }
         // After a lapsed lease the term goes on, and a new dispatcher would not expect the entries of the one before it.
-        if self.attempts_given.0 == term_of(leader) && !self.in_flight.is_empty() {
+        if self.next_attempt.0 == term_of(leader) && !self.in_flight.is_empty() {
             return;
         }
         tracing::info!(term = leader.term, "became the leader");
         let mut config = CoreConfig::new(self.id, term_of(leader));
-        if self.attempts_given.0 == config.term {
-            config.first_attempt = self.attempts_given.1;
+        if self.next_attempt.0 == config.term {
+            config.first_attempt = self.next_attempt.1;
         }
         self.dispatcher = Some(Dispatcher::resume(config, self.now(), &self.state));
         self.begin_recording();
@@ -483,24 +483,24 @@ impl Shell {
         workers.into_iter().for_each(|link| self.register_worker(link));
         let clients: Vec<LinkId> = self.links.clients.keys().copied().collect();
         clients.into_iter().for_each(|link| self.attach_client(link));
-        if self.cache.is_begun() {
-            self.cache.ask(Request::Needed);
+        if self.cache.may_have_results() {
+            self.cache.send(Request::ListNeededBlobs);
         }
     }
 
     fn step_down(&mut self) {
-        self.record();
+        self.flush_history();
         if let Some(dispatcher) = self.dispatcher.take() {
             tracing::info!("no longer the leader");
-            self.attempts_given = (dispatcher.term(), dispatcher.next_attempt());
+            self.next_attempt = (dispatcher.term(), dispatcher.next_attempt());
         }
         self.proposals.clear();
         // The requesters ask the next leader.
         self.trust_waiters.clear();
         self.events.clear();
-        self.cache.waiting.clear();
+        self.cache.pending_reductions.clear();
         self.cache.clear_lookups();
-        self.links.dismiss_attached();
+        self.links.disconnect_attached();
     }
 
     /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped. The unanswered request then
@@ -517,10 +517,10 @@ impl Shell {
                 self.take_lead();
             }
             CoreRequest::Snapshot { reply } => _ = reply.send(self.snapshot().await?),
-            CoreRequest::Install { image, leader, is_sent, done } => {
+            CoreRequest::Install { image, leader, is_from_leader, done } => {
                 self.install(image).await?;
-                self.distrust_all();
-                if is_sent {
+                self.distrust_revoked();
+                if is_from_leader {
                     self.catch_up(true);
                 }
                 self.applied_leader = leader;
@@ -530,7 +530,7 @@ impl Shell {
         ControlFlow::Continue(())
     }
 
-    fn apply_one(&mut self, applied: Applied) -> Result<(), ()> {
+    fn apply_one(&mut self, applied: AppliedEntry) -> Result<(), ()> {
         self.applied_leader = Some(applied.leader);
         let index = LogIndex(applied.index);
         let Some(bytes) = applied.proposal else { return Ok(()) };
@@ -542,7 +542,7 @@ impl Shell {
             let error = chain(&error);
             tracing::error!(%error, "cannot store task data; coordinator stopping");
         })?;
-        self.learn(effects);
+        self.dispatch_effects(effects);
         Ok(())
     }
 
@@ -557,14 +557,14 @@ impl Shell {
         let (mut effects, protocol) = (Vec::new(), self.state.protocol);
         self.state.apply(index, entry, &mut effects);
         if self.state.protocol != protocol {
-            self.allow_all();
+            self.enable_peer_features();
         }
         for effect in &effects {
             match effect {
-                Effect::StoreSegment { segment, bytes } => self.keep(*segment, bytes, extent_of(bytes))?,
+                Effect::StoreSegment { segment, bytes } => self.store_segment(*segment, bytes, extent_of(bytes))?,
                 Effect::DeleteSegment { segment } => self.segments.discard(*segment),
                 Effect::PublishToCache { batch, tasks, arguments, outcomes, task_us, at_ms } => {
-                    self.publish(FinishedTasks {
+                    self.publish_to_cache(FinishedTasks {
                         batch: *batch,
                         tasks: *tasks,
                         arguments: *arguments,
@@ -577,7 +577,7 @@ impl Shell {
                 Effect::ReduceCache { owner, selection, limits, request_id, since } => {
                     self.reduce_cache(owner.clone(), selection.clone(), *limits, *request_id, *since);
                     if let Some(catch_up) = &mut self.catch_up {
-                        catch_up.removed(index);
+                        catch_up.note_removal(index);
                     }
                 }
                 Effect::JobEnded(summary) => {
@@ -591,14 +591,14 @@ impl Shell {
                 }
                 Effect::BatchEnded { batch } => self.cache.end_spool(*batch),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
-                Effect::Trust { change, refused } => self.trust_changed(change, refused.as_ref()),
+                Effect::Trust { change, refused } => self.handle_trust_change(change, refused.as_ref()),
                 _ => {}
             }
         }
         Ok(effects)
     }
 
-    fn keep(
+    fn store_segment(
         &self,
         id: SegmentId,
         bytes: &Bytes,
@@ -607,13 +607,13 @@ impl Shell {
         let Some(extent) = extent else { return self.segments.append(id, bytes) };
         self.segments.adopt(SegmentHead::of(id, bytes), extent)?;
         // Only a leader is about to send it.
-        if self.leads() {
-            self.segments.remember(id, &Bytes::copy_from_slice(bytes));
+        if self.is_leader() {
+            self.segments.cache_in_ram(id, &Bytes::copy_from_slice(bytes));
         }
         Ok(())
     }
 
-    pub(crate) fn registered_worker(&self, worker: WorkerId) -> bool {
+    pub(crate) fn is_worker_registered(&self, worker: WorkerId) -> bool {
         self.links.registered.contains_key(&worker)
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::cache::{self, Cache};
 use crate::handle::ServerHandle;
 use crate::log::{CoreRequest, Leadership, ReplicatedLog};
-use crate::peers::Others;
+use crate::peers::OtherCoordinators;
 use crate::segments::{AppendError, CACHE_BYTES, FILE_BYTES, OpenSegmentsError, Segments};
 use crate::shell::catch_up::CatchUp;
 use crate::shell::history::Recorder;
@@ -75,7 +75,7 @@ pub struct ClusteredConfig {
     /// The directory of its programs.
     pub programs: PathBuf,
     /// The other coordinators.
-    pub others: Others,
+    pub others: OtherCoordinators,
     /// The identity of all its endpoints.
     pub identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
@@ -83,7 +83,7 @@ pub struct ClusteredConfig {
     /// The address of the relay; port 0 is any.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.
-    pub reached_at: watch::Receiver<IpAddr>,
+    pub advertised_ip: watch::Receiver<IpAddr>,
     /// Its cached results.
     pub cache: cache::Config,
     /// Its history.
@@ -98,16 +98,16 @@ pub struct ClusteredConfig {
 pub fn clustered(
     parts: ClusteredConfig,
     core: mpsc::Receiver<CoreRequest>,
-    up: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
+    log_ready: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
 ) -> Result<(ServerHandle, impl Future<Output = ()> + Send + use<>), StartError> {
     let ClusteredConfig { id, segments, programs, others, identity, issuing, .. } = parts;
     let opened = Programs::open(Some(programs.clone()), Some(others.clone()));
     let opened = opened.map_err(|source| StartError::Programs { dir: programs.clone(), source })?;
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
-    shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.reached_at, programs));
+    shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.advertised_ip, programs));
     shell.catch_up = Some(CatchUp::new(others));
     shell.recording.recorder = Some(parts.recorder);
     shell.credentials = Some(Credentials { identity, issuing });
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
-    Ok((ServerHandle::new(link_events), shell.run_in_cluster(core, link_events_received, up)))
+    Ok((ServerHandle::new(link_events), shell.run_in_cluster(core, link_events_received, log_ready)))
 }

@@ -16,7 +16,7 @@ use super::*;
 #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 fn bind(authority: &Authority, node: NodeId) -> Endpoint {
     let now = SystemTime::now();
-    let (name, valid) = (name_of(CoordinatorId(node)), Validity::days(now, 1));
+    let (name, valid) = (certificate_name(CoordinatorId(node)), Validity::days(now, 1));
     let files = authority.issue(Role::Coordinator, &name, valid, PathBuf::new()).unwrap();
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     Endpoint::bind(Identity::verify(&files, now).unwrap(), address).unwrap()

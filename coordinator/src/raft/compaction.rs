@@ -46,7 +46,7 @@ impl Compactor {
                 tracing::info!(cause = %error, "Raft has stopped compacting its log");
                 return;
             }
-            if rewriting && self.segments.wants_rewrite() {
+            if rewriting && self.segments.needs_compaction() {
                 rewriting = self.rewrite().await;
             }
         }
@@ -83,7 +83,7 @@ impl Compactor {
     /// Rewrites one mostly dead file. Returns `false` on failure.
     async fn rewrite(&self) -> bool {
         let segments = self.segments.clone();
-        let done = spawn_blocking(move || segments.rewrite().and_then(|()| segments.sync())).await;
+        let done = spawn_blocking(move || segments.compact().and_then(|()| segments.sync())).await;
         match done {
             Ok(Ok(())) => true,
             Ok(Err(error)) => {

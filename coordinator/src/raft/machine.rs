@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use allhands_common::wire::members::Members;
 use allhands_server::extent::Extent;
 use allhands_server::log::{
-    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, Applied, CoreRequest, SnapshotImage,
+    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, AppliedEntry, CoreRequest, SnapshotImage,
 };
-use allhands_server::segments::{Check, Linked, Segments, read_linked};
+use allhands_server::segments::{CheckDepth, LinkedFiles, Segments, read_linked};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -103,7 +103,7 @@ impl Machine {
 /// Entries collected for one `Apply` request to the core loop.
 #[derive(Default)]
 struct ApplyBuffer {
-    entries: Vec<Applied>,
+    entries: Vec<AppliedEntry>,
     responders: Vec<(u64, ApplyResponder<TypeConfig>)>,
     bytes: usize,
     last: Option<LogId>,
@@ -130,7 +130,7 @@ impl ApplyBuffer {
             }
         };
         let leader = leader_of(id.leader_id);
-        self.entries.push(Applied { index: id.index, leader, proposal, extent });
+        self.entries.push(AppliedEntry { index: id.index, leader, proposal, extent });
         self.responders.extend(responder.map(|responder| (id.index, responder)));
         self.last = Some(id);
     }
@@ -188,14 +188,14 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotHandle,
     ) -> io::Result<()> {
-        let is_sent = !self.snapshots.owns(&snapshot);
+        let is_from_leader = !self.snapshots.owns(&snapshot);
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
         let (stored, extents) = (meta.clone(), self.extents.clone());
         let image =
             blocking(move || import(&segments, &snapshots, &extents, &stored, &snapshot)).await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
-        self.call_core(|done| CoreRequest::Install { image, leader, is_sent, done }).await?;
+        self.call_core(|done| CoreRequest::Install { image, leader, is_from_leader, done }).await?;
         // Also at start, when discarded segments reappear. Replaying the log appends those after the snapshot again.
         let segments = self.segments.clone();
         blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
@@ -222,7 +222,7 @@ pub struct Builder {
 struct StagedSnapshot {
     state: Bytes,
     scratch: PathBuf,
-    linked: Linked,
+    linked: LinkedFiles,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
@@ -262,7 +262,7 @@ fn import(
     let file = handle.read()?;
     for place in file.places.iter().filter(|_| snapshots.owns(handle)) {
         if let Some(file) =
-            place.in_log(&handle.dir).and_then(|(number, link)| extents.link(number, &link))
+            place.log_file(&handle.dir).and_then(|(number, link)| extents.link(number, &link))
         {
             segments
                 .adopt(place.head, Extent { file, offset: place.offset })
@@ -270,7 +270,7 @@ fn import(
         }
     }
     let heads: Vec<_> = file.places.iter().map(|place| place.head).collect();
-    let check = if snapshots.owns(handle) { Check::Header } else { Check::Bytes };
+    let check = if snapshots.owns(handle) { CheckDepth::Header } else { CheckDepth::Bytes };
     let missing: BTreeSet<_> =
         segments.missing(&heads, check).map_err(io::Error::other)?.into_iter().collect();
     for place in file.places.iter().filter(|place| missing.contains(&place.head.id)) {

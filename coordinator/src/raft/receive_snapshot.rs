@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use allhands_server::segments::{Check, SegmentHead, Segments};
+use allhands_server::segments::{CheckDepth, SegmentHead, Segments};
 use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
@@ -105,7 +105,7 @@ impl Receiver {
         let heads = self.heads(active_transfer(&mut current)?).await?;
         let segments = self.segments.clone();
         let missing =
-            blocking(move || segments.missing(&heads, Check::Bytes).map_err(io::Error::other));
+            blocking(move || segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other));
         let mut missing = missing.await?;
         missing.truncate(MISSING_SEGMENTS_MAX);
         Ok(PeerReply::Missing(missing))
@@ -162,7 +162,7 @@ impl Receiver {
         let handle = SnapshotHandle { dir: transfer.scratch.clone() };
         let (segments, read) = (self.segments.clone(), handle.clone());
         let checked = blocking(move || {
-            let missing = segments.missing(&heads, Check::Bytes).map_err(io::Error::other)?;
+            let missing = segments.missing(&heads, CheckDepth::Bytes).map_err(io::Error::other)?;
             Ok((missing.is_empty(), read.read()?.meta))
         });
         let (complete, meta) = checked.await?;

@@ -3,7 +3,7 @@
 use allhands_common::id::CoordinatorId;
 use allhands_common::wire::admin::CoordinatorView;
 use allhands_common::wire::members::Members;
-use allhands_server::log::{Decision, Leader, Leadership, ProposalError, ReplicatedLog};
+use allhands_server::log::{CommitFuture, Leader, Leadership, ProposalError, ReplicatedLog};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -21,7 +21,7 @@ impl ReplicatedLog for Node {
         &self,
         entry: Bytes,
         fence: Leader,
-    ) -> BoxFuture<'_, Result<Decision, ProposalError>> {
+    ) -> BoxFuture<'_, Result<CommitFuture, ProposalError>> {
         let proposed = async move {
             let outcome = Self::propose(self, entry, fence).await?;
             let decision = async { outcome.await.map(drop).map_err(ProposalError::from) };

@@ -17,7 +17,7 @@ use allhands_coordinator::raft::message::{PeerReply, PeerRequest};
 use allhands_coordinator::raft::node::Node;
 use allhands_coordinator::raft::transport::{PeerError, PeerTransport, TrafficClass};
 use allhands_coordinator::raft::types::{Member, NodeId};
-use allhands_server::log::{Applied, CORE_REQUESTS_MAX, CoreRequest, Leader, SnapshotImage};
+use allhands_server::log::{AppliedEntry, CORE_REQUESTS_MAX, CoreRequest, Leader, SnapshotImage};
 use allhands_server::segments::{SegmentHead, Segments};
 use bytes::Bytes;
 use tempfile::TempDir;
@@ -59,7 +59,7 @@ impl Book {
         Self { lines, segments: segments.iter().map(|id| id.0).collect() }
     }
 
-    fn apply(&mut self, segments: &Segments, Applied { index, proposal, extent, .. }: Applied) {
+    fn apply(&mut self, segments: &Segments, AppliedEntry { index, proposal, extent, .. }: AppliedEntry) {
         let Some(line) = proposal else { return };
         match line.split_first() {
             Some((b'+', _)) => {

@@ -28,9 +28,9 @@ pub fn server(bytes: &[u8]) {
             .expect("it starts");
         let core = spawn_local(core);
         let (client, theirs) = Channel::pair();
-        spawn_local(entrance.clone().client("ann".into(), theirs.into()));
+        spawn_local(entrance.clone().serve_client("ann".into(), theirs.into()));
         let (worker, theirs) = Channel::pair();
-        spawn_local(async move { entrance.worker("", theirs.into()).await });
+        spawn_local(async move { entrance.serve_worker("", theirs.into()).await });
         for received in Talk::read(bytes).take(MESSAGES_MAX) {
             match received {
                 Sent::ByClient(message, bulk) => say(&client, *message, bulk),

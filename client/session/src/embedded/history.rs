@@ -143,7 +143,7 @@ impl Recorder for History {
 }
 
 async fn query(server: &ServerHandle, request: AdminRequest) -> Option<AdminResponse> {
-    server.ask(Requester::Operator("its user".into()), request).await
+    server.request(Requester::Operator("its user".into()), request).await
 }
 
 /// Serves the single request of a connection. Only this user can access the socket's directory.

@@ -23,34 +23,34 @@ const LOG_TARGET: &str = "allhands_server::cache::files";
 
 /// The blob files of one table.
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct BlobFiles {
     root: PathBuf,
     /// This process's private directory, created on first use.
-    own: Mutex<Option<Directory>>,
-    named: AtomicU64,
+    private_directory: Mutex<Option<Directory>>,
+    next_file_number: AtomicU64,
 }
 
-impl Files {
+impl BlobFiles {
     pub(super) fn new(root: PathBuf) -> Self {
-        Self { root, own: Mutex::new(None), named: AtomicU64::new(0) }
+        Self { root, private_directory: Mutex::new(None), next_file_number: AtomicU64::new(0) }
     }
 
-    fn blobs(&self) -> PathBuf {
+    fn blobs_directory(&self) -> PathBuf {
         self.root.join("blobs")
     }
 
     fn path(&self, blob: &BlobId) -> PathBuf {
-        self.blobs().join(blob.to_string())
+        self.blobs_directory().join(blob.to_string())
     }
 
     /// An unused path in this process's directory.
-    pub(super) fn new_name(&self) -> io::Result<PathBuf> {
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn new_private_path(&self) -> io::Result<PathBuf> {
+        let mut own = self.private_directory.lock().unwrap_or_else(PoisonError::into_inner);
         let own = match &*own {
             Some(own) => own,
             None => own.insert(Directory::within(&self.root)?),
         };
-        Ok(own.path().join(self.named.fetch_add(1, Ordering::Relaxed).to_string()))
+        Ok(own.path().join(self.next_file_number.fetch_add(1, Ordering::Relaxed).to_string()))
     }
 
     /// Whether the blob's file exists with this length. Somebody may have truncated or removed it.
@@ -60,13 +60,13 @@ impl Files {
 
     /// Moves an imported file into `blobs/`.
     pub(super) fn put(&self, blob: &BlobId, from: &Path) -> io::Result<()> {
-        std::fs::create_dir_all(self.blobs())?;
+        std::fs::create_dir_all(self.blobs_directory())?;
         std::fs::rename(from, self.path(blob))
     }
 
     /// Links a blob's file into this process's directory.
     pub(super) fn link(&self, blob: &BlobId) -> io::Result<PathBuf> {
-        let name = self.new_name()?;
+        let name = self.new_private_path()?;
         link_or_copy(&self.path(blob), &name)?;
         Ok(name)
     }
@@ -82,7 +82,7 @@ impl Files {
 
     /// All blobs that have a file.
     pub(super) fn list(&self) -> Vec<BlobId> {
-        let entries = std::fs::read_dir(self.blobs()).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(self.blobs_directory()).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 }

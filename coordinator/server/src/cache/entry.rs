@@ -3,8 +3,8 @@
 //! ```text
 //! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | logged u8 | names... | value...
 //! ```
-//! Integers are little-endian. `names` is the length of the names. `check` is the start of a blake3 over the key and all that
-//! follows `check`, so a corrupted result counts as a miss.
+//! Integers are little-endian. `names` is the length of the names. `checksum` is the start of a blake3 over the key and all that
+//! follows `checksum`, so a corrupted result counts as a miss.
 //!
 //! If `logged` is 1, the value is a [`Place`] in the log's files. `check` is still that of the whole result.
 
@@ -16,9 +16,9 @@ use allhands_common::segment::SegmentBuilder;
 /// Bytes before the names and the value.
 const HEAD_BYTES: usize = 36;
 
-/// Leading bytes that the check does not cover. They include `used`, which changes.
+/// Leading bytes that the check does not cover. They include `with_last_use`, which changes.
 const UNCHECKED_BYTES: usize = 28;
-const LOGGED_AT: usize = HEAD_BYTES - 1;
+const LOGGED_FLAG_OFFSET: usize = HEAD_BYTES - 1;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -30,7 +30,7 @@ pub(super) struct Head {
     /// A hash of the function's names.
     pub(super) function: u64,
     /// When it was last used, in hours of the same clock. Coarse, so that a use rarely causes a write.
-    pub(super) used_h: u32,
+    pub(super) last_used_hour: u32,
     /// How long computing it took, in microseconds.
     pub(super) task_us: u32,
 }
@@ -54,7 +54,7 @@ impl Outcome<'_> {
     }
 
     /// Length of value and names, without blobs.
-    pub(super) const fn short_bytes(self) -> u64 {
+    pub(super) const fn inline_bytes(self) -> u64 {
         (self.value.len() + self.names.len()) as u64
     }
 
@@ -69,14 +69,14 @@ impl Outcome<'_> {
 
 /// Where a value is in the [log's files](crate::extent).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct LogLocation {
     pub(super) file: u64,
     pub(super) offset: u32,
     pub(super) length: u32,
 }
 
 #[expect(clippy::big_endian_bytes, reason = "as keys, places must sort by file and offset")]
-impl Place {
+impl LogLocation {
     /// How the bytes of all places in a file begin.
     pub(super) const fn prefix(file: u64) -> [u8; 8] {
         file.to_be_bytes()
@@ -108,10 +108,10 @@ pub(super) fn encode_logged(
     key: &CacheKey,
     head: &Head,
     outcome: Outcome<'_>,
-    place: Place,
+    place: LogLocation,
 ) -> Vec<u8> {
     let mut bytes = encode_with(key, head, outcome, &place.to_bytes());
-    bytes[LOGGED_AT] = 1;
+    bytes[LOGGED_FLAG_OFFSET] = 1;
     bytes
 }
 
@@ -120,7 +120,7 @@ fn encode_with(key: &CacheKey, head: &Head, outcome: Outcome<'_>, tail: &[u8]) -
     let mut bytes = Vec::with_capacity(HEAD_BYTES + names.len() + tail.len());
     bytes.extend_from_slice(&head.at_ms.to_le_bytes());
     bytes.extend_from_slice(&head.function.to_le_bytes());
-    bytes.extend_from_slice(&head.used_h.to_le_bytes());
+    bytes.extend_from_slice(&head.last_used_hour.to_le_bytes());
     bytes.extend_from_slice(&head.task_us.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
     // The length fits: the names come from a segment.
@@ -128,28 +128,28 @@ fn encode_with(key: &CacheKey, head: &Head, outcome: Outcome<'_>, tail: &[u8]) -
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&[codec, 0]);
     bytes.extend_from_slice(names);
-    let check = check(key, &bytes, value);
+    let check = checksum(key, &bytes, value);
     bytes.extend_from_slice(tail);
     bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES].copy_from_slice(&check);
     bytes
 }
 
 /// Where the value of an encoded result is, unless it is in the result.
-pub(super) fn place(bytes: &[u8]) -> Option<Place> {
-    Place::from_bytes(outcome(bytes).filter(|_| bytes[LOGGED_AT] == 1)?.value)
+pub(super) fn log_location(bytes: &[u8]) -> Option<LogLocation> {
+    LogLocation::from_bytes(decode_outcome(bytes).filter(|_| bytes[LOGGED_FLAG_OFFSET] == 1)?.value)
 }
 
 /// Copies a result that has a [`place`] into `whole`. Returns the room for its value.
-pub(super) fn expand<'a>(bytes: &[u8], place: Place, whole: &'a mut Vec<u8>) -> &'a mut [u8] {
+pub(super) fn expand<'a>(bytes: &[u8], place: LogLocation, whole: &'a mut Vec<u8>) -> &'a mut [u8] {
     let start = bytes.len() - place.to_bytes().len();
     whole.resize(start + place.length as usize, 0);
     whole[..start].copy_from_slice(&bytes[..start]);
-    whole[LOGGED_AT] = 0;
+    whole[LOGGED_FLAG_OFFSET] = 0;
     &mut whole[start..]
 }
 
 /// Copies an encoded result, with `hour` as its last use.
-pub(super) fn used(bytes: &[u8], hour: u32) -> Vec<u8> {
+pub(super) fn with_last_use(bytes: &[u8], hour: u32) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     if let Some(used) = bytes.get_mut(16..20) {
         used.copy_from_slice(&hour.to_le_bytes());
@@ -159,13 +159,13 @@ pub(super) fn used(bytes: &[u8], hour: u32) -> Vec<u8> {
 
 /// Decodes a result; `None` if the check fails.
 pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(Head, Outcome<'a>)> {
-    let (head, outcome) = (head(bytes)?, outcome(bytes)?);
-    (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == check(key, bytes, &[]))
+    let (head, outcome) = (decode_head(bytes)?, decode_outcome(bytes)?);
+    (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == checksum(key, bytes, &[]))
         .then_some((head, outcome))
 }
 
 /// Decodes only the head, without the check.
-pub(super) fn head(bytes: &[u8]) -> Option<Head> {
+pub(super) fn decode_head(bytes: &[u8]) -> Option<Head> {
     let (head, _) = bytes.split_first_chunk::<HEAD_BYTES>()?;
     let [a, b, c, d, e, f, g, h, rest @ ..] = head;
     let [i, j, k, l, m, n, o, p, rest @ ..] = rest;
@@ -173,13 +173,13 @@ pub(super) fn head(bytes: &[u8]) -> Option<Head> {
     Some(Head {
         at_ms: u64::from_le_bytes([*a, *b, *c, *d, *e, *f, *g, *h]),
         function: u64::from_le_bytes([*i, *j, *k, *l, *m, *n, *o, *p]),
-        used_h: u32::from_le_bytes([*q, *r, *s, *t]),
+        last_used_hour: u32::from_le_bytes([*q, *r, *s, *t]),
         task_us: u32::from_le_bytes([*u, *v, *w, *x]),
     })
 }
 
 /// Decodes only the outcome, without the check.
-pub(super) fn outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
+pub(super) fn decode_outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
     let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
     let [a, b, c, d, e, f, codec, _] = *head.last_chunk::<8>()?;
     let names = usize::try_from(u32::from_le_bytes([a, b, c, d])).ok()?;
@@ -187,7 +187,7 @@ pub(super) fn outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
     Some(Outcome { tag: u16::from_le_bytes([e, f]), codec, value, names })
 }
 
-fn check(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
+fn checksum(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&key.0).update(bytes.get(UNCHECKED_BYTES..).unwrap_or_default()).update(rest);
     let [a, b, c, d, ..] = *hasher.finalize().as_bytes();
@@ -198,7 +198,7 @@ fn check(key: &CacheKey, bytes: &[u8], rest: &[u8]) -> [u8; 4] {
 mod tests {
     use super::*;
 
-    const HEAD: Head = Head { at_ms: 7_200_001, function: 9, used_h: 2, task_us: 5 };
+    const HEAD: Head = Head { at_ms: 7_200_001, function: 9, last_used_hour: 2, task_us: 5 };
     const OUTCOME: Outcome<'_> = Outcome { tag: 3, codec: 1, value: b"value", names: b"names!" };
 
     #[test]
@@ -212,9 +212,9 @@ mod tests {
         assert_eq!(bytes[..24], head.concat());
         assert_eq!(bytes[28..], *b"\x06\0\0\0\x03\0\x01\0names!value");
         assert_eq!(decode(&key, &bytes), Some((HEAD, OUTCOME)));
-        assert_eq!(hour_of(HEAD.at_ms), HEAD.used_h);
-        let later = Head { used_h: 77, ..HEAD };
-        assert_eq!(decode(&key, &used(&bytes, 77)), Some((later, OUTCOME)));
+        assert_eq!(hour_of(HEAD.at_ms), HEAD.last_used_hour);
+        let later = Head { last_used_hour: 77, ..HEAD };
+        assert_eq!(decode(&key, &with_last_use(&bytes, 77)), Some((later, OUTCOME)));
     }
 
     #[test]

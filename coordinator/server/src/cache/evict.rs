@@ -14,11 +14,11 @@ use super::entry::Head;
 use super::table::Table;
 
 /// Eviction goes down to this percentage of the limit. Otherwise every new result would cause a full scan.
-const STAYS_PERCENT: u64 = 90;
+const EVICTION_TARGET_PERCENT: u64 = 90;
 
 /// Size limit for one result. A longer one would be evicted at once, along with all others.
-pub(super) fn room_for_one(config: &Config) -> u64 {
-    config.bytes_max.min(config.namespace_bytes_max) / 100 * STAYS_PERCENT
+pub(super) fn result_bytes_max(config: &Config) -> u64 {
+    config.bytes_max.min(config.namespace_bytes_max) / 100 * EVICTION_TARGET_PERCENT
 }
 
 /// Evicts the least recently used results from namespaces over their limit, then from the whole cache. Returns the blobs that
@@ -34,7 +34,7 @@ pub(super) fn make_room(
         *spaces.entry((&function.owner, &function.namespace)).or_default() += function.bytes;
     }
     let room = |most: u64| {
-        let bytes = most / 100 * STAYS_PERCENT;
+        let bytes = most / 100 * EVICTION_TARGET_PERCENT;
         CacheLimits { bytes: Some(bytes), ..CacheLimits::default() }
     };
     let (mut all, mut gone) = (spaces.values().sum::<u64>(), Vec::new());
@@ -55,37 +55,37 @@ pub(super) fn make_room(
 
 /// Number and bytes of results, by hour of last use.
 #[derive(Debug, Default)]
-pub(super) struct Hours(BTreeMap<u32, (u64, u64)>);
+pub(super) struct UsageByHour(BTreeMap<u32, (u64, u64)>);
 
 /// Decides which results stay.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct EvictionPlan {
     /// Results computed before this time are evicted.
     oldest_ms: u64,
     /// Results last used after this hour stay. Those used before it are evicted.
-    hour: u32,
+    cutoff_hour: u32,
     /// Remaining budget for results last used in `hour`, in results and in bytes.
     results: u64,
     bytes: u64,
 }
 
-impl Hours {
+impl UsageByHour {
     /// Counts a result of this size.
     pub(super) fn add(&mut self, head: &Head, bytes: u64) {
-        let hour = self.0.entry(head.used_h).or_default();
+        let hour = self.0.entry(head.last_used_hour).or_default();
         *hour = (hour.0 + 1, hour.1 + bytes);
     }
 
     /// Plans which results stay within `room`.
-    pub(super) fn plan(self, room: CacheLimits, now_ms: u64) -> Plan {
-        let mut plan = Plan {
+    pub(super) fn plan(self, room: CacheLimits, now_ms: u64) -> EvictionPlan {
+        let mut plan = EvictionPlan {
             oldest_ms: room.age_ms.map_or(0, |age| now_ms.saturating_sub(age)),
-            hour: 0,
+            cutoff_hour: 0,
             results: room.results.unwrap_or(u64::MAX),
             bytes: room.bytes.unwrap_or(u64::MAX),
         };
         for (hour, (results, bytes)) in self.0.into_iter().rev() {
-            plan.hour = hour;
+            plan.cutoff_hour = hour;
             if results > plan.results || bytes > plan.bytes {
                 return plan;
             }
@@ -93,17 +93,17 @@ impl Hours {
             plan.bytes -= bytes;
         }
         // All of them fit.
-        Plan { hour: 0, results: u64::MAX, bytes: u64::MAX, ..plan }
+        EvictionPlan { cutoff_hour: 0, results: u64::MAX, bytes: u64::MAX, ..plan }
     }
 }
 
-impl Plan {
+impl EvictionPlan {
     /// Whether a result stays.
     pub(super) fn keeps(&mut self, head: &Head, bytes: u64) -> bool {
-        if head.at_ms < self.oldest_ms || head.used_h < self.hour {
+        if head.at_ms < self.oldest_ms || head.last_used_hour < self.cutoff_hour {
             return false;
         }
-        if head.used_h > self.hour {
+        if head.last_used_hour > self.cutoff_hour {
             return true;
         }
         let fits = self.results > 0 && bytes <= self.bytes;
@@ -121,12 +121,12 @@ mod tests {
 
     use super::*;
 
-    fn head(used_h: u32, at_ms: u64) -> Head {
-        Head { at_ms, function: 0, used_h, task_us: 0 }
+    fn head(last_used_hour: u32, at_ms: u64) -> Head {
+        Head { at_ms, function: 0, last_used_hour, task_us: 0 }
     }
 
     fn kept(there: &[(u32, u64)], room: CacheLimits) -> Vec<(u32, u64)> {
-        let mut hours = Hours::default();
+        let mut hours = UsageByHour::default();
         there.iter().for_each(|(hour, bytes)| hours.add(&head(*hour, 0), *bytes));
         let mut plan = hours.plan(room, 0);
         there.iter().copied().filter(|(hour, bytes)| plan.keeps(&head(*hour, 0), *bytes)).collect()
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn expired_entries_are_evicted_even_if_recently_used() {
-        let mut plan = Hours::default()
+        let mut plan = UsageByHour::default()
             .plan(CacheLimits { age_ms: Some(100), ..CacheLimits::default() }, 1000);
         assert!(!plan.keeps(&head(9, 899), 1) && plan.keeps(&head(0, 900), 1));
     }

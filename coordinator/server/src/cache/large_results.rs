@@ -32,13 +32,13 @@ pub(super) struct PendingResult {
     pub(super) _pending_refresh: Option<Arc<PendingRefresh>>,
 }
 
-type ByKey = HashMap<CacheKey, PendingResult>;
+type PendingByKey = HashMap<CacheKey, PendingResult>;
 
 /// The pending large results, and the thread that writes them.
 #[derive(Debug, Default)]
 pub(super) struct LargeResults {
-    pending: Arc<Mutex<ByKey>>,
-    running: Option<(Sender<Import>, JoinHandle<()>)>,
+    pending: Arc<Mutex<PendingByKey>>,
+    writer: Option<(Sender<Import>, JoinHandle<()>)>,
 }
 
 /// One result to import, with its function.
@@ -50,7 +50,7 @@ struct Import {
 
 impl LargeResults {
     /// Locks the pending results.
-    pub(super) fn pending(&self) -> MutexGuard<'_, ByKey> {
+    pub(super) fn pending(&self) -> MutexGuard<'_, PendingByKey> {
         lock(&self.pending)
     }
 
@@ -76,18 +76,18 @@ impl LargeResults {
             return false;
         }
         self.pending().insert(key, result.clone());
-        if self.running.is_none() {
-            let (jobs, taken) = mpsc::channel::<Import>();
+        if self.writer.is_none() {
+            let (jobs, receiver) = mpsc::channel::<Import>();
             let (table, config, pending) =
                 (Arc::clone(table), config.clone(), Arc::clone(&self.pending));
             let work = move || {
-                if let Err(error) = table.tidy() {
+                if let Err(error) = table.remove_orphan_files() {
                     tracing::debug!(target: LOG_TARGET, %error, "cannot clean up leftover files in the result cache");
                 }
-                taken.iter().for_each(|job| archive(&table, &config, &pending, job));
+                receiver.iter().for_each(|job| run_import(&table, &config, &pending, job));
             };
             match thread::Builder::new().name("allhands-archive".into()).spawn(work) {
-                Ok(thread) => self.running = Some((jobs, thread)),
+                Ok(thread) => self.writer = Some((jobs, thread)),
                 Err(error) => {
                     tracing::warn!(target: LOG_TARGET, %error, "cannot start the result cache's thread; a large result was not cached");
                     drop(self.pending().remove(&key));
@@ -95,7 +95,7 @@ impl LargeResults {
                 }
             }
         }
-        if let Some((jobs, _)) = &self.running {
+        if let Some((jobs, _)) = &self.writer {
             // The thread runs until this sender is dropped.
             _ = jobs.send(Import { key, result, function });
         }
@@ -104,19 +104,19 @@ impl LargeResults {
 
     /// Waits until all pending results are written.
     pub(super) fn finish(&mut self) {
-        if let Some((jobs, thread)) = self.running.take() {
+        if let Some((jobs, thread)) = self.writer.take() {
             drop(jobs);
             _ = thread.join();
         }
     }
 }
 
-fn lock(pending: &Mutex<ByKey>) -> MutexGuard<'_, ByKey> {
+fn lock(pending: &Mutex<PendingByKey>) -> MutexGuard<'_, PendingByKey> {
     pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes a result with its blobs. Returns whether that succeeded.
-fn keep(
+fn write_result(
     table: &Table,
     key: &CacheKey,
     PendingResult { bytes, blobs, .. }: &PendingResult,
@@ -135,7 +135,7 @@ fn keep(
     };
     let results = HashMap::from([(*key, Some(bytes.clone()))]);
     let changes = Changes { results, ..Changes::default() };
-    let kept = table.keep(&changes, &BTreeMap::from([function]), imported);
+    let kept = table.write_with_blobs(&changes, &BTreeMap::from([function]), imported);
     match &kept {
         Ok(true) => {}
         Ok(false) => tracing::debug!(target: LOG_TARGET, 
@@ -148,9 +148,9 @@ fn keep(
     kept.unwrap_or(false)
 }
 
-fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, job: Import) {
+fn run_import(table: &Table, config: &Config, pending: &Mutex<PendingByKey>, job: Import) {
     let Import { key, result, function } = job;
-    if !keep(table, &key, &result, function)
+    if !write_result(table, &key, &result, function)
         // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])
     {

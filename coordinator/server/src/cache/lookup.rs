@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::entry::{Head, hour_of};
 use super::table::{Changes, Table};
-use super::{LocalStore, Owner, is_young_enough, machine_ms};
+use super::{LocalStore, Owner, is_young_enough, wall_clock_ms};
 
 /// The results of one owner in a directory.
 #[derive(Debug)]
@@ -25,14 +25,14 @@ pub struct Lookup {
     /// Whether that failure was reported.
     has_warned: AtomicBool,
     /// Hits that are not written to the table yet.
-    used: Mutex<Changes>,
+    unwritten_hits: Mutex<Changes>,
     /// The hour in which hits were last written. Eviction needs them only by the hour.
-    written_h: AtomicU32,
+    last_flush_hour: AtomicU32,
 }
 
 /// A cache hit: the outcome of a task.
 #[derive(Debug)]
-pub struct Found {
+pub struct CacheHit {
     /// The kind of outcome.
     pub tag: u16,
     /// The codec of the value.
@@ -46,15 +46,15 @@ pub struct Found {
 impl Lookup {
     /// Looks up results of `owner` in `directory`. Their blobs go to the store `local_store`.
     pub fn new(directory: PathBuf, owner: &str, local_store: LocalStore) -> Self {
-        let (owner, used) = (Owner::of(owner), Mutex::default());
+        let (owner, unwritten_hits) = (Owner::from_name(owner), Mutex::default());
         Self {
             directory,
             owner,
             local_store,
             table: OnceLock::new(),
             has_warned: AtomicBool::new(false),
-            used,
-            written_h: AtomicU32::new(0),
+            unwritten_hits,
+            last_flush_hour: AtomicU32::new(0),
         }
     }
 
@@ -63,11 +63,11 @@ impl Lookup {
     }
 
     /// Looks up a result. One that was just computed may not be written yet.
-    pub fn find(&self, caching: &Caching, key: &CacheKey) -> Option<Found> {
+    pub fn find(&self, caching: &Caching, key: &CacheKey) -> Option<CacheHit> {
         let table = self.table();
-        let (key, now_ms) = (self.owner.key(key), machine_ms());
-        if self.written_h.swap(hour_of(now_ms), Ordering::Relaxed) != hour_of(now_ms) {
-            self.count();
+        let (key, now_ms) = (self.owner.table_key(key), wall_clock_ms());
+        if self.last_flush_hour.swap(hour_of(now_ms), Ordering::Relaxed) != hour_of(now_ms) {
+            self.flush_hits();
         }
         if self.local_store.unwritten.has(&key) {
             return None;
@@ -78,34 +78,34 @@ impl Lookup {
             .filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
         let blobs = match &*outcome.blobs()? {
             [] => Vec::new(),
-            needs => reader.lend(needs, &self.local_store.store()?)?,
+            needs => reader.load_blobs(needs, &self.local_store.store()?)?,
         };
-        self.note(key, head, now_ms);
+        self.record_hit(key, head, now_ms);
         let value = Bytes::copy_from_slice(outcome.value);
-        Some(Found { tag: outcome.tag, codec: outcome.codec, value, blobs })
+        Some(CacheHit { tag: outcome.tag, codec: outcome.codec, value, blobs })
     }
 
     /// Why the table cannot be opened. Meant for the user, so it is returned only once.
-    pub fn refusal(&self) -> Option<&str> {
+    pub fn take_open_error(&self) -> Option<&str> {
         let why = self.table().as_ref().err()?;
         (!self.has_warned.swap(true, Ordering::Relaxed)).then_some(why)
     }
 
     /// Counts a use.
-    fn note(&self, key: CacheKey, head: Head, now_ms: u64) {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+    fn record_hit(&self, key: CacheKey, head: Head, now_ms: u64) {
+        let mut used = self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner);
         let count = used.counts.entry(head.function).or_default();
         count.hits += 1;
         count.saved_us += u64::from(head.task_us);
         count.used_ms = now_ms;
-        if head.used_h < hour_of(now_ms) {
-            used.used.insert(key, hour_of(now_ms));
+        if head.last_used_hour < hour_of(now_ms) {
+            used.last_used.insert(key, hour_of(now_ms));
         }
     }
 
     /// Writes the recorded hits to the table, for statistics and eviction.
-    pub fn count(&self) {
-        let used = std::mem::take(&mut *self.used.lock().unwrap_or_else(PoisonError::into_inner));
+    pub fn flush_hits(&self) {
+        let used = std::mem::take(&mut *self.unwritten_hits.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(Ok(table)) = self.table.get()
             && !used.is_empty()
             && let Err(error) = table.write(&used, &BTreeMap::new())
@@ -117,6 +117,6 @@ impl Lookup {
 
 impl Drop for Lookup {
     fn drop(&mut self) {
-        self.count();
+        self.flush_hits();
     }
 }

@@ -12,20 +12,20 @@ use super::entry::Outcome;
 
 /// The outcomes of hits, packed into as few segments as possible.
 #[derive(Default)]
-pub(super) struct Outcomes {
-    found: RangeSet,
+pub(super) struct HitsBuilder {
+    hits: RangeSet,
     /// The segment being built, with its tasks.
     open: Option<(TaskRange, SegmentBuilder)>,
     done: Vec<(TaskRange, bytes::Bytes)>,
     pub(super) bytes: usize,
-    pub(super) needs: Vec<(u32, Vec<BlobId>)>,
-    pub(super) lent: Vec<Blob>,
+    pub(super) needed_blobs: Vec<(u32, Vec<BlobId>)>,
+    pub(super) held_blobs: Vec<Blob>,
 }
 
-impl Outcomes {
+impl HitsBuilder {
     /// Adds the outcome of task `index`. Indexes must ascend.
     pub(super) fn push(&mut self, index: u32, outcome: Outcome<'_>) {
-        let bytes = outcome.short_bytes() as usize;
+        let bytes = outcome.inline_bytes() as usize;
         self.bytes += bytes;
         let goes_on = self.open.as_ref().is_some_and(|(tasks, open)| {
             tasks.end == index
@@ -33,7 +33,7 @@ impl Outcomes {
                 && open.bytes() + bytes <= SEGMENT_BYTES_TARGET
         });
         if !goes_on {
-            self.cut();
+            self.finish_segment();
         }
         let begin = || (TaskRange::new(index, index), SegmentBuilder::new(outcome.codec));
         let (tasks, open) = self.open.get_or_insert_with(begin);
@@ -41,9 +41,9 @@ impl Outcomes {
         tasks.end += 1;
     }
 
-    fn cut(&mut self) {
+    fn finish_segment(&mut self) {
         if let Some((tasks, mut open)) = self.open.take() {
-            self.found.insert(tasks);
+            self.hits.insert(tasks);
             self.done.push((tasks, open.finish()));
         }
     }
@@ -54,12 +54,12 @@ impl Outcomes {
         range: TaskRange,
         keys: Vec<Option<CacheKey>>,
     ) -> LookupResult {
-        self.cut();
-        let Self { found, done: outcomes, needs, lent, .. } = self;
+        self.finish_segment();
+        let Self { hits, done: outcomes, needed_blobs, held_blobs, .. } = self;
         // `keys` has one item for each task that was looked up.
         let until = range.start + keys.len() as u32;
         let rest = TaskRange::new(until, range.end);
         let range = TaskRange::new(range.start, until);
-        LookupResult { batch, range, rest, keys, found, outcomes, needs, lent }
+        LookupResult { batch, range, rest, keys, hits, outcomes, needed_blobs, held_blobs }
     }
 }

@@ -8,9 +8,9 @@ use allhands_common::caching::CacheKey;
 
 /// Keys of unwritten results, with the number of pending writes for each.
 #[derive(Debug, Default)]
-pub(super) struct Unwritten(Mutex<HashMap<CacheKey, u32>>);
+pub(super) struct UnwrittenKeys(Mutex<HashMap<CacheKey, u32>>);
 
-impl Unwritten {
+impl UnwrittenKeys {
     fn keys(&self) -> MutexGuard<'_, HashMap<CacheKey, u32>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -26,21 +26,21 @@ impl Unwritten {
 #[derive(Debug)]
 pub(crate) struct PendingRefresh {
     keys: Vec<CacheKey>,
-    known_to: Arc<Unwritten>,
+    registry: Arc<UnwrittenKeys>,
 }
 
 impl PendingRefresh {
-    pub(super) fn new(keys: Vec<CacheKey>, known_to: &Arc<Unwritten>) -> Self {
-        let mut unwritten = known_to.keys();
+    pub(super) fn new(keys: Vec<CacheKey>, registry: &Arc<UnwrittenKeys>) -> Self {
+        let mut unwritten = registry.keys();
         keys.iter().for_each(|key| *unwritten.entry(*key).or_default() += 1);
         drop(unwritten);
-        Self { keys, known_to: Arc::clone(known_to) }
+        Self { keys, registry: Arc::clone(registry) }
     }
 }
 
 impl Drop for PendingRefresh {
     fn drop(&mut self) {
-        let mut unwritten = self.known_to.keys();
+        let mut unwritten = self.registry.keys();
         for key in &self.keys {
             if let Some(results) = unwritten.get_mut(key) {
                 *results -= 1;

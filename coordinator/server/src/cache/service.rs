@@ -31,54 +31,54 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::entry::{self, Head, Outcome, hour_of};
 use super::large_results::{LargeResults, PendingResult};
-use super::outcomes::Outcomes;
+use super::outcomes::HitsBuilder;
 use super::refresh::PendingRefresh;
-use super::stale::Stale;
+use super::stale::StaleCalls;
 use super::table::{Changes, Reader, Removal, Table, function_id};
 use super::{ServiceEvent, Config, Owner, Request, Rows, statistics, evict, is_young_enough};
 use crate::extent::Extent;
 
 /// Published results are written after this long without a request.
-const QUIET: Duration = Duration::from_millis(5);
+const IDLE_FLUSH_DELAY: Duration = Duration::from_millis(5);
 /// Published results are written after this long at the latest.
-const LATEST: Duration = Duration::from_millis(100);
+const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
 /// Published results are written once there are this many, or `BYTES_MAX` of them. That blocks requests for some 10 ms.
-const RESULTS_MAX: usize = 2048;
-const BYTES_MAX: usize = 4 << 20;
+const FLUSH_RESULTS: usize = 2048;
+const FLUSH_BYTES: usize = 4 << 20;
 
 /// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they are in the log.
-const FOUND_BYTES_MAX: usize = 1 << 20;
+const HIT_BYTES_MAX: usize = 1 << 20;
 
 /// Statistics alone are written this rarely, so that a hit costs no write.
-const COUNTS_LATEST: Duration = Duration::from_mins(1);
+const STATISTICS_FLUSH_DELAY: Duration = Duration::from_mins(1);
 
 /// The state of the service thread.
 pub(super) struct Service {
     config: Config,
     requests: Receiver<Request>,
     /// A request deferred until the running eviction ends.
-    next: Option<Request>,
+    deferred_request: Option<Request>,
     is_evicting: bool,
     /// `None` until first use. Then the table, or the reason why it cannot be opened.
     table: Option<Result<Arc<Table>, String>>,
     /// Changes that are not written yet.
-    fresh: Changes,
-    fresh_bytes: usize,
+    buffered: Changes,
+    buffered_bytes: usize,
     /// Guards held until `fresh` is written.
     pending_refresh: Vec<Arc<PendingRefresh>>,
     /// When the oldest result in `fresh` was added.
-    since: Option<Instant>,
+    oldest_result_at: Option<Instant>,
     /// When the oldest statistics in `fresh` were added.
-    counted_since: Option<Instant>,
+    oldest_statistics_at: Option<Instant>,
     /// Functions that this process has seen, by id.
-    names: BTreeMap<u64, CachedFunction>,
+    functions: BTreeMap<u64, CachedFunction>,
     /// Calls whose results are not kept.
-    stale: Stale,
+    stale: StaleCalls,
     /// Large results of an embedded cluster.
     large_results: LargeResults,
     spools: BTreeMap<BatchId, Spool>,
-    links: log_links::Links,
-    unpublished: Arc<AtomicUsize>,
+    links: log_links::LogLinks,
+    unpublished_bytes: Arc<AtomicUsize>,
     events: UnboundedSender<ServiceEvent>,
 }
 
@@ -89,14 +89,14 @@ struct Publication<'a> {
     outcomes: &'a Rows,
     extent: Option<&'a Extent>,
     held: &'a [Blob],
-    made: SegmentId,
+    argument_segment: SegmentId,
     at_ms: u64,
     task_us: u32,
 }
 
 /// Responds to a [`Request::LookUp`] as if there were no results.
 pub(super) fn respond_without_hits(batch: BatchId, range: TaskRange, events: &UnboundedSender<ServiceEvent>) {
-    let (keys, found) = (vec![None; range.len() as usize], Outcomes::default());
+    let (keys, found) = (vec![None; range.len() as usize], HitsBuilder::default());
     _ = events.send(ServiceEvent::LookedUp(found.finish(batch, range, keys)));
 }
 
@@ -105,25 +105,25 @@ impl Service {
         config: Config,
         requests: Receiver<Request>,
         events: UnboundedSender<ServiceEvent>,
-        unpublished: Arc<AtomicUsize>,
+        unpublished_bytes: Arc<AtomicUsize>,
     ) -> Self {
         Self {
             config,
             requests,
-            next: None,
+            deferred_request: None,
             is_evicting: false,
             table: None,
-            fresh: Changes::default(),
-            fresh_bytes: 0,
+            buffered: Changes::default(),
+            buffered_bytes: 0,
             pending_refresh: Vec::new(),
-            since: None,
-            counted_since: None,
-            names: BTreeMap::new(),
-            stale: Stale::default(),
+            oldest_result_at: None,
+            oldest_statistics_at: None,
+            functions: BTreeMap::new(),
+            stale: StaleCalls::default(),
             large_results: LargeResults::default(),
             spools: BTreeMap::new(),
-            links: log_links::Links::default(),
-            unpublished,
+            links: log_links::LogLinks::default(),
+            unpublished_bytes,
             events,
         }
     }
@@ -131,73 +131,73 @@ impl Service {
     /// Serves requests until the handle is dropped, then writes everything.
     pub(super) fn run(mut self) {
         loop {
-            let wait = match (self.since, self.counted_since) {
-                (Some(since), _) => LATEST.saturating_sub(since.elapsed()).min(QUIET),
-                (None, Some(since)) => COUNTS_LATEST.saturating_sub(since.elapsed()),
+            let wait = match (self.oldest_result_at, self.oldest_statistics_at) {
+                (Some(since), _) => FLUSH_DELAY_MAX.saturating_sub(since.elapsed()).min(IDLE_FLUSH_DELAY),
+                (None, Some(since)) => STATISTICS_FLUSH_DELAY.saturating_sub(since.elapsed()),
                 // Nothing to write: wait for a request.
                 (None, None) => Duration::MAX,
             };
-            let trim_wait = self.links.wait();
-            let next = self.next.take().map(Ok);
+            let trim_wait = self.links.time_until_trim();
+            let next = self.deferred_request.take().map(Ok);
             match next.unwrap_or_else(|| self.requests.recv_timeout(wait.min(trim_wait))) {
                 Ok(request) => self.handle_catching_panics(request),
                 Err(RecvTimeoutError::Timeout) if trim_wait < wait => {}
-                Err(RecvTimeoutError::Timeout) => self.write(),
-                Err(RecvTimeoutError::Disconnected) => return self.finish(),
+                Err(RecvTimeoutError::Timeout) => self.flush_and_evict(),
+                Err(RecvTimeoutError::Disconnected) => return self.flush_all(),
             }
             let waits = |since: Option<Instant>, most| since.is_some_and(|s| s.elapsed() >= most);
-            if self.has_much()
-                || waits(self.since, LATEST)
-                || waits(self.counted_since, COUNTS_LATEST)
+            if self.is_buffer_full()
+                || waits(self.oldest_result_at, FLUSH_DELAY_MAX)
+                || waits(self.oldest_statistics_at, STATISTICS_FLUSH_DELAY)
             {
-                self.write();
+                self.flush_and_evict();
             }
             self.trim_if_due();
         }
     }
 
-    fn has_much(&self) -> bool {
-        let is_much = self.fresh.results.len() >= RESULTS_MAX || self.fresh_bytes >= BYTES_MAX;
-        self.since.is_some() && is_much
+    fn is_buffer_full(&self) -> bool {
+        let is_much = self.buffered.results.len() >= FLUSH_RESULTS || self.buffered_bytes >= FLUSH_BYTES;
+        self.oldest_result_at.is_some() && is_much
     }
 
     /// Runs between two steps of an eviction, which may take minutes. Serves the requests that tasks wait for, in order, and
     /// stops at the first request of another kind.
     fn serve_during_eviction(&mut self) {
-        while self.next.is_none()
+        while self.deferred_request.is_none()
             && let Ok(request) = self.requests.try_recv()
         {
             match request {
                 Request::LookUp { .. }
                 | Request::Peek { .. }
                 | Request::Publish { .. }
-                | Request::Outdate { .. }
+                | Request::Invalidate { .. }
                 | Request::BeginSpool { .. }
                 | Request::EndSpool { .. }
                 | Request::Find { .. } => {
                     self.handle_catching_panics(request);
-                    if self.has_much() {
-                        self.write();
+                    if self.is_buffer_full() {
+                        self.flush_and_evict();
                     }
                 }
-                other => self.next = Some(other),
+                other => self.deferred_request = Some(other),
             }
         }
     }
 
     /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for the response.
     fn handle_catching_panics(&mut self, request: Request) {
-        let asked = match &request {
+        let lookup = match &request {
             Request::LookUp { batch, range, .. } => Some((*batch, *range)),
             _ => None,
         };
         // Half-done work is acceptable in a cache.
-        if catch_unwind(AssertUnwindSafe(|| self.take(request))).is_err() {
+        if catch_unwind(AssertUnwindSafe(|| self.handle(request))).is_err() {
             tracing::error!(
                 "the result cache panicked while handling a request (this is a bug in allhands); continuing"
             );
             self.is_evicting = false;
-            if let Some((batch, range)) = asked {
+            if let Some((batch, range)) = lookup {
                 respond_without_hits(batch, range, &self.events);
             }
         }
@@ -205,14 +205,14 @@ impl Service {
 
     /// The table, or `None` if it cannot be opened.
     fn table(&mut self) -> Option<Arc<Table>> {
-        self.opened().ok()
+        self.try_table().ok()
     }
 
     /// The table, opened on first use.
     ///
     /// # Errors
     /// The table cannot be opened.
-    fn opened(&mut self) -> Result<Arc<Table>, String> {
+    fn try_table(&mut self) -> Result<Arc<Table>, String> {
         let open = || {
             Table::open(&self.config.directory).map_err(|error| {
                 let error = chain(&error);
@@ -227,7 +227,7 @@ impl Service {
         self.table.get_or_insert_with(open).clone()
     }
 
-    fn take(&mut self, request: Request) {
+    fn handle(&mut self, request: Request) {
         match request {
             Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
                 let (keys, found) = self.look_up(range, true, &arguments, &owner, &caching, now_ms);
@@ -236,13 +236,13 @@ impl Service {
             }
             Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
                 // Do not count these hits: the regular lookup counts them.
-                let counts = std::mem::take(&mut self.fresh.counts);
+                let counts = std::mem::take(&mut self.buffered.counts);
                 let (_, found) = self.look_up(range, false, &[arguments], &owner, &caching, now_ms);
-                self.fresh.counts = counts;
+                self.buffered.counts = counts;
                 let found = found.finish(batch, range, Vec::new());
-                let all = found.found.covers(range);
+                let all = found.hits.covers(range);
                 if all_hits.swap(all, Ordering::Relaxed) && !all {
-                    _ = self.events.send(ServiceEvent::Missed);
+                    _ = self.events.send(ServiceEvent::PeekMissed);
                 }
                 for (range, segment) in found.outcomes {
                     // A disconnected client gets the outcomes when it reconnects.
@@ -257,7 +257,7 @@ impl Service {
                 pending_refresh,
                 owner,
                 caching,
-                made,
+                argument_segment,
                 at_ms,
                 task_us,
             } => {
@@ -266,21 +266,21 @@ impl Service {
                     outcomes: &outcomes,
                     extent: extent.as_ref(),
                     held: &held,
-                    made,
+                    argument_segment,
                     at_ms,
                     task_us,
                 };
                 self.publish(publication, pending_refresh.as_ref(), &owner, &caching);
-                if !self.fresh.results.is_empty() {
+                if !self.buffered.results.is_empty() {
                     self.pending_refresh.extend(pending_refresh);
                 }
                 let bytes = outcomes.segment.bytes().len();
-                self.unpublished.fetch_sub(bytes, Ordering::Relaxed);
+                self.unpublished_bytes.fetch_sub(bytes, Ordering::Relaxed);
             }
-            Request::Outdate { keys, made, pending_refresh } => {
+            Request::Invalidate { keys, argument_segment, pending_refresh } => {
                 for key in keys {
-                    if !self.stale.has(&key, made) {
-                        self.stale.note(key, made);
+                    if !self.stale.is_stale(&key, argument_segment) {
+                        self.stale.invalidate_before(key, argument_segment);
                         self.add(key, None);
                     }
                 }
@@ -290,46 +290,46 @@ impl Service {
                 self.begin_spool(batch, &owner, &caching)
             }
             Request::EndSpool { batch } => self.end_spool(batch),
-            Request::Needed => {
-                self.write();
-                let needed = self.table().map(|table| table.needed().unwrap_or_default());
-                self.tell_needed(needed.unwrap_or_default(), Vec::new());
+            Request::ListNeededBlobs => {
+                self.flush_and_evict();
+                let needed = self.table().map(|table| table.needed_blobs().unwrap_or_default());
+                self.report_blob_changes(needed.unwrap_or_default(), Vec::new());
             }
-            Request::Reduce { owner, which, room, now_ms, since, responder } => {
-                if let CacheSelection::Call { key, .. } = &which {
-                    self.stale.note(*key, since);
+            Request::Reduce { owner, selection, limits, now_ms, since, responder } => {
+                if let CacheSelection::Call { key, .. } = &selection {
+                    self.stale.invalidate_before(*key, since);
                 }
-                let gone = self.reduce(owner.as_deref(), &which, room, now_ms);
+                let gone = self.reduce(owner.as_deref(), &selection, limits, now_ms);
                 if let Some(responder) = responder {
                     let failed = |cause| CacheResponse::Failed { cause };
                     responder.respond(gone.map_or_else(failed, CacheResponse::Evicted));
                 }
             }
-            Request::Count { owner, now_ms, responder } => {
+            Request::Statistics { owner, now_ms, responder } => {
                 // A resumed run asks this before it makes its first call.
                 self.recover_spools(None);
-                self.finish();
+                self.flush_all();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
                 let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);
-                responder.respond(match self.opened().and_then(read) {
+                responder.respond(match self.try_table().and_then(read) {
                     Ok(all) => statistics::summarize(all.into_values().filter(is_theirs), now_ms),
                     Err(cause) => CacheResponse::Failed { cause },
                 });
             }
             Request::Find { owner, keys, now_ms, responder } => {
-                let whose = Owner::of(&owner);
+                let whose = Owner::from_name(&owner);
                 let table = self.table();
                 let reader = table.as_ref().and_then(|table| table.read().ok());
                 let pending = self.large_results.pending();
                 let find = |key| {
                     let mut buffer = Vec::new();
-                    let found = self.find(reader.as_ref(), &pending, &whose.key(key), &mut buffer);
+                    let found = self.find(reader.as_ref(), &pending, &whose.table_key(key), &mut buffer);
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
                         age_ms: now_ms.saturating_sub(head.at_ms),
                         task_us: head.task_us.into(),
-                        bytes: outcome.short_bytes()
+                        bytes: outcome.inline_bytes()
                             + blobs.iter().map(|blob| blob.bytes).sum::<u64>(),
                     })
                 };
@@ -339,15 +339,15 @@ impl Service {
             }
             Request::CatchUp { missed } => {
                 if missed {
-                    self.note_lacks(Some(Bound::Unbounded));
+                    self.save_catch_up_cursor(Some(Bound::Unbounded));
                     // `reduce` logs its own errors.
                     _ = self.reduce(None, &CacheSelection::All, CacheLimits::NONE, 0);
                 }
-                self.tell_lacks();
+                self.report_catch_up_cursor();
             }
-            Request::Copy(copied) => self.copy(copied),
-            Request::Show { applied, to } => {
-                self.write();
+            Request::ImportPage(copied) => self.import_page(copied),
+            Request::Export { applied, to } => {
+                self.flush_and_evict();
                 if let Some(table) = self.table() {
                     // The requester may be gone.
                     _ = to.send((applied, table));
@@ -364,7 +364,7 @@ impl Service {
         key: &CacheKey,
         buffer: &'a mut Vec<u8>,
     ) -> Option<(Head, Outcome<'a>)> {
-        if let Some(fresh) = self.fresh.results.get(key) {
+        if let Some(fresh) = self.buffered.results.get(key) {
             return match reader {
                 Some(reader) => reader.decode(key, fresh.as_ref()?, buffer),
                 None => entry::decode(key, fresh.as_ref()?),
@@ -376,9 +376,9 @@ impl Service {
         }
     }
 
-    fn name(&mut self, owner: &str, caching: &Caching) -> u64 {
+    fn register_function(&mut self, owner: &str, caching: &Caching) -> u64 {
         let id = function_id(owner, caching);
-        self.names.entry(id).or_insert_with(|| CachedFunction {
+        self.functions.entry(id).or_insert_with(|| CachedFunction {
             owner: owner.to_owned(),
             namespace: caching.namespace.clone(),
             function: caching.function.clone(),
@@ -397,21 +397,21 @@ impl Service {
         owner: &str,
         caching: &Caching,
         now_ms: u64,
-    ) -> (Vec<Option<CacheKey>>, Outcomes) {
-        let id = self.name(owner, caching);
+    ) -> (Vec<Option<CacheKey>>, HitsBuilder) {
+        let id = self.register_function(owner, caching);
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
         let pending = self.large_results.pending();
-        let whose = Owner::of(owner);
+        let whose = Owner::from_name(owner);
         let mut keys = vec![None; range.len() as usize];
-        let (mut found, mut used, mut buffer) = (Outcomes::default(), Vec::new(), Vec::new());
+        let (mut found, mut used, mut buffer) = (HitsBuilder::default(), Vec::new(), Vec::new());
         let (mut hits, mut misses, mut saved_us) = (0, 0, 0);
         for (index, key) in arguments.iter().flat_map(keys_of) {
-            if found.bytes >= FOUND_BYTES_MAX {
+            if found.bytes >= HIT_BYTES_MAX {
                 keys.truncate((index - range.start) as usize);
                 break;
             }
-            let key = whose.key(&key);
+            let key = whose.table_key(&key);
             if let Some(slot) = keys.get_mut((index - range.start) as usize) {
                 *slot = Some(key);
             }
@@ -420,7 +420,7 @@ impl Service {
                 .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
-                needs.is_empty() || allow_blobs && self.provide(reader.as_ref(), needs, index, &mut found)
+                needs.is_empty() || allow_blobs && self.provide_blobs(reader.as_ref(), needs, index, &mut found)
             });
             let Some((head, outcome)) = result.filter(|_| is_there) else {
                 misses += u64::from(!caching.refresh);
@@ -429,36 +429,36 @@ impl Service {
             found.push(index, outcome);
             hits += 1;
             saved_us += u64::from(head.task_us);
-            if head.used_h < hour_of(now_ms) {
+            if head.last_used_hour < hour_of(now_ms) {
                 used.push(key);
             }
         }
         drop(pending);
-        let count = self.fresh.counts.entry(id).or_default();
+        let count = self.buffered.counts.entry(id).or_default();
         count.hits += hits;
         count.misses += misses;
         count.saved_us += saved_us;
         count.used_ms = count.used_ms.max(now_ms);
-        self.fresh.used.extend(used.into_iter().map(|key| (key, hour_of(now_ms))));
-        self.counted_since.get_or_insert_with(Instant::now);
+        self.buffered.last_used.extend(used.into_iter().map(|key| (key, hour_of(now_ms))));
+        self.oldest_statistics_at.get_or_insert_with(Instant::now);
         (keys, found)
     }
 
     /// Makes the blobs of a hit available to its caller. Returns `false` if they are gone.
-    fn provide(
+    fn provide_blobs(
         &self,
         reader: Option<&Reader<'_>>,
         needs: Vec<BlobRef>,
         index: u32,
-        found: &mut Outcomes,
+        found: &mut HitsBuilder,
     ) -> bool {
         let Some(local_store) = &self.config.local_store else {
             // The leader knows which workers have them.
-            found.needs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
+            found.needed_blobs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
             return true;
         };
-        let lent = local_store.store().and_then(|store| reader?.lend(&needs, &store));
-        lent.map(|lent| found.lent.extend(lent)).is_some()
+        let lent = local_store.store().and_then(|store| reader?.load_blobs(&needs, &store));
+        lent.map(|lent| found.held_blobs.extend(lent)).is_some()
     }
 
     fn publish(
@@ -468,14 +468,14 @@ impl Service {
         owner: &str,
         caching: &Caching,
     ) {
-        let Publication { arguments, outcomes, extent, held, made, at_ms, task_us } = publication;
-        let function = self.name(owner, caching);
+        let Publication { arguments, outcomes, extent, held, argument_segment, at_ms, task_us } = publication;
+        let function = self.register_function(owner, caching);
         // A follower sees no lookups.
-        let count = self.fresh.counts.entry(function).or_default();
+        let count = self.buffered.counts.entry(function).or_default();
         count.used_ms = count.used_ms.max(at_ms);
         let codec = outcomes.segment.codec();
-        let head = Head { at_ms, function, used_h: hour_of(at_ms), task_us };
-        let (whose, mut needed) = (Owner::of(owner), Vec::new());
+        let head = Head { at_ms, function, last_used_hour: hour_of(at_ms), task_us };
+        let (whose, mut needed) = (Owner::from_name(owner), Vec::new());
         let mut strings = [&[][..]; ARITY_MAX];
         for (index, key) in keys_of(arguments) {
             let row = index - outcomes.first + outcomes.rows.start;
@@ -484,12 +484,12 @@ impl Service {
             let outcome = Outcome { tag, codec, value, names };
             // Cache only values, and none that refer to data that only their program has.
             let Some(needs) = outcome.blobs() else { continue };
-            let key = whose.key(&key);
-            if self.stale.has(&key, made) {
+            let key = whose.table_key(&key);
+            if self.stale.is_stale(&key, argument_segment) {
                 continue;
             }
             if caching.refresh {
-                self.stale.note(key, made);
+                self.stale.invalidate_before(key, argument_segment);
             }
             if needs.is_empty() {
                 let extent = extent
@@ -503,7 +503,7 @@ impl Service {
                 continue;
             }
             let bytes: u64 = needs.iter().map(|blob| blob.bytes).sum();
-            if bytes > evict::room_for_one(&self.config) {
+            if bytes > evict::result_bytes_max(&self.config) {
                 tracing::warn!(
                     function = caching.function,
                     bytes,
@@ -521,7 +521,7 @@ impl Service {
                 self.add(key, None);
             }
         }
-        self.tell_needed(needed, Vec::new());
+        self.report_blob_changes(needed, Vec::new());
     }
 
     /// Queues a result for writing. `None` removes the old result, which is outdated if the new one cannot be stored.
@@ -530,9 +530,9 @@ impl Service {
             // An older large result is pending, and would overwrite this one.
             self.large_results.finish();
         }
-        self.fresh_bytes += bytes.as_ref().map_or(0, Vec::len);
-        self.fresh.results.insert(key, bytes);
-        self.since.get_or_insert_with(Instant::now);
+        self.buffered_bytes += bytes.as_ref().map_or(0, Vec::len);
+        self.buffered.results.insert(key, bytes);
+        self.oldest_result_at.get_or_insert_with(Instant::now);
     }
 
     /// Queues a large result of an embedded cluster for import. Returns `false` if it cannot be stored.
@@ -546,63 +546,63 @@ impl Service {
     ) -> bool {
         let hold = |need: &BlobRef| held.iter().find(|blob| blob.id() == need.id).cloned();
         let Some(blobs) = needs.iter().map(hold).collect() else { return false };
-        let function = entry::head(&bytes)
-            .and_then(|head| Some((head.function, self.names.get(&head.function)?.clone())));
+        let function = entry::decode_head(&bytes)
+            .and_then(|head| Some((head.function, self.functions.get(&head.function)?.clone())));
         let (Some(table), Some(function)) = (self.table(), function) else { return false };
-        if self.fresh.results.contains_key(&key) {
-            self.write_fresh();
+        if self.buffered.results.contains_key(&key) {
+            self.flush();
             // If that write failed, the older result is still in `fresh`.
-            self.fresh.results.remove(&key);
+            self.buffered.results.remove(&key);
         }
         let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
         self.large_results.import(&table, &self.config, key, result, function)
     }
 
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
-    fn tell_needed(&self, blobs: Vec<BlobRef>, no_more: Vec<BlobId>) {
-        if self.config.local_store.is_none() && !(blobs.is_empty() && no_more.is_empty()) {
+    fn report_blob_changes(&self, blobs: Vec<BlobRef>, released: Vec<BlobId>) {
+        if self.config.local_store.is_none() && !(blobs.is_empty() && released.is_empty()) {
             // Only a leader uses this.
-            _ = self.events.send(ServiceEvent::Needed { blobs, no_more });
+            _ = self.events.send(ServiceEvent::BlobsChanged { blobs, released });
         }
     }
 
     /// Writes everything, including pending large results.
-    fn finish(&mut self) {
-        self.write();
+    fn flush_all(&mut self) {
+        self.flush_and_evict();
         self.large_results.finish();
     }
 
     /// Writes `fresh`, then evicts if the cache is over its limits.
-    fn write(&mut self) {
-        let is_new = !self.fresh.results.is_empty();
-        self.write_fresh();
+    fn flush_and_evict(&mut self) {
+        let is_new = !self.buffered.results.is_empty();
+        self.flush();
         if let Some(table) = self.table().filter(|_| is_new && !self.is_evicting) {
             let config = self.config.clone();
             self.is_evicting = true;
             match evict::make_room(&table, &config, &mut || self.serve_during_eviction()) {
-                Ok(gone) => self.tell_needed(Vec::new(), gone),
+                Ok(gone) => self.report_blob_changes(Vec::new(), gone),
                 Err(error) => tracing::warn!(%error, "cannot shrink the result cache"),
             }
             self.is_evicting = false;
         }
     }
 
-    fn write_fresh(&mut self) {
-        (self.since, self.counted_since) = (None, None);
-        if self.fresh.is_empty() {
+    fn flush(&mut self) {
+        (self.oldest_result_at, self.oldest_statistics_at) = (None, None);
+        if self.buffered.is_empty() {
             return;
         }
-        let Some(table) = self.table() else { return self.forget() };
-        let written = table.write(&self.fresh, &self.names).or_else(|error| {
-            tracing::warn!(%error, results = self.fresh.results.len(), "cannot write results to the cache; they will be computed again");
+        let Some(table) = self.table() else { return self.clear_buffer() };
+        let written = table.write(&self.buffered, &self.functions).or_else(|error| {
+            tracing::warn!(%error, results = self.buffered.results.len(), "cannot write results to the cache; they will be computed again");
             // The results that they should have replaced are outdated.
-            self.fresh.results.values_mut().for_each(|bytes| *bytes = None);
-            table.write(&self.fresh, &self.names)
+            self.buffered.results.values_mut().for_each(|bytes| *bytes = None);
+            table.write(&self.buffered, &self.functions)
         });
         match written {
             Ok(gone) => {
-                self.forget();
-                self.tell_needed(Vec::new(), gone);
+                self.clear_buffer();
+                self.report_blob_changes(Vec::new(), gone);
             }
             Err(error) => self.hide_outdated(&table, &chain(&error)),
         }
@@ -614,14 +614,14 @@ impl Service {
         let reader = table.read();
         let is_there =
             |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.head(key).is_some());
-        let mut results = std::mem::take(&mut self.fresh.results);
+        let mut results = std::mem::take(&mut self.buffered.results);
         results.retain(|key, _| is_there(key));
-        (self.fresh, self.fresh_bytes) = (Changes { results, ..Changes::default() }, 0);
+        (self.buffered, self.buffered_bytes) = (Changes { results, ..Changes::default() }, 0);
     }
 
-    fn forget(&mut self) {
-        self.fresh = Changes::default();
-        self.fresh_bytes = 0;
+    fn clear_buffer(&mut self) {
+        self.buffered = Changes::default();
+        self.buffered_bytes = 0;
         self.pending_refresh.clear();
     }
 
@@ -637,8 +637,8 @@ impl Service {
         now_ms: u64,
     ) -> Result<u64, String> {
         self.empty_spools(which);
-        self.finish();
-        let table = self.opened()?;
+        self.flush_all();
+        let table = self.try_table()?;
         let gone = match which {
             CacheSelection::Call { key, .. } => table.remove(&[*key]),
             _ => table.functions().and_then(|functions| {
@@ -659,7 +659,7 @@ impl Service {
             tracing::warn!(error, "cannot remove results from the cache");
             error
         })?;
-        self.tell_needed(Vec::new(), blobs);
+        self.report_blob_changes(Vec::new(), blobs);
         Ok(results)
     }
 }

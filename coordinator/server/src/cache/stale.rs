@@ -11,28 +11,28 @@ const KEYS_MAX: usize = 1 << 16;
 
 /// The first valid argument segment for each key. Segment ids ascend in the order of calls.
 #[derive(Debug, Default)]
-pub(super) struct Stale {
-    since: HashMap<CacheKey, SegmentId>,
+pub(super) struct StaleCalls {
+    valid_from: HashMap<CacheKey, SegmentId>,
     /// The insertions into `since`, oldest first.
     insertions: VecDeque<(CacheKey, SegmentId)>,
 }
 
-impl Stale {
+impl StaleCalls {
     /// Marks calls with this key as stale if their arguments are in a segment before `since`.
-    pub(super) fn note(&mut self, key: CacheKey, since: SegmentId) {
-        self.since.insert(key, since);
+    pub(super) fn invalidate_before(&mut self, key: CacheKey, since: SegmentId) {
+        self.valid_from.insert(key, since);
         self.insertions.push_back((key, since));
         if self.insertions.len() > KEYS_MAX
             && let Some((key, inserted)) = self.insertions.pop_front()
-            && self.since.get(&key) == Some(&inserted)
+            && self.valid_from.get(&key) == Some(&inserted)
         {
-            self.since.remove(&key);
+            self.valid_from.remove(&key);
         }
     }
 
     /// Whether a call with arguments in segment `made` is stale.
-    pub(super) fn has(&self, key: &CacheKey, made: SegmentId) -> bool {
-        self.since.get(key).is_some_and(|since| made < *since)
+    pub(super) fn is_stale(&self, key: &CacheKey, argument_segment: SegmentId) -> bool {
+        self.valid_from.get(key).is_some_and(|since| argument_segment < *since)
     }
 }
 
@@ -47,15 +47,15 @@ mod tests {
             key.0[..8].copy_from_slice(&number.to_le_bytes());
             key
         };
-        let mut stale = Stale::default();
-        stale.note(key(0), SegmentId(5));
-        assert!(stale.has(&key(0), SegmentId(4)));
-        assert!(!stale.has(&key(0), SegmentId(5)) && !stale.has(&key(1), SegmentId(4)));
-        stale.note(key(0), SegmentId(7));
-        (1..KEYS_MAX).for_each(|number| stale.note(key(number), SegmentId(8)));
-        assert!(stale.has(&key(0), SegmentId(6)), "it was said again");
-        stale.note(key(1), SegmentId(9));
-        assert!(!stale.has(&key(0), SegmentId(6)));
-        assert_eq!(stale.since.len(), KEYS_MAX - 1);
+        let mut stale = StaleCalls::default();
+        stale.invalidate_before(key(0), SegmentId(5));
+        assert!(stale.is_stale(&key(0), SegmentId(4)));
+        assert!(!stale.is_stale(&key(0), SegmentId(5)) && !stale.is_stale(&key(1), SegmentId(4)));
+        stale.invalidate_before(key(0), SegmentId(7));
+        (1..KEYS_MAX).for_each(|number| stale.invalidate_before(key(number), SegmentId(8)));
+        assert!(stale.is_stale(&key(0), SegmentId(6)), "it was said again");
+        stale.invalidate_before(key(1), SegmentId(9));
+        assert!(!stale.is_stale(&key(0), SegmentId(6)));
+        assert_eq!(stale.valid_from.len(), KEYS_MAX - 1);
     }
 }

@@ -28,12 +28,12 @@ pub(super) fn summarize(functions: impl Iterator<Item = CachedFunction>, now_ms:
     let mut namespaces: Vec<CachedNamespace> = spaces.into_values().collect();
     listed.sort_by_key(|function| Reverse(function.bytes));
     namespaces.sort_by_key(|space| Reverse(space.bytes));
-    let (more, more_namespaces) = (first(&mut listed), first(&mut namespaces));
+    let (more, more_namespaces) = (truncate(&mut listed), truncate(&mut namespaces));
     CacheResponse::Functions { functions: listed, more, namespaces, more_namespaces, now_ms }
 }
 
 /// Truncates a list to the length that is shown. Returns how many items were cut.
-fn first<T>(all: &mut Vec<T>) -> u64 {
+fn truncate<T>(all: &mut Vec<T>) -> u64 {
     let more = all.len().saturating_sub(FUNCTIONS_SHOWN_MAX);
     all.truncate(FUNCTIONS_SHOWN_MAX);
     more as u64

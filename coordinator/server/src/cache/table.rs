@@ -23,8 +23,8 @@ use allhands_store::table::heed::{self, Database, Env, MdbError, RoTxn, RwTxn, W
 use allhands_store::table::{self, OpenError};
 
 use super::entry::{self, Head, Outcome};
-use super::evict::Hours;
-use super::blob_files::Files;
+use super::evict::UsageByHour;
+use super::blob_files::BlobFiles;
 
 mod blobs;
 mod copy;
@@ -37,21 +37,21 @@ pub(crate) use copy::Page;
 const OVERHEAD_BYTES: u64 = 64;
 
 /// From this length on, LMDB gives a value its own overflow pages, which begin with a header.
-const APART_BYTES: u64 = 1_999;
+const OVERFLOW_BYTES_MIN: u64 = 1_999;
 const PAGE_BYTES: u64 = 4096;
-const PAGE_HEAD_BYTES: u64 = 16;
+const PAGE_HEADER_BYTES: u64 = 16;
 
 /// Results removed in one transaction. Their keys are collected in memory.
-const EVICTED_AT_ONCE: usize = 4096;
+const EVICTION_BATCH_SIZE: usize = 4096;
 
 /// Results scanned before other work gets a turn: a few milliseconds.
 const SCAN_BATCH_SIZE: usize = if cfg!(test) { 16 } else { 1 << 14 };
 
 /// How long to wait for another thread to close the last handle.
-const CLOSING: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The open tables of this process.
-static OPEN: Mutex<BTreeMap<PathBuf, Weak<Table>>> = Mutex::new(BTreeMap::new());
+static OPEN_TABLES: Mutex<BTreeMap<PathBuf, Weak<Table>>> = Mutex::new(BTreeMap::new());
 
 /// Results by key.
 #[derive(Debug)]
@@ -61,20 +61,20 @@ pub(crate) struct Table {
     functions: Database<Bytes, Bytes>,
     /// By blob id: reference count (u64), length (u64), and, if its file is here, the ids of its chunks.
     blobs: Database<Bytes, Bytes>,
-    notes: Database<Bytes, Bytes>,
-    files: Files,
-    logged: logged_values::Logged,
+    metadata: Database<Bytes, Bytes>,
+    files: BlobFiles,
+    logged: logged_values::LoggedValues,
     /// Number of writes that must still fail.
     #[cfg(test)]
-    pub(super) refuses: std::sync::atomic::AtomicU32,
+    pub(super) writes_to_fail: std::sync::atomic::AtomicU32,
 }
 
 /// The id of a function. It differs by owner, namespace and version.
 pub(super) fn function_id(owner: &str, caching: &Caching) -> u64 {
-    id_of([owner, &caching.namespace, &caching.function, &caching.version])
+    hash_names([owner, &caching.namespace, &caching.function, &caching.version])
 }
 
-fn id_of(names: [&str; 4]) -> u64 {
+fn hash_names(names: [&str; 4]) -> u64 {
     let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 function of the cache");
     for name in names {
         hasher.update(&(name.len() as u64).to_le_bytes()).update(name.as_bytes());
@@ -89,20 +89,20 @@ pub(super) struct Changes {
     /// New results, encoded. `None` removes a result.
     pub(super) results: HashMap<CacheKey, Option<Vec<u8>>>,
     /// Results that were used, and the hour.
-    pub(super) used: HashMap<CacheKey, u32>,
+    pub(super) last_used: HashMap<CacheKey, u32>,
     /// Changes to the statistics, by function id.
-    pub(super) counts: BTreeMap<u64, Count>,
+    pub(super) counts: BTreeMap<u64, StatisticsDelta>,
 }
 
 impl Changes {
     pub(super) fn is_empty(&self) -> bool {
-        self.results.is_empty() && self.used.is_empty() && self.counts.is_empty()
+        self.results.is_empty() && self.last_used.is_empty() && self.counts.is_empty()
     }
 }
 
 /// A change to a function's statistics.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Count {
+pub(super) struct StatisticsDelta {
     pub(super) hits: u64,
     pub(super) misses: u64,
     pub(super) saved_us: u64,
@@ -111,11 +111,11 @@ pub(super) struct Count {
     bytes: i64,
 }
 
-impl Count {
+impl StatisticsDelta {
     /// Counts an encoded result as added (`sign` 1) or removed (-1).
-    fn hold(&mut self, bytes: &[u8], sign: i64) {
+    fn count_result(&mut self, bytes: &[u8], sign: i64) {
         self.results += sign;
-        self.bytes += sign * i64::try_from(taken(bytes)).unwrap_or(i64::MAX);
+        self.bytes += sign * i64::try_from(stored_bytes(bytes)).unwrap_or(i64::MAX);
     }
 
     fn apply(self, function: &mut CachedFunction) {
@@ -129,11 +129,11 @@ impl Count {
 }
 
 /// The space that an encoded result takes. A blob counts in full for every result that needs it.
-fn taken(bytes: &[u8]) -> u64 {
+fn stored_bytes(bytes: &[u8]) -> u64 {
     let blobs: u64 = blobs_of(bytes).iter().map(|blob| blob.bytes).sum();
-    let bytes = bytes.len() as u64 + entry::place(bytes).map_or(0, |place| u64::from(place.length));
-    let written = match bytes >= APART_BYTES {
-        true => (bytes + PAGE_HEAD_BYTES).next_multiple_of(PAGE_BYTES),
+    let bytes = bytes.len() as u64 + entry::log_location(bytes).map_or(0, |place| u64::from(place.length));
+    let written = match bytes >= OVERFLOW_BYTES_MIN {
+        true => (bytes + PAGE_HEADER_BYTES).next_multiple_of(PAGE_BYTES),
         false => bytes,
     };
     written + OVERHEAD_BYTES + blobs
@@ -141,11 +141,11 @@ fn taken(bytes: &[u8]) -> u64 {
 
 /// The blobs that an encoded result needs.
 fn blobs_of(bytes: &[u8]) -> Vec<BlobRef> {
-    entry::outcome(bytes).and_then(Outcome::blobs).unwrap_or_default()
+    entry::decode_outcome(bytes).and_then(Outcome::blobs).unwrap_or_default()
 }
 
 /// Changes to the reference counts of blobs.
-type Needs = BTreeMap<BlobRef, i64>;
+type RefCountDeltas = BTreeMap<BlobRef, i64>;
 
 /// What a removal took out of the table.
 #[derive(Debug, Default)]
@@ -192,7 +192,7 @@ impl Reader<'_> {
         bytes: &'a [u8],
         buffer: &'a mut Vec<u8>,
     ) -> Option<(Head, Outcome<'a>)> {
-        entry::decode(key, self.table.logged.whole(bytes, buffer)?)
+        entry::decode(key, self.table.logged.with_value(bytes, buffer)?)
     }
 
     /// The head of a result that passes its check.
@@ -201,7 +201,7 @@ impl Reader<'_> {
     }
 
     /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None` if any is in neither.
-    pub(super) fn lend(&self, blobs: &[BlobRef], store: &Store) -> Option<Vec<Blob>> {
+    pub(super) fn load_blobs(&self, blobs: &[BlobRef], store: &Store) -> Option<Vec<Blob>> {
         let lend = |blob: &BlobRef| {
             let there = store.get(&blob.id).filter(Blob::is_complete);
             there.or_else(|| {
@@ -229,14 +229,14 @@ impl Table {
         std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
         let place = directory.canonicalize().map_err(|error| failed(heed::Error::Io(error)))?;
         let place = Self::path(&place);
-        let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = OPEN_TABLES.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|_, table| table.strong_count() > 0);
         if let Some(existing) = open.get(&place).and_then(Weak::upgrade) {
             return Ok(existing);
         }
         // Another thread may still be closing the last handle.
         if let Some(closing) = heed::env_closing_event(&place) {
-            closing.wait_timeout(CLOSING);
+            closing.wait_timeout(CLOSE_TIMEOUT);
         }
         let table = Arc::new(Self::open_or_replace(&place)?);
         open.insert(place, Arc::downgrade(&table));
@@ -276,18 +276,18 @@ impl Table {
         };
         // Readers that were killed prevent old pages from being reused.
         env.clear_stale_readers().map_err(failed)?;
-        let (results, functions, blobs, notes, places) = make().map_err(failed)?;
-        let files = Files::new(place.parent().unwrap_or(place).to_owned());
+        let (results, functions, blobs, metadata, places) = make().map_err(failed)?;
+        let files = BlobFiles::new(place.parent().unwrap_or(place).to_owned());
         Ok(Self {
             env,
             results,
             functions,
             blobs,
-            notes,
+            metadata,
             files,
-            logged: logged_values::Logged::new(place.with_file_name("logged"), places),
+            logged: logged_values::LoggedValues::new(place.with_file_name("logged"), places),
             #[cfg(test)]
-            refuses: std::sync::atomic::AtomicU32::new(0),
+            writes_to_fail: std::sync::atomic::AtomicU32::new(0),
         })
     }
 
@@ -302,7 +302,7 @@ impl Table {
     /// Begins a write transaction. Other writers wait until it ends.
     fn write_txn(&self) -> Result<RwTxn<'_>, heed::Error> {
         #[cfg(test)]
-        if self.refuses.try_update(Relaxed, Relaxed, |times| times.checked_sub(1)).is_ok() {
+        if self.writes_to_fail.try_update(Relaxed, Relaxed, |times| times.checked_sub(1)).is_ok() {
             return Err(heed::Error::Io(std::io::ErrorKind::StorageFull.into()));
         }
         self.env.write_txn()
@@ -316,20 +316,20 @@ impl Table {
     ) -> Result<Vec<BlobId>, heed::Error> {
         let write = || {
             let mut txn = self.write_txn()?;
-            let gone = self.change(&mut txn, changes, names)?;
+            let gone = self.apply_changes(&mut txn, changes, names)?;
             txn.commit()?;
             Ok(gone)
         };
         write().map_err(table::explain_address_limit)
     }
 
-    fn change(
+    fn apply_changes(
         &self,
         txn: &mut RwTxn<'_>,
         changes: &Changes,
         names: &BTreeMap<u64, CachedFunction>,
     ) -> Result<Vec<BlobId>, heed::Error> {
-        let (mut counts, mut needs) = (changes.counts.clone(), Needs::new());
+        let (mut counts, mut needs) = (changes.counts.clone(), RefCountDeltas::new());
         // Write in key order: neighbours share a page.
         let mut results: Vec<_> = changes.results.iter().collect();
         results.sort_unstable_by_key(|(key, _)| **key);
@@ -339,39 +339,39 @@ impl Table {
                 self.results.delete(txn, &key.0)?;
                 continue;
             };
-            if let Some(head) = entry::head(bytes) {
-                counts.entry(head.function).or_default().hold(bytes, 1);
+            if let Some(head) = entry::decode_head(bytes) {
+                counts.entry(head.function).or_default().count_result(bytes, 1);
                 blobs_of(bytes).into_iter().for_each(|blob| *needs.entry(blob).or_default() += 1);
             }
-            if let Some(place) = entry::place(bytes) {
+            if let Some(place) = entry::log_location(bytes) {
                 self.logged.add(txn, place, &key.0)?;
             }
             self.results.put(txn, &key.0, bytes)?;
         }
-        for (key, hour) in &changes.used {
+        for (key, hour) in &changes.last_used {
             let Some(bytes) = self.results.get(txn, &key.0)? else { continue };
-            let Some(head) = entry::head(bytes) else { continue };
-            let used = entry::used(bytes, head.used_h.max(*hour));
+            let Some(head) = entry::decode_head(bytes) else { continue };
+            let used = entry::with_last_use(bytes, head.last_used_hour.max(*hour));
             self.results.put(txn, &key.0, &used)?;
         }
-        self.count(txn, counts, names)?;
-        self.need(txn, needs)
+        self.update_statistics(txn, counts, names)?;
+        self.update_ref_counts(txn, needs)
     }
 
     /// Subtracts the result at `key` from `counts`, `needs` and the places, before it is replaced or removed.
     fn subtract(
         &self,
         txn: &mut RwTxn<'_>,
-        counts: &mut BTreeMap<u64, Count>,
-        needs: &mut Needs,
+        counts: &mut BTreeMap<u64, StatisticsDelta>,
+        needs: &mut RefCountDeltas,
         key: &CacheKey,
     ) -> Result<(), heed::Error> {
         if let Some(old) = self.results.get(txn, &key.0)?
-            && let Some(head) = entry::head(old)
+            && let Some(head) = entry::decode_head(old)
         {
-            counts.entry(head.function).or_default().hold(old, -1);
+            counts.entry(head.function).or_default().count_result(old, -1);
             blobs_of(old).into_iter().for_each(|blob| *needs.entry(blob).or_default() -= 1);
-            if let Some(place) = entry::place(old) {
+            if let Some(place) = entry::log_location(old) {
                 self.logged.remove(txn, place, &key.0)?;
             }
         }
@@ -379,7 +379,7 @@ impl Table {
     }
 
     /// Updates the reference counts of blobs. Removes and returns those that reach zero, and deletes their files.
-    fn need(&self, txn: &mut RwTxn<'_>, needs: Needs) -> Result<Vec<BlobId>, heed::Error> {
+    fn update_ref_counts(&self, txn: &mut RwTxn<'_>, needs: RefCountDeltas) -> Result<Vec<BlobId>, heed::Error> {
         let mut gone = Vec::new();
         for (blob, change) in needs {
             let stored = self.blobs.get(txn, &blob.id.0)?.and_then(<[u8]>::split_first_chunk);
@@ -402,10 +402,10 @@ impl Table {
         Ok(gone)
     }
 
-    fn count(
+    fn update_statistics(
         &self,
         txn: &mut RwTxn<'_>,
-        counts: BTreeMap<u64, Count>,
+        counts: BTreeMap<u64, StatisticsDelta>,
         names: &BTreeMap<u64, CachedFunction>,
     ) -> Result<(), heed::Error> {
         for (id, count) in counts {
@@ -431,25 +431,25 @@ impl Table {
 
     /// Removes the functions selected by `theirs` that have no results left. Their statistics move to the unnamed function of
     /// their namespace.
-    fn drop_empty(&self, theirs: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
+    fn remove_empty_functions(&self, is_selected: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
         let mut txn = self.write_txn()?;
         let mut empty = Vec::new();
         for row in self.functions.iter(&txn)? {
             let (id, bytes) = row?;
             let (Ok(id), Some(function)) = (id.try_into(), read_function(bytes)) else { continue };
             let id = u64::from_le_bytes(id);
-            if function.results == 0 && !function.function.is_empty() && theirs(id) {
+            if function.results == 0 && !function.function.is_empty() && is_selected(id) {
                 empty.push((id, function));
             }
         }
         for (id, function) in empty {
             self.functions.delete(&mut txn, &id.to_le_bytes())?;
             let CachedFunction { owner, namespace, hits, misses, saved_us, used_ms, .. } = function;
-            let all = id_of([&owner, &namespace, "", ""]);
+            let all = hash_names([&owner, &namespace, "", ""]);
             let stored = self.functions.get(&txn, &all.to_le_bytes())?.and_then(read_function);
             let unnamed = || CachedFunction { owner, namespace, ..CachedFunction::default() };
             let mut gone = stored.unwrap_or_else(unnamed);
-            Count { hits, misses, saved_us, used_ms, ..Count::default() }.apply(&mut gone);
+            StatisticsDelta { hits, misses, saved_us, used_ms, ..StatisticsDelta::default() }.apply(&mut gone);
             self.put_function(&mut txn, all, &gone)?;
         }
         txn.commit()
@@ -472,16 +472,16 @@ impl Table {
     /// `between` every few milliseconds.
     pub(super) fn reduce(
         &self,
-        theirs: impl Fn(u64) -> bool,
-        room: CacheLimits,
+        is_selected: impl Fn(u64) -> bool,
+        limits: CacheLimits,
         now_ms: u64,
         between: &mut dyn FnMut(),
     ) -> Result<Removal, heed::Error> {
-        let (mut hours, mut from) = (Hours::default(), Bound::Unbounded);
+        let (mut hours, mut from) = (UsageByHour::default(), Bound::Unbounded);
         loop {
             let mut seen = 0;
-            let last = self.each(from, |_, head, bytes| {
-                if theirs(head.function) {
+            let last = self.scan(from, |_, head, bytes| {
+                if is_selected(head.function) {
                     hours.add(&head, bytes);
                 }
                 seen += 1;
@@ -491,41 +491,41 @@ impl Table {
             from = Bound::Excluded(last);
             between();
         }
-        let mut plan = hours.plan(room, now_ms);
+        let mut plan = hours.plan(limits, now_ms);
         let (mut from, mut gone) = (Bound::Unbounded, Removal::default());
         loop {
-            let (mut going, mut seen) = (Vec::new(), 0);
-            let last = self.each(from, |key, head, bytes| {
-                if theirs(head.function) && !plan.keeps(&head, bytes) {
-                    going.push(key);
+            let (mut evicted, mut seen) = (Vec::new(), 0);
+            let last = self.scan(from, |key, head, bytes| {
+                if is_selected(head.function) && !plan.keeps(&head, bytes) {
+                    evicted.push(key);
                 }
                 seen += 1;
-                going.len() < EVICTED_AT_ONCE && seen < SCAN_BATCH_SIZE
+                evicted.len() < EVICTION_BATCH_SIZE && seen < SCAN_BATCH_SIZE
             })?;
-            let more = self.remove(&going)?;
+            let more = self.remove(&evicted)?;
             gone.results += more.results;
             gone.blobs.extend(more.blobs);
             let Some(last) = last else { break };
             from = Bound::Excluded(last);
             between();
         }
-        self.drop_empty(theirs)?;
+        self.remove_empty_functions(is_selected)?;
         Ok(gone)
     }
 
     /// Calls `show` with each result and its size, in key order, until it returns `false`. Returns the key at which it stopped,
     /// or `None` at the end of the table.
-    fn each(
+    fn scan(
         &self,
         from: Bound<CacheKey>,
-        mut show: impl FnMut(CacheKey, Head, u64) -> bool,
+        mut visit: impl FnMut(CacheKey, Head, u64) -> bool,
     ) -> Result<Option<CacheKey>, heed::Error> {
         let txn = self.env.read_txn()?;
         let from = from.as_ref().map(|key| &key.0[..]);
         for row in self.results.range(&txn, &(from, Bound::Unbounded))? {
             let (key, bytes) = row?;
-            let (Ok(key), Some(head)) = (key.try_into(), entry::head(bytes)) else { continue };
-            if !show(CacheKey(key), head, taken(bytes)) {
+            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(bytes)) else { continue };
+            if !visit(CacheKey(key), head, stored_bytes(bytes)) {
                 return Ok(Some(CacheKey(key)));
             }
         }
@@ -538,13 +538,13 @@ impl Table {
             return Ok(Removal::default());
         }
         let mut txn = self.write_txn()?;
-        let (mut counts, mut needs, mut results) = (BTreeMap::new(), Needs::new(), 0);
+        let (mut counts, mut needs, mut results) = (BTreeMap::new(), RefCountDeltas::new(), 0);
         for key in keys {
             self.subtract(&mut txn, &mut counts, &mut needs, key)?;
             results += u64::from(self.results.delete(&mut txn, &key.0)?);
         }
-        self.count(&mut txn, counts, &BTreeMap::new())?;
-        let blobs = self.need(&mut txn, needs)?;
+        self.update_statistics(&mut txn, counts, &BTreeMap::new())?;
+        let blobs = self.update_ref_counts(&mut txn, needs)?;
         txn.commit()?;
         Ok(Removal { results, blobs })
     }

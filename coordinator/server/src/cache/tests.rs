@@ -67,8 +67,8 @@ fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms:
     numbers.iter().for_each(|n| builder.push(DONE, [&vec![*n as u8; bytes][..]].into_iter()));
     let (arguments, outcomes) = (arguments(numbers), rows(&mut builder));
     let (owner, caching, task_us) = (owner.to_owned(), caching("f"), 1000);
-    let held = cache.hold(&outcomes);
-    cache.ask(Request::Publish {
+    let held = cache.hold_blobs(&outcomes);
+    cache.send(Request::Publish {
         extent: None,
         arguments,
         outcomes,
@@ -76,7 +76,7 @@ fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms:
         pending_refresh: None,
         owner,
         caching,
-        made: SegmentId(0),
+        argument_segment: SegmentId(0),
         at_ms,
         task_us,
     });
@@ -92,7 +92,7 @@ fn look_up(
 ) -> Vec<(u32, u8)> {
     let (batch, range) = (BATCH, TaskRange::new(10, 10 + numbers.len() as u32));
     let (arguments, owner) = (vec![arguments(numbers)], owner.to_owned());
-    cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
+    cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
     let response = next(cache);
     assert_eq!((response.batch, response.range), (batch, range));
     assert!(response.keys.iter().all(Option::is_some));
@@ -101,22 +101,22 @@ fn look_up(
         let segment = Segment::parse(bytes).unwrap();
         assert_eq!(segment.tasks(), range.len());
         for (row, index) in (0..).zip(range.start..range.end) {
-            assert!(response.found.contains(index));
+            assert!(response.hits.contains(index));
             found.push((index - 10, segment.value(row).unwrap().1[0]));
         }
     }
-    assert_eq!(found.len(), response.found.len() as usize);
+    assert_eq!(found.len(), response.hits.len() as usize);
     found
 }
 
 fn ask(cache: &mut Cache, request: impl FnOnce(Responder) -> Request) -> CacheResponse {
     let (responder, responses) = mpsc::channel();
-    cache.ask(request(Responder::new(move |response| responder.send(response).unwrap())));
+    cache.send(request(Responder::new(move |response| responder.send(response).unwrap())));
     responses.recv().unwrap()
 }
 
 fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
-    match ask(cache, |responder| Request::Count { owner: None, now_ms: 0, responder }) {
+    match ask(cache, |responder| Request::Statistics { owner: None, now_ms: 0, responder }) {
         CacheResponse::Functions { functions, .. } => functions,
         other => panic!("{other:?}"),
     }
@@ -163,11 +163,11 @@ fn large_lookup_is_answered_in_parts() {
         let rest = numbers[(range.start - 10) as usize..].to_vec();
         let arguments = vec![Rows { first: range.start, ..arguments(&rest) }];
         let (batch, owner, caching) = (BATCH, "ann".to_owned(), caching("f"));
-        cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
+        cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
         let response = next(&mut cache);
         assert_eq!(response.range, TaskRange::new(range.start, response.rest.start));
         assert_eq!(response.keys.len(), response.range.len() as usize);
-        found.push(response.found.len());
+        found.push(response.hits.len());
         range = response.rest;
     }
     assert_eq!(found, [4, 4, 2]);
@@ -182,7 +182,7 @@ fn cache_lookup_for_non_adjacent_tasks_matches_each_result_to_the_right_task() {
     let arguments = [(1, 11), (2, 13)].map(|(n, first)| Rows { first, ..arguments(&[n]) }).to_vec();
     let (batch, range, owner) = (BATCH, TaskRange::new(10, 14), "ann".to_owned());
     let caching = caching("f");
-    cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
+    cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
     let response = next(&mut cache);
     let found: Vec<_> = response.outcomes.iter().map(|(range, _)| (range.start, range.end)).collect();
     assert_eq!(found, [(11, 12), (13, 14)]);
@@ -203,7 +203,7 @@ fn only_successful_results_are_cached() {
     builder.push(DONE, [&b"value"[..], b"names arrays"].into_iter());
     let (arguments, outcomes) = (arguments(&[1, 2]), rows(&mut builder));
     let (owner, caching_of) = ("ann".to_owned(), caching("f"));
-    cache.ask(Request::Publish {
+    cache.send(Request::Publish {
         extent: None,
         arguments,
         outcomes,
@@ -211,7 +211,7 @@ fn only_successful_results_are_cached() {
         pending_refresh: None,
         owner,
         caching: caching_of,
-        made: SegmentId(0),
+        argument_segment: SegmentId(0),
         at_ms: 0,
         task_us: 0,
     });
@@ -232,9 +232,9 @@ fn needed(cache: &mut Cache) -> (Vec<u8>, Vec<u8>) {
     functions(cache);
     let (mut all, mut none) = (Vec::new(), Vec::new());
     while let Ok(response) = cache.events.try_recv() {
-        if let ServiceEvent::Needed { blobs, no_more } = response {
+        if let ServiceEvent::BlobsChanged { blobs, released } = response {
             all.extend(blobs.iter().map(|blob| blob.id.0[0]));
-            none.extend(no_more.iter().map(|blob| blob.0[0]));
+            none.extend(released.iter().map(|blob| blob.0[0]));
         }
     }
     (all, none)
@@ -251,7 +251,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
         let (arguments, outcomes) = (arguments(&[key]), rows(&mut builder));
         let (held, owner, caching) = (Vec::new(), "ann".to_owned(), caching("f"));
         let task_us = 0;
-        cache.ask(Request::Publish {
+        cache.send(Request::Publish {
             extent: None,
             arguments,
             outcomes,
@@ -259,7 +259,7 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
             pending_refresh: None,
             owner,
             caching,
-            made: SegmentId(0),
+            argument_segment: SegmentId(0),
             at_ms,
             task_us,
         });
@@ -274,17 +274,17 @@ fn workers_are_told_to_store_large_results_for_as_long_as_they_are_cached() {
     let (batch, range) = (BATCH, TaskRange::new(10, 13));
     let (arguments, owner) = (vec![arguments(&[1, 2, 3])], "ann".to_owned());
     let caching = caching("f");
-    cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
+    cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms: 0 });
     let response = next(&mut cache);
     let needs = [(10, vec![BlobId([2; 32])]), (12, vec![BlobId([3; 32])])];
-    assert_eq!((response.found.len(), response.needs), (2, needs.to_vec()));
+    assert_eq!((response.hits.len(), response.needed_blobs), (2, needs.to_vec()));
     let segment = Segment::parse(response.outcomes[0].1.clone()).unwrap();
     assert_eq!(segment.value(0), Some((STORED, &large(2, 300 << 20).1[0][..])));
     assert_eq!(ResultRefs::read(segment.names(0).unwrap()).unwrap().worker, None);
     drop(cache);
     // Whoever leads next tells them again.
     let mut cache = Cache::new(config(dir.path(), 800 << 20));
-    cache.ask(Request::Needed);
+    cache.send(Request::ListNeededBlobs);
     assert_eq!(needed(&mut cache), (vec![2, 3], vec![]));
 }
 
@@ -315,11 +315,11 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1, 2, 3], 1, 0);
     publish(&mut cache, "bob", &[1], 1, 0);
-    let reduce = |which, room| {
+    let reduce = |selection, limits| {
         move |responder| Request::Reduce {
             owner: Some("ann".into()),
-            which,
-            room,
+            selection,
+            limits,
             now_ms: 0,
             since: SegmentId(1),
             responder: Some(responder),
@@ -329,7 +329,7 @@ fn cached_results_can_be_removed_by_key_or_by_function_or_by_owner() {
     let one = CacheSelection::Call {
         namespace: namespace.clone(),
         function: function.clone(),
-        key: Owner::of("ann").key(&key(2)),
+        key: Owner::from_name("ann").table_key(&key(2)),
     };
     assert_eq!(ask(&mut cache, reduce(one, CacheLimits::NONE)), CacheResponse::Evicted(1));
     assert_eq!(look_up(&mut cache, "ann", &[1, 2, 3], caching("f"), 0), [(0, 1), (2, 3)]);
@@ -354,7 +354,7 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
     let (arguments, outcomes) = (arguments(&[number]), rows(&mut builder));
     let (owner, caching) = ("ann".to_owned(), Caching { refresh: true, ..caching("f") });
     let pending_refresh = cache.note_refresh(&arguments, &owner, &caching);
-    cache.ask(Request::Publish {
+    cache.send(Request::Publish {
         extent: None,
         arguments,
         outcomes,
@@ -362,7 +362,7 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
         pending_refresh,
         owner,
         caching,
-        made: SegmentId(1),
+        argument_segment: SegmentId(1),
         at_ms: 0,
         task_us: 0,
     });
@@ -402,13 +402,13 @@ fn old_cached_result_is_removed_if_its_replacement_cannot_be_stored() {
         match lost {
             "too long" => refresh(&mut cache, 1, STORED, &too_long.each_ref().map(|s| &s[..])),
             "too much" => {
-                cache.unpublished.store(UNPUBLISHED_BYTES_MAX, Ordering::Relaxed);
+                cache.unpublished_bytes.store(UNPUBLISHED_BYTES_MAX, Ordering::Relaxed);
                 refresh(&mut cache, 1, DONE, &[&[9]]);
-                cache.unpublished.store(0, Ordering::Relaxed);
+                cache.unpublished_bytes.store(0, Ordering::Relaxed);
             }
             _ => {
                 let times = if lost == "by the disk" { 1 } else { 2 };
-                table.refuses.store(times, Ordering::Relaxed);
+                table.writes_to_fail.store(times, Ordering::Relaxed);
                 refresh(&mut cache, 1, DONE, &[&[9]]);
             }
         }
@@ -430,13 +430,13 @@ fn clearing_the_cache_reports_a_disk_failure() {
     functions(&mut cache);
     let clear = |responder| Request::Reduce {
         owner: Some("ann".into()),
-        which: CacheSelection::All,
-        room: CacheLimits::NONE,
+        selection: CacheSelection::All,
+        limits: CacheLimits::NONE,
         now_ms: 0,
         since: SegmentId(1),
         responder: Some(responder),
     };
-    Table::open(dir.path()).unwrap().refuses.store(1, Ordering::Relaxed);
+    Table::open(dir.path()).unwrap().writes_to_fail.store(1, Ordering::Relaxed);
     let CacheResponse::Failed { cause } = ask(&mut cache, clear) else { panic!("it was refused") };
     assert!(!cause.is_empty());
     assert_eq!(look_up(&mut cache, "ann", &[1], caching("f"), 0), [(0, 1)]);
@@ -451,23 +451,23 @@ fn lookup_is_answered_while_the_cache_is_being_cleared() {
     // Both requests are there before he takes the first.
     let (gate, wait) = mpsc::channel::<()>();
     let responder = Responder::new(move |_| _ = wait.recv());
-    cache.ask(Request::Count { owner: None, now_ms: 0, responder });
+    cache.send(Request::Statistics { owner: None, now_ms: 0, responder });
     let (told, tells) = mpsc::channel();
     let responder = || {
         let told = told.clone();
         Responder::new(move |response| told.send(response).unwrap())
     };
-    let (which, room, since, now_ms) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
-    cache.ask(Request::Reduce {
+    let (selection, limits, since, now_ms) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
+    cache.send(Request::Reduce {
         owner: None,
-        which,
-        room,
+        selection,
+        limits,
         now_ms,
         since,
         responder: Some(responder()),
     });
     let (owner, keys) = ("ann".to_owned(), vec![key(1)]);
-    cache.ask(Request::Find { owner, keys, now_ms, responder: responder() });
+    cache.send(Request::Find { owner, keys, now_ms, responder: responder() });
     drop(gate);
     assert!(matches!(tells.recv().unwrap(), CacheResponse::Found(_)));
     assert_eq!(tells.recv().unwrap(), CacheResponse::Evicted(100));
@@ -484,7 +484,7 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
         assert_eq!(look_up(&mut cache, "ann", &[number as u32], caching, 0), []);
     }
     publish(&mut cache, "ann", &[1, 2], 1, 0);
-    let count = |cache: &mut Cache| match ask(cache, |responder| Request::Count {
+    let count = |cache: &mut Cache| match ask(cache, |responder| Request::Statistics {
         owner: None,
         now_ms: 0,
         responder,
@@ -498,11 +498,11 @@ fn cache_totals_include_functions_omitted_from_the_listing() {
     assert_eq!((listed, more, namespaces.len()), (FUNCTIONS_SHOWN_MAX, 51, 1));
     let all = &namespaces[0];
     assert_eq!((all.functions, all.results, all.misses), (FUNCTIONS + 1, 2, FUNCTIONS));
-    let (which, room, since) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0));
+    let (selection, limits, since) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0));
     let clear = |responder| Request::Reduce {
         owner: None,
-        which,
-        room,
+        selection,
+        limits,
         now_ms: 0,
         since,
         responder: Some(responder),
@@ -519,7 +519,7 @@ fn panic_in_one_cache_request_does_not_affect_the_next() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
     let responder = Responder::new(|_| panic!("a fault of the test"));
-    cache.ask(Request::Count { owner: None, now_ms: 0, responder });
+    cache.send(Request::Statistics { owner: None, now_ms: 0, responder });
     assert_eq!(look_up(&mut cache, "ann", &[1, 2], caching("f"), 0), [(0, 1)]);
 }
 
@@ -528,16 +528,16 @@ fn lacks(cache: &mut Cache) -> Option<Bound<CacheKey>> {
     functions(cache);
     let responses = std::iter::from_fn(|| cache.events.try_recv().ok());
     responses
-        .filter_map(|response| if let ServiceEvent::Lacks(from) = response { Some(from) } else { None })
+        .filter_map(|response| if let ServiceEvent::CatchUpFrom(from) = response { Some(from) } else { None })
         .last()
 }
 
 /// Copies the next page.
 fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
     let (show, shown) = oneshot::channel();
-    source.ask(Request::Show { applied: LogIndex(7), to: show });
+    source.send(Request::Export { applied: LogIndex(7), to: show });
     let (applied, table) = shown.blocking_recv().unwrap();
-    to.ask(Request::Copy(CopiedPage { from, applied, page: table.page(from).unwrap() }));
+    to.send(Request::ImportPage(CopiedPage { from, applied, page: table.page(from).unwrap() }));
 }
 
 #[test]
@@ -550,7 +550,7 @@ fn coordinator_copies_the_result_cache_from_another_coordinator_in_pages() {
     // This one came through the log since.
     publish(&mut other, "ann", &[3], 1, 200);
     let ask = |cache: &mut Cache| {
-        cache.ask(Request::CatchUp { missed: false });
+        cache.send(Request::CatchUp { missed: false });
         lacks(cache)
     };
     let (mut next, mut pages) = (ask(&mut other), 0);
@@ -579,7 +579,7 @@ fn coordinator_copies_the_result_cache_from_another_coordinator_in_pages() {
     assert_eq!((found(&mut other, None), found(&mut other, Some(60))), (10, 1));
     assert_eq!(functions(&mut other)[0].results, 10);
     // Entries that were never applied may have removed what is here.
-    other.ask(Request::CatchUp { missed: true });
+    other.send(Request::CatchUp { missed: true });
     assert_eq!(lacks(&mut other), Some(Bound::Unbounded));
     assert_eq!(found(&mut other, None), 0);
 }

@@ -8,7 +8,7 @@ use allhands_common::id::SegmentId;
 use bytes::Bytes;
 
 /// Shortest segment that is kept: a page.
-const KEPT_BYTES_MIN: usize = 4096;
+const CACHED_BYTES_MIN: usize = 4096;
 
 /// An LRU cache. It owns its buffers, so a small segment never keeps alive the whole message that it arrived in, and the budget
 /// is the real RAM use.
@@ -33,8 +33,8 @@ impl Cache {
     }
 
     /// Whether a segment of this length is worth an entry.
-    pub(super) const fn keeps(length: usize) -> bool {
-        length >= KEPT_BYTES_MIN
+    pub(super) const fn is_worth_caching(length: usize) -> bool {
+        length >= CACHED_BYTES_MIN
     }
 
     pub(super) fn get(&mut self, id: SegmentId) -> Option<Bytes> {

@@ -20,7 +20,7 @@ pub enum AppendError {
     Conflict { id: SegmentId },
     /// An earlier write or sync failed; the node must stop.
     #[error("cannot write task data: an earlier write to the disk failed")]
-    Latched,
+    Poisoned,
     /// This write failed; the node must stop.
     #[error(
         "cannot write task data to {path}: {source}; free space if the disk is full, then restart the coordinator"
@@ -74,7 +74,7 @@ impl ReadError {
 pub enum MaintainError {
     /// An earlier write or sync failed.
     #[error("cannot write task data: an earlier write to the disk failed")]
-    Latched,
+    Poisoned,
     /// The state refers to a segment that is not here.
     #[error("task data segment {id} is still needed, but is not stored on this coordinator")]
     Missing { id: SegmentId },

@@ -54,12 +54,12 @@ pub struct SegmentPlace {
 }
 
 /// Tells the log's files from segment files in a snapshot.
-pub(super) const OF_LOG: u64 = 1 << 63;
+pub(super) const LOG_FILE_BIT: u64 = 1 << 63;
 
 impl SegmentPlace {
     /// The number that the log has given the file, and its link in a snapshot's `dir`. `None` for a segment file.
-    pub fn in_log(&self, dir: &Path) -> Option<(u64, PathBuf)> {
-        Some((self.file.checked_sub(OF_LOG)?, file_path(dir, self.file)))
+    pub fn log_file(&self, dir: &Path) -> Option<(u64, PathBuf)> {
+        Some((self.file.checked_sub(LOG_FILE_BIT)?, file_path(dir, self.file)))
     }
 }
 
@@ -109,17 +109,17 @@ pub(super) fn header(salt: Salt, offset: u64, head: &SegmentHead) -> [u8; HEADER
     header
 }
 
-pub(super) fn parse_header(salt: Salt, offset: u64, given: &[u8]) -> Option<SegmentHead> {
+pub(super) fn parse_header(salt: Salt, offset: u64, bytes: &[u8]) -> Option<SegmentHead> {
     let (mut length, mut id, mut digest) = ([0; 4], [0; 8], [0; 32]);
-    length.copy_from_slice(given.get(4..8)?);
-    id.copy_from_slice(given.get(8..16)?);
-    digest.copy_from_slice(given.get(16..CHECKED_BYTES)?);
+    length.copy_from_slice(bytes.get(4..8)?);
+    id.copy_from_slice(bytes.get(8..16)?);
+    digest.copy_from_slice(bytes.get(16..CHECKED_BYTES)?);
     let head = SegmentHead {
         id: SegmentId(u64::from_le_bytes(id)),
         length: u32::from_le_bytes(length),
         digest,
     };
-    (given.get(..HEADER_BYTES)? == header(salt, offset, &head)).then_some(head)
+    (bytes.get(..HEADER_BYTES)? == header(salt, offset, &head)).then_some(head)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::error::ReadError;
 use super::format::{self, FILE_HEADER_BYTES, HEADER_BYTES, Salt, SegmentHead, SegmentPlace};
 use super::scan::{OpenSegmentsError, scan};
-use super::tail::Tailed;
+use super::tail::BufferedFile;
 
 /// The location of a segment. Takes 16 bytes.
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,7 +26,7 @@ pub(super) struct Location {
     offset: u32,
     length: u32,
     /// Written or verified by this process. `false` for segments that the scan found.
-    pub(super) proven: bool,
+    pub(super) is_verified: bool,
 }
 
 impl Location {
@@ -41,22 +41,22 @@ impl Location {
 
 /// A file that segments can be read from.
 #[derive(Debug, Clone)]
-pub(super) struct Source {
+pub(super) struct SegmentReader {
     number: u64,
-    file: Arc<Tailed>,
+    file: Arc<BufferedFile>,
     salt: Salt,
 }
 
-impl Source {
+impl SegmentReader {
     /// Reads and checks the header of a segment.
-    pub(super) fn head(
+    pub(super) fn read_head(
         &self,
         dir: &Path,
         id: SegmentId,
         at: Location,
     ) -> Result<SegmentPlace, ReadError> {
         let mut header = [0; HEADER_BYTES];
-        self.fill(dir, id, at, &mut header)?;
+        self.read_into(dir, id, at, &mut header)?;
         self.parse(dir, id, at, &header)
     }
 
@@ -68,7 +68,7 @@ impl Source {
         at: Location,
     ) -> Result<(SegmentHead, Bytes), ReadError> {
         let mut bytes = vec![0; HEADER_BYTES + at.length as usize];
-        self.fill(dir, id, at, &mut bytes)?;
+        self.read_into(dir, id, at, &mut bytes)?;
         let SegmentPlace { head, offset, .. } = self.parse(dir, id, at, &bytes)?;
         let bytes = Bytes::from(bytes).slice(HEADER_BYTES..);
         if !head.matches(&bytes) {
@@ -86,7 +86,7 @@ impl Source {
         self.file.flush()
     }
 
-    fn fill(
+    fn read_into(
         &self,
         dir: &Path,
         id: SegmentId,
@@ -123,13 +123,13 @@ impl Source {
 
 #[derive(Debug)]
 struct SegmentFile {
-    file: Arc<Tailed>,
+    file: Arc<BufferedFile>,
     salt: Salt,
     length: u64,
     live_bytes: u64,
     unsynced: bool,
     /// A segment was moved out: this file stays until the copy is synced, also when it is empty.
-    moved: bool,
+    has_moved_segments: bool,
 }
 
 #[derive(Debug)]
@@ -139,7 +139,7 @@ pub(super) struct Index {
     /// The file being appended to. All others only lose segments.
     active: Option<u64>,
     next_file: u64,
-    names_unsynced: bool,
+    is_directory_unsynced: bool,
 }
 
 impl Index {
@@ -156,17 +156,17 @@ impl Index {
             files: BTreeMap::new(),
             active: None,
             next_file: numbers.last().map_or(0, |last| last + 1),
-            names_unsynced: true,
+            is_directory_unsynced: true,
         };
         for number in numbers {
             let Some(found) = scan(disk, dir, number)? else {
                 continue;
             };
             let (salt, length) = (found.salt, found.length);
-            let file = Arc::new(Tailed::new(found.file));
+            let file = Arc::new(BufferedFile::new(found.file));
             // The previous process may have died before it synced the file.
             let entry =
-                SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, moved: false };
+                SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, has_moved_segments: false };
             index.files.insert(number, entry);
             index.active = Some(number);
             for (head, offset) in found.segments {
@@ -186,15 +186,15 @@ impl Index {
     }
 
     /// The file that a segment is in.
-    pub(super) fn source(&self, location: Location) -> Option<Source> {
+    pub(super) fn reader(&self, location: Location) -> Option<SegmentReader> {
         let number = location.file();
         let SegmentFile { file, salt, .. } = self.files.get(&number)?;
-        Some(Source { number, file: Arc::clone(file), salt: *salt })
+        Some(SegmentReader { number, file: Arc::clone(file), salt: *salt })
     }
 
-    pub(super) fn prove(&mut self, id: SegmentId) {
+    pub(super) fn mark_verified(&mut self, id: SegmentId) {
         if let Some(location) = self.segments.get_mut(id.0) {
-            location.proven = true;
+            location.is_verified = true;
         }
     }
 
@@ -251,26 +251,26 @@ impl Index {
         let failed = |error| (number, error);
         let salt = Salt(random::bytes().map_err(failed)?);
         let file = disk.create(&format::file_path(dir, number)).map_err(failed)?;
-        let file = Arc::new(Tailed::new(file));
+        let file = Arc::new(BufferedFile::new(file));
         file.write_at(&format::file_header(number, salt), 0).map_err(failed)?;
         let length = FILE_HEADER_BYTES as u64;
         self.files.insert(
             number,
-            SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, moved: false },
+            SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, has_moved_segments: false },
         );
         self.next_file += 1;
         self.active = Some(number);
-        self.names_unsynced = true;
+        self.is_directory_unsynced = true;
         Ok(number)
     }
 
-    fn insert(&mut self, id: SegmentId, number: u64, offset: u64, length: u32, proven: bool) {
+    fn insert(&mut self, id: SegmentId, number: u64, offset: u64, length: u32, is_verified: bool) {
         let short = |number| u32::try_from(number).unwrap_or(u32::MAX);
-        let location = Location { file: short(number), offset: short(offset), length, proven };
+        let location = Location { file: short(number), offset: short(offset), length, is_verified };
         if let Some(before) = self.segments.insert(id.0, location) {
-            self.shrink(before);
+            self.subtract_live_bytes(before);
             if let Some(file) = self.files.get_mut(&before.file()) {
-                file.moved = true;
+                file.has_moved_segments = true;
             }
         }
         if let Some(file) = self.files.get_mut(&number) {
@@ -278,7 +278,7 @@ impl Index {
         }
     }
 
-    fn shrink(&mut self, location: Location) {
+    fn subtract_live_bytes(&mut self, location: Location) {
         if let Some(file) = self.files.get_mut(&location.file()) {
             file.live_bytes -= location.stored_bytes();
         }
@@ -287,10 +287,10 @@ impl Index {
     /// Forgets a segment. If that empties a closed file, forgets the file too and returns its number.
     pub(super) fn remove(&mut self, id: SegmentId) -> Option<u64> {
         let location = self.segments.remove(id.0)?;
-        self.shrink(location);
+        self.subtract_live_bytes(location);
         let number = location.file();
         let file = self.files.get(&number)?;
-        if self.active == Some(number) || file.moved || file.live_bytes > 0 {
+        if self.active == Some(number) || file.has_moved_segments || file.live_bytes > 0 {
             return None;
         }
         self.files.remove(&number).map(|_| number)
@@ -310,7 +310,7 @@ impl Index {
     }
 
     /// A closed file that is more than half dead.
-    pub(super) fn mostly_dead(&self) -> Option<u64> {
+    pub(super) fn mostly_dead_file(&self) -> Option<u64> {
         self.closed()
             .find(|(_, file)| file.live_bytes > 0 && file.live_bytes * 2 < file.length)
             .map(|(number, _)| *number)
@@ -326,13 +326,13 @@ impl Index {
     }
 
     /// Takes the files written since the last sync, and whether the directory needs a sync too.
-    pub(super) fn take_unsynced(&mut self) -> (Vec<Arc<Tailed>>, bool) {
+    pub(super) fn take_unsynced(&mut self) -> (Vec<Arc<BufferedFile>>, bool) {
         let mut files = Vec::new();
         for file in self.files.values_mut() {
             if std::mem::take(&mut file.unsynced) {
                 files.push(Arc::clone(&file.file));
             }
         }
-        (files, std::mem::take(&mut self.names_unsynced))
+        (files, std::mem::take(&mut self.is_directory_unsynced))
     }
 }

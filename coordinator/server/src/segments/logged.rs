@@ -14,12 +14,12 @@ use crate::extent::Extent;
 const LIVE_BYTES_MIN: u64 = 2 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct Logged {
+pub(super) struct LoggedSegments {
     segments: BTreeMap<SegmentId, LoggedSegment>,
     /// By the number of the file.
     live_bytes: BTreeMap<u64, u64>,
     /// The files up to this number have outlasted a snapshot. The segments of younger ones mostly go by themselves.
-    last_old: Option<u64>,
+    last_old_file: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -40,7 +40,7 @@ impl LoggedSegment {
     }
 }
 
-impl Logged {
+impl LoggedSegments {
     pub(super) fn get(&self, id: SegmentId) -> Option<&LoggedSegment> {
         self.segments.get(&id)
     }
@@ -67,11 +67,11 @@ impl Logged {
     }
 
     pub(super) fn note_snapshot(&mut self) {
-        self.last_old = self.live_bytes.keys().next_back().copied();
+        self.last_old_file = self.live_bytes.keys().next_back().copied();
     }
 
     /// Some `bytes_max` of the segments in old files that are mostly dead.
-    pub(super) fn stranded(&self, bytes_max: u64) -> Vec<LoggedSegment> {
+    pub(super) fn compaction_candidates(&self, bytes_max: u64) -> Vec<LoggedSegment> {
         let all = self.segments.values().filter(|it| self.is_mostly_dead(it.extent.file.number));
         let some = all.scan(0, |bytes, it| {
             (*bytes < bytes_max).then(|| {
@@ -82,11 +82,11 @@ impl Logged {
         some.collect()
     }
 
-    pub(super) fn has_stranded(&self) -> bool {
+    pub(super) fn has_compaction_candidates(&self) -> bool {
         self.live_bytes.keys().any(|number| self.is_mostly_dead(*number))
     }
 
     fn is_mostly_dead(&self, number: u64) -> bool {
-        Some(number) <= self.last_old && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
+        Some(number) <= self.last_old_file && self.live_bytes.get(&number) < Some(&LIVE_BYTES_MIN)
     }
 }

@@ -9,13 +9,13 @@ use allhands_common::id::SegmentId;
 
 use super::error::{MaintainError, ReadError};
 use super::format::{self, SegmentHead, SegmentPlace};
-use super::index::{Location, Source};
+use super::index::{Location, SegmentReader};
 use super::logged::LoggedSegment;
 use super::{Segments, State};
 
 /// How thoroughly [`Segments::missing`] checks a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Check {
+pub enum CheckDepth {
     /// Check only the header. Enough for segments that were synced before a snapshot named them.
     Header,
     /// Check the bytes too. Reads the segments that this process has not written or verified.
@@ -24,25 +24,25 @@ pub enum Check {
 
 /// Files that were linked for a snapshot, and the segments in them that it names.
 #[derive(Debug)]
-pub struct Linked {
+pub struct LinkedFiles {
     dir: PathBuf,
-    files: BTreeMap<u64, Source>,
+    files: BTreeMap<u64, SegmentReader>,
     segments: Vec<(SegmentId, Location)>,
     logged: Vec<LoggedSegment>,
 }
 
-impl Linked {
+impl LinkedFiles {
     /// Links the log's files too, and returns the heads and locations of all segments. Reads every header, but need not run in
     /// log order.
     pub fn finish(self) -> Result<Vec<SegmentPlace>, ReadError> {
         let place = |(id, location): &(SegmentId, Location)| {
             let source = self.files.get(&location.file()).ok_or(ReadError::Unknown { id: *id })?;
-            source.head(&self.dir, *id, *location)
+            source.read_head(&self.dir, *id, *location)
         };
         let mut places: Vec<_> = self.segments.iter().map(place).collect::<Result<_, _>>()?;
         let mut linked = BTreeSet::new();
         for LoggedSegment { head, extent } in self.logged {
-            let (file, path) = (format::OF_LOG | extent.file.number, &extent.file.path);
+            let (file, path) = (format::LOG_FILE_BIT | extent.file.number, &extent.file.path);
             if linked.insert(file) {
                 std::fs::hard_link(path, format::file_path(&self.dir, file))
                     .map_err(|source| ReadError::Io { id: head.id, path: path.clone(), source })?;
@@ -58,26 +58,26 @@ impl Segments {
     /// block appends. After a failure the store refuses all writes.
     pub fn sync(&self) -> Result<(), MaintainError> {
         let (files, names, empty) = {
-            let mut state = self.writable()?;
+            let mut state = self.lock_for_write()?;
             let (files, names) = state.index.take_unsynced();
             (files, names, state.index.empty_files())
         };
         let syncs = self.shared.durability.syncs();
         for file in files {
             let done = if syncs { file.sync() } else { file.flush() };
-            done.map_err(|error| self.latch("syncing a file to disk", error))?;
+            done.map_err(|error| self.poison("syncing a file to disk", error))?;
         }
         if names && syncs {
             let synced = self.shared.disk.sync_directory(&self.shared.dir);
-            synced.map_err(|error| self.latch("syncing the directory to disk", error))?;
+            synced.map_err(|error| self.poison("syncing the directory to disk", error))?;
         }
         for number in empty {
-            let mut state = self.writable()?;
+            let mut state = self.lock_for_write()?;
             if state.index.is_empty(number) {
                 state.index.forget_file(number);
                 let path = format::file_path(&self.shared.dir, number);
                 let removed = self.shared.disk.remove(&path);
-                removed.map_err(|error| self.failed("deleting an empty file", error))?;
+                removed.map_err(|error| self.io_error("deleting an empty file", error))?;
             }
         }
         Ok(())
@@ -85,8 +85,8 @@ impl Segments {
 
     /// Links the files of these segments into `dir`. Call it in log order, while no segment can be discarded.
     /// [`Linked::finish`] can be called later.
-    pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<Linked, MaintainError> {
-        let mut state = self.writable()?;
+    pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<LinkedFiles, MaintainError> {
+        let mut state = self.lock_for_write()?;
         state.logged.note_snapshot();
         let (mut segments, mut logged) = (Vec::with_capacity(ids.len()), Vec::new());
         let mut files = BTreeMap::new();
@@ -99,42 +99,42 @@ impl Segments {
             let location = state.index.get(*id).ok_or_else(missing)?;
             segments.push((*id, location));
             if let Entry::Vacant(entry) = files.entry(location.file()) {
-                let source = state.index.source(location).ok_or_else(missing)?;
+                let source = state.index.reader(location).ok_or_else(missing)?;
                 // Readers of the link do not see the buffered tail.
                 source
                     .flush()
-                    .map_err(|error| self.failed("flushing a file for a snapshot", error))?;
+                    .map_err(|error| self.io_error("flushing a file for a snapshot", error))?;
                 entry.insert(source);
             }
         }
         for number in files.keys() {
             let from = format::file_path(&self.shared.dir, *number);
             let linked = self.shared.disk.link(&from, &format::file_path(dir, *number));
-            linked.map_err(|error| self.failed("linking a file into a snapshot", error))?;
+            linked.map_err(|error| self.io_error("linking a file into a snapshot", error))?;
         }
-        Ok(Linked { dir: dir.to_owned(), files, segments, logged })
+        Ok(LinkedFiles { dir: dir.to_owned(), files, segments, logged })
     }
 
     /// The segments of `wanted` that are not here.
     pub fn missing(
         &self,
         wanted: &[SegmentHead],
-        check: Check,
+        check: CheckDepth,
     ) -> Result<Vec<SegmentId>, MaintainError> {
         let mut missing = Vec::new();
         for head in wanted {
-            let mut state = self.writable()?;
+            let mut state = self.lock_for_write()?;
             let whole = match state.index.get(head.id) {
                 None => state.logged.get(head.id).is_some_and(|logged| logged.head == *head),
-                Some(location) if location.proven || check == Check::Header => {
-                    self.head(&state, head.id, location).is_ok_and(|place| place.head == *head)
+                Some(location) if location.is_verified || check == CheckDepth::Header => {
+                    self.read_head(&state, head.id, location).is_ok_and(|place| place.head == *head)
                 }
                 Some(location) => self
                     .read_located(&state, head.id, location)
                     .is_ok_and(|(stored, _)| stored == *head),
             };
             if whole {
-                state.index.prove(head.id);
+                state.index.mark_verified(head.id);
             } else {
                 missing.push(head.id);
             }
@@ -145,60 +145,60 @@ impl Segments {
     /// Discards all segments but `live`, and returns the live ones that are missing. Called after the state was replaced.
     /// A node that misses a segment must fetch it or stop.
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
-        let mut state = self.writable()?;
+        let mut state = self.lock_for_write()?;
         let dead: Vec<_> =
             state.index.ids().chain(state.logged.ids()).filter(|id| !live.contains(id)).collect();
         for id in dead {
-            self.take_out(&mut state, id);
+            self.remove(&mut state, id);
         }
         Ok(live.iter().filter(|id| !state.has(**id)).copied().collect())
     }
 
     /// Whether a file is mostly dead.
-    pub fn wants_rewrite(&self) -> bool {
+    pub fn needs_compaction(&self) -> bool {
         self.lock().is_some_and(|state| {
-            !state.latched && (state.index.mostly_dead().is_some() || state.logged.has_stranded())
+            !state.is_poisoned && (state.index.mostly_dead_file().is_some() || state.logged.has_compaction_candidates())
         })
     }
 
     /// Moves the live segments out of one mostly dead file, one at a time beside the appends; the file is unlinked by
     /// the next [`Segments::sync`], when the copies are durable. A segment that cannot be read stays, and so does
     /// its file.
-    pub fn rewrite(&self) -> Result<(), MaintainError> {
-        self.copy_stranded()?;
+    pub fn compact(&self) -> Result<(), MaintainError> {
+        self.compact_log_files()?;
         let (number, ids) = {
-            let state = self.writable()?;
-            let Some(number) = state.index.mostly_dead() else {
+            let state = self.lock_for_write()?;
+            let Some(number) = state.index.mostly_dead_file() else {
                 return Ok(());
             };
             (number, state.index.segments_of(number))
         };
         for id in ids {
-            let mut state = self.writable()?;
+            let mut state = self.lock_for_write()?;
             let Some(location) = state.index.get(id).filter(|location| location.file() == number)
             else {
                 continue;
             };
             let (head, bytes) = self.read_located(&state, id, location)?;
-            self.write_again(&mut state, head, &bytes)?;
+            self.write_copy(&mut state, head, &bytes)?;
         }
         Ok(())
     }
 
     /// Moves some live segments out of the log's mostly dead files. The snapshots keep those files until the copies are durable.
-    fn copy_stranded(&self) -> Result<(), MaintainError> {
-        let stranded = self.writable()?.logged.stranded(self.shared.file_bytes);
+    fn compact_log_files(&self) -> Result<(), MaintainError> {
+        let stranded = self.lock_for_write()?.logged.compaction_candidates(self.shared.file_bytes);
         for segment in stranded {
-            let (bytes, mut state) = (segment.read()?, self.writable()?);
+            let (bytes, mut state) = (segment.read()?, self.lock_for_write()?);
             if state.logged.get(segment.head.id).is_some() {
-                self.write_again(&mut state, segment.head, &bytes)?;
+                self.write_copy(&mut state, segment.head, &bytes)?;
                 state.logged.remove(segment.head.id);
             }
         }
         Ok(())
     }
 
-    fn write_again(
+    fn write_copy(
         &self,
         state: &mut State,
         head: SegmentHead,
@@ -206,22 +206,22 @@ impl Segments {
     ) -> Result<(), MaintainError> {
         let shared = &self.shared;
         let written = state.index.write(&*shared.disk, &shared.dir, shared.file_bytes, head, bytes);
-        state.latched |= written.is_err();
-        written.map_err(|(_, source)| self.failed("copying task data to compact a file", source))
+        state.is_poisoned |= written.is_err();
+        written.map_err(|(_, source)| self.io_error("copying task data to compact a file", source))
     }
 
-    fn writable(&self) -> Result<std::sync::MutexGuard<'_, State>, MaintainError> {
-        self.lock().filter(|state| !state.latched).ok_or(MaintainError::Latched)
+    fn lock_for_write(&self) -> Result<std::sync::MutexGuard<'_, State>, MaintainError> {
+        self.lock().filter(|state| !state.is_poisoned).ok_or(MaintainError::Poisoned)
     }
 
-    fn latch(&self, what: &'static str, source: io::Error) -> MaintainError {
+    fn poison(&self, what: &'static str, source: io::Error) -> MaintainError {
         if let Some(mut state) = self.lock() {
-            state.latched = true;
+            state.is_poisoned = true;
         }
-        self.failed(what, source)
+        self.io_error(what, source)
     }
 
-    fn failed(&self, what: &'static str, source: io::Error) -> MaintainError {
+    fn io_error(&self, what: &'static str, source: io::Error) -> MaintainError {
         MaintainError::Io { dir: self.shared.dir.clone(), what, source }
     }
 }

@@ -19,7 +19,7 @@ const SEARCH_BYTES: usize = 1 << 20;
 
 /// The result of scanning one file.
 #[derive(Debug)]
-pub(super) struct Scanned {
+pub(super) struct ScannedFile {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) salt: Salt,
     pub(super) length: u64,
@@ -50,7 +50,7 @@ pub(super) fn scan(
     disk: &dyn Disk,
     dir: &Path,
     number: u64,
-) -> Result<Option<Scanned>, OpenSegmentsError> {
+) -> Result<Option<ScannedFile>, OpenSegmentsError> {
     let io = |source| OpenSegmentsError::Io { dir: dir.to_owned(), source };
     let path = format::file_path(dir, number);
     let file = disk.open(&path, Access::Write).map_err(io)?;
@@ -99,7 +99,7 @@ pub(super) fn scan(
         segments.push((head, begin));
         offset = begin + u64::from(head.length);
     }
-    Ok(Some(Scanned { file, salt, length: offset, segments }))
+    Ok(Some(ScannedFile { file, salt, length: offset, segments }))
 }
 
 /// The segment that begins at `offset`, if all of it lies within the file.

@@ -13,7 +13,7 @@ const TAIL_BYTES: usize = 128 << 10;
 
 /// A file with a buffered tail.
 #[derive(Debug)]
-pub(super) struct Tailed {
+pub(super) struct BufferedFile {
     file: Arc<dyn DiskFile>,
     tail: Mutex<Tail>,
 }
@@ -26,7 +26,7 @@ struct Tail {
     bytes: Vec<u8>,
 }
 
-impl Tailed {
+impl BufferedFile {
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Self {
         Self { file, tail: Mutex::default() }
     }
@@ -112,7 +112,7 @@ mod tests {
         ) {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("file");
-            let file = Tailed::new(RealDisk.create(&path).unwrap());
+            let file = BufferedFile::new(RealDisk.create(&path).unwrap());
             let mut model = Vec::new();
             for (length, byte, (from, until)) in steps {
                 let bytes = vec![byte; length];

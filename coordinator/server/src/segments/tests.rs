@@ -130,9 +130,9 @@ fn reading_a_segment_with_a_flipped_bit_gives_an_error_that_names_the_segment() 
     whole(&segments, [0, 2, 3]);
 
     let heads: Vec<_> = (0..4).map(|id| SegmentHead::of(SegmentId(id), &content(id))).collect();
-    assert_eq!(segments.missing(&heads, Check::Bytes).unwrap(), [SegmentId(1)]);
+    assert_eq!(segments.missing(&heads, CheckDepth::Bytes).unwrap(), [SegmentId(1)]);
     fill(&segments, 0..4);
-    assert_eq!(segments.missing(&heads, Check::Bytes).unwrap(), [], "the log has healed it");
+    assert_eq!(segments.missing(&heads, CheckDepth::Bytes).unwrap(), [], "the log has healed it");
     segments.sync().unwrap();
     drop(segments);
     whole(&small(&dir), 0..4);
@@ -194,9 +194,9 @@ fn compaction_deletes_the_old_segment_file_only_after_the_new_copy_is_synced() {
     for id in [0, 1, 3] {
         segments.discard(SegmentId(id));
     }
-    assert!(segments.wants_rewrite());
-    segments.rewrite().unwrap();
-    assert!(!segments.wants_rewrite());
+    assert!(segments.needs_compaction());
+    segments.compact().unwrap();
+    assert!(!segments.needs_compaction());
     assert!(files(&dir).contains(&format::file_name(0)), "the copy is not durable yet");
     whole(&segments, [2, 4, 5, 6, 7]);
     segments.sync().unwrap();
@@ -213,7 +213,7 @@ fn compacted_file_stays_until_the_next_sync_even_if_all_its_segments_are_discard
     for id in [0, 1, 3] {
         segments.discard(SegmentId(id));
     }
-    segments.rewrite().unwrap();
+    segments.compact().unwrap();
     segments.discard(SegmentId(2));
     assert!(files(&dir).contains(&format::file_name(0)));
     segments.sync().unwrap();
@@ -383,8 +383,8 @@ fn store_refuses_writes_after_a_disk_failure_and_loses_no_synced_data() {
         if let Some(failed) = failed {
             left.store(i64::MAX, Ordering::Relaxed);
             let again = segments.append(SegmentId(failed), &content(failed));
-            assert!(matches!(again, Err(AppendError::Latched)), "at {fails_at}: {again:?}");
-            assert!(matches!(segments.sync(), Err(MaintainError::Latched)));
+            assert!(matches!(again, Err(AppendError::Poisoned)), "at {fails_at}: {again:?}");
+            assert!(matches!(segments.sync(), Err(MaintainError::Poisoned)));
         } else {
             assert!(fails_at > 20, "{fails_at} operations are not enough for nine segments");
         }
@@ -422,7 +422,7 @@ fn temporary_store_spills_large_segments_to_disk_only_beyond_its_memory_budget()
 /// Adopts a segment of `bytes` bytes that is alone in its file of the log.
 fn adopt(segments: &Segments, log: &TempDir, id: u64, bytes: usize) -> Bytes {
     let content = Bytes::from(vec![id as u8; bytes]);
-    let extent = crate::extent::tests::logged(log.path(), id, &content);
+    let extent = crate::extent::tests::write_log_file(log.path(), id, &content);
     segments.adopt(SegmentHead::of(SegmentId(id), &content), extent).unwrap();
     content
 }
@@ -432,13 +432,13 @@ fn adopted_segment_is_copied_only_if_it_alone_keeps_a_file_after_a_snapshot() {
     let [dir, log, snapshot] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let (segments, ids) = (small(&dir), [1, 2].map(SegmentId));
     let contents = [adopt(&segments, &log, 1, 10_000), adopt(&segments, &log, 2, 3 << 20)];
-    assert!(!segments.wants_rewrite());
+    assert!(!segments.needs_compaction());
     let places = segments.link_into(snapshot.path(), &ids).unwrap().finish().unwrap();
-    assert_eq!((segments.disk_bytes(), segments.wants_rewrite()), ((0, 0), true));
+    assert_eq!((segments.disk_bytes(), segments.needs_compaction()), ((0, 0), true));
 
-    segments.rewrite().unwrap();
+    segments.compact().unwrap();
     assert_eq!(
-        (segments.disk_bytes().1, segments.wants_rewrite()),
+        (segments.disk_bytes().1, segments.needs_compaction()),
         (10_000 + HEADER_BYTES as u64, false)
     );
     fs::remove_file(log.path().join("log-1")).unwrap();

@@ -9,13 +9,13 @@ use bytes::Bytes;
 const HELD_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct Unwritten {
+pub(super) struct UnwrittenSegments {
     budget_bytes: usize,
     held_bytes: usize,
     segments: BTreeMap<SegmentId, Bytes>,
 }
 
-impl Unwritten {
+impl UnwrittenSegments {
     pub(super) const fn new(budget_bytes: usize) -> Self {
         Self { budget_bytes, held_bytes: 0, segments: BTreeMap::new() }
     }

@@ -16,7 +16,7 @@ use allhands_common::wire::worker::{Order, ToWorker};
 use allhands_scheduler::{Action, Command, OutcomeLocation, OutcomeSegment};
 use bytes::Bytes;
 
-use crate::cache::machine_ms;
+use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
 use crate::shell::proposals::{Oversized, Urgency};
 
@@ -24,7 +24,7 @@ use crate::shell::proposals::{Oversized, Urgency};
 const LOG_TARGET: &str = "allhands_server::shell::act";
 
 impl Shell {
-    pub(crate) fn act(&mut self, action: Action) {
+    pub(crate) fn run_action(&mut self, action: Action) {
         match action {
             Action::Propose(mut command) => {
                 if let Command::LeaveWorker { worker } = &command {
@@ -37,11 +37,11 @@ impl Shell {
                     self.check_clock();
                 }
                 if let Command::Finish { at_ms, .. } = &mut command {
-                    *at_ms = machine_ms();
+                    *at_ms = wall_clock_ms();
                 }
                 let urgency = self.urgency(&command);
                 if let Err(oversized) = self.proposals.push(self.now(), command, urgency) {
-                    self.refuse(oversized);
+                    self.refuse_oversized(oversized);
                 }
             }
             Action::Welcome { worker } => {
@@ -52,11 +52,11 @@ impl Shell {
                     self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
                 }
                 self.links.send_jobs([worker], self.state.jobs.keys());
-                self.allow_worker(worker);
+                self.enable_worker_features(worker);
             }
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
-                orders.iter_mut().for_each(|order| self.fill(order));
+                orders.iter_mut().for_each(|order| self.fill_order(order));
                 self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
             }
             Action::Holders { worker, blob, holders } => {
@@ -65,26 +65,26 @@ impl Shell {
             Action::SourceChanged { worker, blob, path } => {
                 self.links.send_to_worker(worker, ToWorker::SourceChanged { blob, path });
             }
-            Action::Relay { to, blob, from, clients } => self.pass_on(to, blob, from, clients),
+            Action::Relay { to, blob, from, clients } => self.relay_blob(to, blob, from, clients),
             Action::SendAwaited { session, awaited } => {
                 let owner = self
                     .state
                     .sessions
                     .get(&session)
                     .map(|session_state| session_state.owner.as_str());
-                let given = awaited.into_iter().map(|of| self.given(of, owner)).collect();
+                let given = awaited.into_iter().map(|of| self.read_awaited(of, owner)).collect();
                 self.links.send_to_session(session, ToClient::AwaitedOutcomes(given));
             }
             Action::SendToClient { session, message } => {
                 if let ToClient::JobAttached { job, has_more: false, .. } = message {
-                    self.tell_outputs(session, job);
+                    self.send_job_outputs(session, job);
                 }
                 self.links.send_to_session(session, message);
             }
             Action::WantValues { worker, ids } => {
                 self.links.send_to_worker(worker, ToWorker::WantValues(ids))
             }
-            Action::SendValue { to, id, segment } => self.give_value(to, id, segment),
+            Action::SendValue { to, id, segment } => self.send_stored_value(to, id, segment),
             Action::MayLeave { worker } => {
                 if self.state.allows_residents() {
                     self.links.send_to_worker(worker, ToWorker::MayLeave);
@@ -94,8 +94,8 @@ impl Shell {
                 self.links.send_to_worker(worker, ToWorker::WantInventory)
             }
             Action::LookUp { batch, range } => self.look_up(batch, range),
-            Action::ShareOutcome { source, recipients } => self.share(source, recipients),
-            Action::Echo { task, is_cached } => self.echo(task, is_cached),
+            Action::ShareOutcome { source, recipients } => self.share_outcome(source, recipients),
+            Action::Echo { task, is_cached } => self.finish_with_argument(task, is_cached),
             Action::Deliver { session, batch, sequence, outcome, last } => {
                 let message = match self.outcome_bytes(outcome) {
                     Ok(segment) => {
@@ -114,23 +114,23 @@ impl Shell {
     }
 
     fn urgency(&mut self, command: &Command) -> Urgency {
-        let found_soon = &mut self.cache.found_soon;
+        let expected_hits = &mut self.cache.expected_hits;
         let is_kept = |batch| self.state.batches.get(batch).map(|batch| batch.kept);
-        let goes_on = |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_running(batch));
+        let is_running = |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_running(batch));
         let is_backed_up =
             |batch| self.dispatcher.as_ref().is_some_and(|it| it.is_backed_up(batch));
         match command {
             Command::Acknowledge(_) | Command::DropValues { .. } => Urgency::Unawaited,
             // The client will probably get cache hits before the commit.
-            Command::OpenBatch { batch, .. } if found_soon.remove(&(*batch, 0)) => {
+            Command::OpenBatch { batch, .. } if expected_hits.remove(&(*batch, 0)) => {
                 Urgency::Unawaited
             }
-            Command::Append { batch, first, .. } if found_soon.remove(&(*batch, *first)) => {
+            Command::Append { batch, first, .. } if expected_hits.remove(&(*batch, *first)) => {
                 Urgency::Unawaited
             }
             Command::OpenBatch { sealed: false, keeps_outcomes: false, .. } => Urgency::Partial,
             Command::Append { batch, .. } if is_kept(batch).is_none() => Urgency::Partial,
-            Command::Finish { batch, .. } if is_kept(batch) == Some(false) && goes_on(batch) => {
+            Command::Finish { batch, .. } if is_kept(batch) == Some(false) && is_running(batch) => {
                 Urgency::Partial
             }
             Command::Append { batch, .. } | Command::Finish { batch, .. }
@@ -143,7 +143,7 @@ impl Shell {
     }
 
     /// Tells a client that attaches to `job` where the tasks of that job may write.
-    fn tell_outputs(&self, session: SessionId, job: JobId) {
+    fn send_job_outputs(&self, session: SessionId, job: JobId) {
         let named =
             self.state.batches_of(job).filter_map(|(_, it)| it.spec.options.outputs.as_ref());
         let named: BTreeSet<&String> = named.collect();
@@ -170,7 +170,7 @@ impl Shell {
     }
 
     /// Refuses a command that is too large for a log entry, and tells its sender.
-    fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
+    fn refuse_oversized(&mut self, Oversized { command, bytes }: Oversized) {
         let reason = |what: &str, advice: &str| {
             format!("{what} take {bytes} bytes, more than the limit of {ENTRY_BYTES_MAX}: {advice}")
         };
@@ -229,11 +229,11 @@ impl Shell {
     }
 
     /// Fills an order with the bytes of the segments that it refers to.
-    fn fill(&self, order: &mut Order) {
+    fn fill_order(&self, order: &mut Order) {
         match order {
             Order::Run(run) => {
-                for (segment, rows) in self.arguments(run.batch, run.range) {
-                    match self.read(segment, rows) {
+                for (segment, rows) in self.argument_rows(run.batch, run.range) {
+                    match self.read_segment_slice(segment, rows) {
                         Ok(bytes) => run.segments.push(bytes.into()),
                         Err(error) => {
                             tracing::error!(target: LOG_TARGET, %segment, error, "cannot read task arguments");
@@ -246,10 +246,10 @@ impl Shell {
                 let job = batch.and_then(|batch| self.state.job_of(batch));
                 let owner = job.map(|job| job.owner.as_str());
                 for given in &mut run.input_outcomes {
-                    *given = self.given(given.awaited, owner);
+                    *given = self.read_awaited(given.awaited, owner);
                 }
             }
-            Order::AwaitedOutcome { owner, given } => *given = self.given(given.awaited, owner.as_deref()),
+            Order::AwaitedOutcome { owner, given } => *given = self.read_awaited(given.awaited, owner.as_deref()),
             Order::Batch(shared) => {
                 let batch = self.state.batches.get(&shared.batch);
                 let context = batch.and_then(|batch| batch.progress()).and_then(|p| p.context);
@@ -279,22 +279,22 @@ impl Shell {
     }
 
     /// The awaited outcomes, or an error outcome if they are not available.
-    fn given(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
+    fn read_awaited(&self, awaited: Awaited, owner: Option<&str>) -> OutcomeReply {
         let read = match self.state.locate(awaited, owner) {
             OutcomeLocation::Row { segment, row } => self
-                .outcomes(segment, TaskRange::new(row, row + 1))
+                .read_outcomes(segment, TaskRange::new(row, row + 1))
                 .map(|read| (awaited.task.index, read)),
             OutcomeLocation::Rows { segment, rows, first } => {
-                self.outcomes(segment, rows).map(|read| (first, read))
+                self.read_outcomes(segment, rows).map(|read| (first, read))
             }
             OutcomeLocation::Failed(failed) => Err(failed),
         };
-        let (first, outcome) = read.unwrap_or_else(|failed| (awaited.task.index, error(&failed)));
+        let (first, outcome) = read.unwrap_or_else(|failed| (awaited.task.index, error_segment(&failed)));
         OutcomeReply { awaited, first, outcome: outcome.into() }
     }
 
-    fn outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
-        self.read(segment, rows).map_err(|error| {
+    fn read_outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
+        self.read_segment_slice(segment, rows).map_err(|error| {
             tracing::error!(target: LOG_TARGET, %segment, error, "cannot read a task's outcome");
             let message = format!("the coordinator's copy is unreadable: {error}");
             let cause = Cause::ResultLost { message };
@@ -303,7 +303,7 @@ impl Shell {
     }
 
     /// Which rows of which segments hold the arguments of `range`.
-    pub(crate) fn arguments(
+    pub(crate) fn argument_rows(
         &self,
         batch: BatchId,
         range: TaskRange,
@@ -321,11 +321,11 @@ impl Shell {
 
     fn outcome_bytes(&self, outcome: OutcomeSegment) -> Result<Bytes, String> {
         let OutcomeSegment { segment, first, tasks, .. } = outcome;
-        self.read(segment, TaskRange::new(tasks.start - first, tasks.end - first))
+        self.read_segment_slice(segment, TaskRange::new(tasks.start - first, tasks.end - first))
     }
 
     /// The rows `rows` of a stored segment, as a segment.
-    fn read(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, String> {
+    fn read_segment_slice(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, String> {
         let bytes = self.segments.read(segment).map_err(|error| chain(&error))?;
         let whole = Segment::parse(bytes).map_err(|error| error.to_string())?;
         whole.slice(rows).map_err(|error| error.to_string())
@@ -333,7 +333,7 @@ impl Shell {
 }
 
 /// An outcome segment with one failed task.
-fn error(failed: &Failed) -> Bytes {
+fn error_segment(failed: &Failed) -> Bytes {
     let mut text = Vec::new();
     // Encoding strings and numbers cannot fail.
     _ = codec::encode(failed, &mut text);

@@ -15,7 +15,7 @@ impl Shell {
     pub(crate) fn respond_to_operator(&mut self, name: String, request: AdminRequest) -> AdminResponse {
         // The caller may read the history next.
         if let AdminRequest::LiveJob(_) | AdminRequest::Explain(_) | AdminRequest::Batches(_) = request {
-            self.record();
+            self.flush_history();
         }
         let Some(dispatcher) = &self.dispatcher else {
             return self.not_leader();
@@ -40,7 +40,7 @@ impl Shell {
                 let group = state.batches.get(&task.batch);
                 let group = group.and_then(|batch| batch.spec.policy.group.as_deref());
                 let now_ms = dispatcher.cluster_time(self.now()).0;
-                explained(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
+                format_explanation(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
             }
             AdminRequest::Notes(job) => match dispatcher.notes(self.now(), state, *job) {
                 Some(notes) => AdminResponse::Notes(notes),
@@ -52,21 +52,21 @@ impl Shell {
                     None => self.unknown_job(*job),
                 }
             }
-            AdminRequest::RunningJobs => self.running(None),
+            AdminRequest::RunningJobs => self.running_jobs(None),
             AdminRequest::LiveJob(job) => {
-                let live = dispatcher.live_details(self.now(), state, *job, self.recording.clock_ms);
+                let live = dispatcher.live_details(self.now(), state, *job, self.recording.clock_offset_ms);
                 let used = dispatcher.used_by(*job);
                 let Some(mut live) = live else { return self.unknown_job(*job) };
                 self.add_reports(std::slice::from_mut(&mut live.summary));
                 live.summary.report.used = used;
                 AdminResponse::LiveJob(Box::new(live))
             }
-            AdminRequest::Batches(prefix) => self.batches_like(*prefix, None),
+            AdminRequest::Batches(prefix) => self.batches_with_prefix(*prefix, None),
             AdminRequest::Usage => AdminResponse::Usage(dispatcher.usage(self.now(), state)),
             AdminRequest::Tasks { job, .. } if !state.jobs.contains_key(job) => self.unknown_job(*job),
             AdminRequest::Tasks { job, capture_stacks } => {
                 if *capture_stacks {
-                    self.links.take_stacks(*job);
+                    self.links.request_stacks(*job);
                 }
                 AdminResponse::Tasks(dispatcher.running_tasks(self.now(), state, *job))
             }
@@ -74,7 +74,7 @@ impl Shell {
             AdminRequest::Demand(offer) => AdminResponse::Demand(self.demand(offer, None)),
             AdminRequest::DemandForArch { offer, arch } => AdminResponse::Demand(self.demand(offer, Some(arch))),
             AdminRequest::DismissWorkers => {
-                self.links.dismiss();
+                self.links.announce_shutdown();
                 AdminResponse::Done(
                     "all `allhands scale` commands and the workers that they started are stopping"
                         .into(),
@@ -130,7 +130,7 @@ impl Shell {
             AdminRequest::CancelTask(task) => {
                 let Some(batch) = state.batches.get(&task.batch) else {
                     return match state.shrunk_job(*task) {
-                        Some(_) => nothing_left(*task),
+                        Some(_) => nothing_to_cancel(*task),
                         None => unknown_batch(task.batch),
                     };
                 };
@@ -143,7 +143,7 @@ impl Shell {
                     return AdminResponse::Unknown(text);
                 }
                 if batch.is_over() || batch.unfinished(one).is_empty() {
-                    return nothing_left(*task);
+                    return nothing_to_cancel(*task);
                 }
                 let text = format!("execution {task} is being cancelled");
                 self.handle_operator(name, request);
@@ -189,11 +189,11 @@ impl Shell {
         let state = &self.state;
         let (job, subject) = match &request {
             AdminRequest::Jobs => return AdminResponse::Jobs(dispatcher.jobs(state, Some(&owner))),
-            AdminRequest::RunningJobs => return self.running(Some(&owner)),
+            AdminRequest::RunningJobs => return self.running_jobs(Some(&owner)),
             AdminRequest::Batches(prefix) => {
                 // The caller may search the history next.
-                self.record();
-                return self.batches_like(*prefix, Some(&owner));
+                self.flush_history();
+                return self.batches_with_prefix(*prefix, Some(&owner));
             }
             AdminRequest::Job(job)
             | AdminRequest::Notes(job)
@@ -249,20 +249,20 @@ impl Shell {
             });
         let demand =
             pool_resources.as_ref().and_then(|offer| self.demand(offer, pool_arch.as_deref()));
-        InspectResponse { workers, demand, is_dismissed: Some(self.links.are_dismissed) }
+        InspectResponse { workers, demand, is_dismissed: Some(self.links.is_shutdown_announced) }
     }
 
     /// What waits for the workers of a pool, or `None` once the cluster is dismissed.
     fn demand(&mut self, offer: &Resources, arch: Option<&str>) -> Option<Demand> {
         let now = self.now();
-        let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.are_dismissed)?;
+        let dispatcher = self.dispatcher.as_mut().filter(|_| !self.links.is_shutdown_announced)?;
         Some(dispatcher.demand(now, &self.state, offer, arch))
     }
 
     /// Tells a worker to drain, unless it does. Its own report is the proof, so a change of the leader loses nothing.
     fn drain(&self, operator: &str, worker: WorkerId, now: bool) -> AdminResponse {
         let name = self.state.worker_name(worker);
-        if self.links.of_worker(worker).is_none() {
+        if self.links.worker_link(worker).is_none() {
             return match self.state.workers.contains_key(&worker) {
                 true => AdminResponse::WaitingForNode(format!("worker {name} is not connected")),
                 false => AdminResponse::Done("has left the cluster".into()),
@@ -279,7 +279,7 @@ impl Shell {
     }
 
     /// The jobs of the state; with an `owner`, only theirs.
-    fn running(&mut self, owner: Option<&str>) -> AdminResponse {
+    fn running_jobs(&mut self, owner: Option<&str>) -> AdminResponse {
         let mut all = self.state.summaries();
         if let Some(owner) = owner {
             all.jobs
@@ -291,7 +291,7 @@ impl Shell {
     }
 
     /// The batches of the state whose ids begin with `prefix`; with an `owner`, only theirs.
-    fn batches_like(&self, prefix: BatchPrefix, owner: Option<&str>) -> AdminResponse {
+    fn batches_with_prefix(&self, prefix: BatchPrefix, owner: Option<&str>) -> AdminResponse {
         let like = self.state.batches.iter().filter(|(id, _)| id.0.starts_with(&prefix));
         let seen = like.filter(|(_, batch)| {
             let job = self.state.jobs.get(&batch.job);
@@ -319,7 +319,7 @@ impl Shell {
 const LISTED_MAX: usize = 8;
 
 /// Formats a list of executions for users.
-fn list(tasks: &[TaskId]) -> String {
+fn format_executions(tasks: &[TaskId]) -> String {
     let shown: Vec<String> =
         tasks.iter().take(LISTED_MAX).map(|task| format!("execution {task}")).collect();
     let more = tasks.len().saturating_sub(LISTED_MAX);
@@ -327,7 +327,7 @@ fn list(tasks: &[TaskId]) -> String {
     format!("{}{rest}", shown.join(", "))
 }
 
-fn time(ms: u64) -> String {
+fn format_duration(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms} ms"),
         seconds @ 1..120 => format!("{seconds} s"),
@@ -343,7 +343,7 @@ fn unknown_batch(id: BatchId) -> AdminResponse {
 }
 
 /// How a task has ended, in sentences.
-fn ended(status: &TaskEnd, attempts: u32, worker: Option<&str>) -> Vec<String> {
+fn describe_end(status: &TaskEnd, attempts: u32, worker: Option<&str>) -> Vec<String> {
     let how = match status {
         TaskEnd::Value => "the task has ended and returned a value".into(),
         TaskEnd::ReturnedError => "the task has ended: its function returned an error".into(),
@@ -364,26 +364,26 @@ fn ended(status: &TaskEnd, attempts: u32, worker: Option<&str>) -> Vec<String> {
     [how].into_iter().chain(ran).collect()
 }
 
-fn nothing_left(task: TaskId) -> AdminResponse {
+fn nothing_to_cancel(task: TaskId) -> AdminResponse {
     AdminResponse::Done(format!("execution {task} has ended: nothing is left to cancel"))
 }
 
 /// An explanation in sentences.
-fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation) -> AdminResponse {
-    let mut lines = match found {
+fn format_explanation(task: TaskId, group: Option<&str>, now_ms: u64, explanation: &Explanation) -> AdminResponse {
+    let mut lines = match explanation {
         Explanation::UnknownBatch => return unknown_batch(task.batch),
         Explanation::NotSubmitted { tasks } => {
             let text =
                 format!("task {task} was not submitted: its batch has {tasks} task(s) so far");
             return AdminResponse::Unknown(text);
         }
-        Explanation::Ended { ending, attempts, name } => ended(ending, *attempts, name.as_deref()),
+        Explanation::Ended { ending, attempts, name } => describe_end(ending, *attempts, name.as_deref()),
         Explanation::Stopped { reason } => vec![format!("the task's batch was stopped ({reason})")],
         Explanation::Assigned { name, attempt, running, since_ms, .. } => {
             let how = if *running { "the task runs" } else { "the task is queued" };
             vec![format!(
                 "{how} on worker {name} (for {} so far); this run's attempt id is {attempt}",
-                time(*since_ms)
+                format_duration(*since_ms)
             )]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
@@ -392,10 +392,10 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         )],
         Explanation::Blocked { name, on } => vec![format!(
             "the task has started on worker {name} and has freed its slot while it waits for {}",
-            list(on)
+            format_executions(on)
         )],
         Explanation::AwaitsDependencies { on } => {
-            vec![format!("the task has not started: it waits for {} to end", list(on))]
+            vec![format!("the task has not started: it waits for {} to end", format_executions(on))]
         }
         Explanation::Merged { target } => {
             vec![format!(
@@ -405,16 +405,16 @@ fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation
         Explanation::Delayed { until, tries: 0 } => {
             vec![format!(
                 "the task starts in {}: its delay is not over",
-                time(until.0.saturating_sub(now_ms))
+                format_duration(until.0.saturating_sub(now_ms))
             )]
         }
         Explanation::Delayed { until, tries: 1 } => vec![format!(
             "the task was tried once and will be tried again in {}",
-            time(until.0.saturating_sub(now_ms))
+            format_duration(until.0.saturating_sub(now_ms))
         )],
         Explanation::Delayed { until, tries } => vec![format!(
             "the task was tried {tries} times and will be tried again in {}",
-            time(until.0.saturating_sub(now_ms))
+            format_duration(until.0.saturating_sub(now_ms))
         )],
         Explanation::AwaitsCommit => {
             vec!["the task waits for the coordinators to record its new state".into()]

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::proposals::Urgency;
-use crate::cache::{ServiceEvent, LookupResult, Owner, Request, Responder, Rows, machine_ms};
+use crate::cache::{ServiceEvent, LookupResult, Owner, Request, Responder, Rows, wall_clock_ms};
 use crate::extent::Extent;
 use crate::shell::Shell;
 
@@ -29,7 +29,7 @@ const LOG_TARGET: &str = "allhands_server::shell::recall";
 const PENDING_HIT_BYTES_MAX: usize = 64 << 20;
 
 /// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
-const PEEKED_MAX: u32 = 64;
+const PEEK_TASKS_MAX: u32 = 64;
 
 /// Cached tasks that have ended, as an `Effect::PublishToCache` reports them.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct FinishedTasks<'a> {
 impl Shell {
     /// Has the cache send a client its hits for new executions at once, before they are committed. If the client's previous
     /// calls were hits, the commit is not hurried either.
-    pub(crate) fn peek(
+    pub(crate) fn peek_cache(
         &mut self,
         owner: &str,
         message: &FromClient,
@@ -73,18 +73,18 @@ impl Shell {
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
         let Ok(segment) = Segment::parse(segment.bytes.clone()) else { return };
         let tasks = segment.tasks();
-        if tasks == 0 || tasks > PEEKED_MAX {
+        if tasks == 0 || tasks > PEEK_TASKS_MAX {
             return;
         }
         // The client's message is not validated yet.
         let Some(end) = first.checked_add(tasks) else { return };
         let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first };
         let (batch, range) = (*batch, TaskRange::new(first, end));
-        let (owner, now_ms, client) = (owner.to_owned(), machine_ms(), client.clone());
+        let (owner, now_ms, client) = (owner.to_owned(), wall_clock_ms(), client.clone());
         if all_hits.load(Ordering::Relaxed) {
-            self.cache.found_soon.insert((batch, first));
+            self.cache.expected_hits.insert((batch, first));
         }
-        self.cache.ask(Request::Peek {
+        self.cache.send(Request::Peek {
             batch,
             range,
             arguments,
@@ -116,7 +116,7 @@ impl Shell {
 
     /// Starts one lookup. The arguments are read here, because they may be gone when the service gets to them.
     fn start_lookup(&mut self, batch: BatchId, range: TaskRange) {
-        let Some((owner, caching)) = self.cached(batch) else {
+        let Some((owner, caching)) = self.cache_settings_of(batch) else {
             // The batch is gone, but the dispatcher expects a response.
             let (keys, hits) = (vec![None; range.len() as usize], RangeSet::new());
             return self.events.push(Event::CacheResponse { batch, range, keys, hits });
@@ -126,14 +126,14 @@ impl Shell {
             batch_state.into_iter().flat_map(|batch_state| batch_state.arguments_of(range));
         let arguments = segments.filter_map(|argument| {
             let tasks = argument.tasks.intersection(range);
-            self.rows(argument.segment, argument.tasks.start, tasks)
+            self.read_rows(argument.segment, argument.tasks.start, tasks)
         });
-        let (arguments, now_ms) = (arguments.collect(), machine_ms());
-        self.cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
+        let (arguments, now_ms) = (arguments.collect(), wall_clock_ms());
+        self.cache.send(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
     }
 
     /// The owner and the cache settings of a batch, if it is cached.
-    fn cached(&self, batch: BatchId) -> Option<(String, Caching)> {
+    fn cache_settings_of(&self, batch: BatchId) -> Option<(String, Caching)> {
         let batch_state = self.state.batches.get(&batch)?;
         let caching = batch_state.spec.policy.caching.clone()?;
         Some((self.state.job_of(batch_state)?.owner.clone(), caching))
@@ -142,30 +142,30 @@ impl Shell {
     pub(crate) fn handle_cache_response(&mut self, response: ServiceEvent) {
         match response {
             ServiceEvent::LookedUp(found) => self.handle_lookup_result(found),
-            ServiceEvent::Needed { blobs, no_more } => {
-                self.events.push(Event::CacheBlobsChanged { blobs, released: no_more });
+            ServiceEvent::BlobsChanged { blobs, released } => {
+                self.events.push(Event::CacheBlobsChanged { blobs, released });
             }
-            ServiceEvent::Lacks(from) => self.copy(from),
-            ServiceEvent::Missed => self.proposals.hurry(),
+            ServiceEvent::CatchUpFrom(from) => self.request_cache_page(from),
+            ServiceEvent::PeekMissed => self.proposals.mark_awaited(),
         }
     }
 
     /// Proposes the hits of a lookup as outcomes.
     fn handle_lookup_result(&mut self, response: LookupResult) {
-        let LookupResult { batch, range, rest, keys, mut found, outcomes, needs, lent } = response;
+        let LookupResult { batch, range, rest, keys, mut hits, outcomes, needed_blobs, held_blobs } = response;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !rest.is_empty() {
             self.cache.queue_lookup(batch, rest, true);
         }
         // A result whose blobs no worker has is computed again, and replaces the cached one.
-        for (index, _) in needs.iter().filter(|(_, blobs)| !dispatcher.has_all_blobs(blobs)) {
-            found.remove(TaskRange::new(*index, *index + 1));
+        for (index, _) in needed_blobs.iter().filter(|(_, blobs)| !dispatcher.has_all_blobs(blobs)) {
+            hits.remove(TaskRange::new(*index, *index + 1));
         }
         if self.state.batches.contains_key(&batch) {
-            self.cache.lend(batch, lent);
+            self.cache.hold_for_batch(batch, held_blobs);
         }
         for (tasks, segment) in outcomes {
-            for part in found.intersection(tasks) {
+            for part in hits.intersection(tasks) {
                 let rows = TaskRange::new(part.start - tasks.start, part.end - tasks.start);
                 match Segment::parse(segment.clone()).and_then(|segment| segment.slice(rows)) {
                     Ok(segment) => {
@@ -181,11 +181,11 @@ impl Shell {
                 }
             }
         }
-        self.events.push(Event::CacheResponse { batch, range, keys, hits: found });
+        self.events.push(Event::CacheResponse { batch, range, keys, hits });
     }
 
     /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.
-    pub(crate) fn publish(&mut self, finished: FinishedTasks<'_>) {
+    pub(crate) fn publish_to_cache(&mut self, finished: FinishedTasks<'_>) {
         let FinishedTasks {
             batch,
             tasks,
@@ -195,18 +195,18 @@ impl Shell {
             task_us,
             at_ms,
         } = finished;
-        let Some((owner, caching)) = self.cached(batch) else { return };
+        let Some((owner, caching)) = self.cache_settings_of(batch) else { return };
         let step =
             self.state.batches.get(&batch).and_then(|batch_state| batch_state.spec.cache_step());
         let task_us = step.and_then(CacheStep::task_us).unwrap_or(task_us);
-        let made = arguments;
-        let Some(arguments) = self.rows(arguments, of, tasks) else { return };
+        let argument_segment = arguments;
+        let Some(arguments) = self.read_rows(arguments, of, tasks) else { return };
         let Ok(segment) = Segment::parse(outcomes.clone()) else { return };
         let rows = TaskRange::new(tasks.start - first, tasks.end - first);
         let outcomes = Rows { segment, rows, first: tasks.start };
-        let held = self.cache.hold(&outcomes);
+        let held = self.cache.hold_blobs(&outcomes);
         let pending_refresh = self.cache.note_refresh(&arguments, &owner, &caching);
-        self.cache.ask(Request::Publish {
+        self.cache.send(Request::Publish {
             arguments,
             outcomes,
             extent,
@@ -214,28 +214,28 @@ impl Shell {
             pending_refresh,
             owner,
             caching,
-            made,
+            argument_segment,
             at_ms,
             task_us,
         });
     }
 
     /// The rows for `tasks` in a stored segment whose first task is `of`.
-    fn rows(&self, segment: SegmentId, of: u32, tasks: TaskRange) -> Option<Rows> {
+    fn read_rows(&self, segment: SegmentId, first_task: u32, tasks: TaskRange) -> Option<Rows> {
         let segment = Segment::parse(self.segments.read(segment).ok()?).ok()?;
-        let rows = TaskRange::new(tasks.start - of, tasks.end - of);
+        let rows = TaskRange::new(tasks.start - first_task, tasks.end - first_task);
         Some(Rows { segment, rows, first: tasks.start })
     }
 
     /// Gives the tasks `with` the outcome of the task `of`, which has the same key. Consecutive tasks share one command.
-    pub(crate) fn share(&mut self, of: TaskId, mut with: Vec<TaskId>) {
-        let (outcome, timeout_ms) = match self.shared(of) {
+    pub(crate) fn share_outcome(&mut self, original: TaskId, mut duplicates: Vec<TaskId>) {
+        let (outcome, timeout_ms) = match self.shareable_outcome(original) {
             Ok(outcome) => outcome,
             Err(is_task_specific) => {
-                return self.events.push(Event::NotShared { tasks: with, is_task_specific });
+                return self.events.push(Event::NotShared { tasks: duplicates, is_task_specific });
             }
         };
-        let needs = self.cache.hold(&outcome);
+        let needs = self.cache.hold_blobs(&outcome);
         let (segment, row) = (&outcome.segment, outcome.rows.start);
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
@@ -250,30 +250,30 @@ impl Shell {
         };
         let mut others: Vec<TaskId> = match tag {
             DONE | STORED => Vec::new(),
-            _ => with.extract_if(.., tries).collect(),
+            _ => duplicates.extract_if(.., tries).collect(),
         };
         // If many tasks wait for a large result, those beyond the byte limit get it from the cache, a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
         let most = (PENDING_HIT_BYTES_MAX / bytes.max(1)).max(1);
-        others.extend(with.drain(most.min(with.len())..));
+        others.extend(duplicates.drain(most.min(duplicates.len())..));
         if !others.is_empty() {
             self.events.push(Event::NotShared { tasks: others, is_task_specific: true });
         }
-        for tasks in with.chunk_by(|a, b| a.batch == b.batch && a.index + 1 == b.index) {
+        for tasks in duplicates.chunk_by(|a, b| a.batch == b.batch && a.index + 1 == b.index) {
             let (Some(first), Some(last)) = (tasks.first(), tasks.last()) else { continue };
             let range = TaskRange::new(first.index, last.index + 1);
             let strings = &strings[..arity];
             let shared = SegmentBuilder::repeated(segment.codec(), tag, strings, range.len());
-            self.cache.lend(first.batch, needs.clone());
+            self.cache.hold_for_batch(first.batch, needs.clone());
             self.propose_for_cache(Command::CacheHit { batch: first.batch, range, segment: shared.into() });
         }
     }
 
     /// Ends `task` with its first argument as its value.
-    pub(crate) fn echo(&mut self, task: TaskId, is_cached: bool) {
+    pub(crate) fn finish_with_argument(&mut self, task: TaskId, is_cached: bool) {
         let (batch, range) = (task.batch, TaskRange::new(task.index, task.index + 1));
         let read = || {
-            let (segment, rows) = self.arguments(batch, range).pop()?;
+            let (segment, rows) = self.argument_rows(batch, range).pop()?;
             let arguments = Segment::parse(self.segments.read(segment).ok()?).ok()?;
             let mut strings = [&[][..]; ARITY_MAX];
             arguments.row(rows.start, &mut strings)?;
@@ -294,7 +294,7 @@ impl Shell {
                 segment,
                 dependencies: Vec::new(),
                 task_us: 0,
-                at_ms: machine_ms(),
+                at_ms: wall_clock_ms(),
                 is_held: true,
             },
         });
@@ -305,8 +305,8 @@ impl Shell {
     ///
     /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its worker. `Err(false)`: the
     /// result refers to data that only its program has, and so would the next task's.
-    fn shared(&self, of: TaskId) -> Result<(Rows, Option<u64>), bool> {
-        let batch = self.state.batches.get(&of.batch);
+    fn shareable_outcome(&self, task: TaskId) -> Result<(Rows, Option<u64>), bool> {
+        let batch = self.state.batches.get(&task.batch);
         if batch.and_then(|batch| batch.links()).is_some_and(|links| !links.pinned_batches.is_empty()) {
             // The result may be one of those that hold handles on executions.
             return Err(false);
@@ -314,11 +314,11 @@ impl Shell {
         let outcome = || {
             // The task has just ended, so search from the back.
             let outcomes = batch.and_then(|batch| batch.progress()).map(|it| &it.outcomes);
-            let has_it = |outcome: &&OutcomeSegment| outcome.tasks.contains(of.index);
+            let has_it = |outcome: &&OutcomeSegment| outcome.tasks.contains(task.index);
             let outcome = outcomes.and_then(|all| all.iter().rev().find(has_it)).copied();
-            let outcome = outcome.or_else(|| self.state.outcome_of(of))?;
+            let outcome = outcome.or_else(|| self.state.outcome_of(task))?;
             let segment = Segment::parse(self.segments.read(outcome.segment).ok()?).ok()?;
-            Some((segment, of.index - outcome.first))
+            Some((segment, task.index - outcome.first))
         };
         let (segment, row) = outcome().ok_or(true)?;
         let mut strings = [&[][..]; ARITY_MAX];
@@ -337,34 +337,34 @@ impl Shell {
             _ => return Err(false),
         }
         let rows = TaskRange::new(row, row + 1);
-        Ok((Rows { segment, rows, first: of.index }, timeout_ms))
+        Ok((Rows { segment, rows, first: task.index }, timeout_ms))
     }
 
     /// Answers a request about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
     /// through the log to all coordinators, and are answered when they are applied.
-    pub(crate) fn ask_cache(
+    pub(crate) fn handle_cache_request(
         &mut self,
         owner: Option<String>,
         request: CacheRequest,
         responder: Responder,
     ) {
-        let now_ms = machine_ms();
+        let now_ms = wall_clock_ms();
         match (request, owner) {
             (CacheRequest::Functions, owner) => {
-                self.cache.ask(Request::Count { owner, now_ms, responder });
+                self.cache.send(Request::Statistics { owner, now_ms, responder });
             }
             (CacheRequest::Find(keys), Some(owner)) => {
-                self.cache.ask(Request::Find { owner, keys, now_ms, responder });
+                self.cache.send(Request::Find { owner, keys, now_ms, responder });
             }
             (CacheRequest::Find(_), None) => responder.respond(CacheResponse::Found(Vec::new())),
             (CacheRequest::Reduce { mut selection, limits }, owner) => {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut selection, &owner) {
-                    *key = Owner::of(owner).key(key);
+                    *key = Owner::from_name(owner).table_key(key);
                 }
                 // The id in the high bits makes the number unique among coordinators.
-                let request_id = self.id.0 << 48 | self.cache.numbered;
-                self.cache.numbered += 1;
-                self.cache.waiting.insert(request_id, responder);
+                let request_id = self.id.0 << 48 | self.cache.reductions_proposed;
+                self.cache.reductions_proposed += 1;
+                self.cache.pending_reductions.insert(request_id, responder);
                 self.propose_for_cache(Command::ReduceCache { owner, selection, limits, request_id });
             }
         }
@@ -374,13 +374,13 @@ impl Shell {
     pub(crate) fn reduce_cache(
         &mut self,
         owner: Option<String>,
-        which: CacheSelection,
-        room: CacheLimits,
+        selection: CacheSelection,
+        limits: CacheLimits,
         asked: u64,
         since: SegmentId,
     ) {
-        let (now_ms, responder) = (machine_ms(), self.cache.waiting.remove(&asked));
-        self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, responder });
+        let (now_ms, responder) = (wall_clock_ms(), self.cache.pending_reductions.remove(&asked));
+        self.cache.send(Request::Reduce { owner, selection, limits, now_ms, since, responder });
     }
 
     /// Proposes a command on behalf of the cache.

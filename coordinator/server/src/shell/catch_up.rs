@@ -19,39 +19,39 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::cache::{CopiedPage, Page, Request};
-use crate::peers::Others;
+use crate::peers::OtherCoordinators;
 use crate::shell::Shell;
 
 /// Pause before the next round, if no coordinator has answered.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of copying results from other coordinators.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
-    pub(super) others: Others,
+    pub(super) others: OtherCoordinators,
     /// The page being fetched.
-    coming: JoinSet<CopiedPage>,
+    pending_page: JoinSet<CopiedPage>,
     /// The last entry that removed results or was never applied here. A page's sender must have applied it.
-    since: LogIndex,
+    required_index: LogIndex,
 }
 
 impl CatchUp {
-    pub(crate) fn new(others: Others) -> Self {
-        Self { others, coming: JoinSet::new(), since: LogIndex(0) }
+    pub(crate) fn new(others: OtherCoordinators) -> Self {
+        Self { others, pending_page: JoinSet::new(), required_index: LogIndex(0) }
     }
 
     /// Notes that entry `index` has removed results.
-    pub(crate) fn removed(&mut self, index: LogIndex) {
-        self.since = index;
+    pub(crate) fn note_removal(&mut self, index: LogIndex) {
+        self.required_index = index;
     }
 }
 
 /// Waits for the requested page; `None` if none is requested. Cancel-safe.
-pub(crate) async fn copied(catch_up: &mut Option<CatchUp>) -> Option<CopiedPage> {
-    let coming = &mut catch_up.as_mut()?.coming;
+pub(crate) async fn next_page(catch_up: &mut Option<CatchUp>) -> Option<CopiedPage> {
+    let coming = &mut catch_up.as_mut()?.pending_page;
     // Skip aborted requests.
-    while let Some(asked) = coming.join_next().await {
-        if let Ok(copied) = asked {
+    while let Some(joined) = coming.join_next().await {
+        if let Ok(copied) = joined {
             return Some(copied);
         }
     }
@@ -66,36 +66,36 @@ impl Shell {
         if let Some(catch_up) =
             self.catch_up.as_mut().filter(|progress| !progress.others.ids.is_empty())
         {
-            catch_up.since = applied;
-            self.cache.ask(Request::CatchUp { missed });
+            catch_up.required_index = applied;
+            self.cache.send(Request::CatchUp { missed });
         }
     }
 
     /// Requests the results after `from`. Asks the leader first, which has applied the most.
-    pub(crate) fn copy(&mut self, from: Bound<CacheKey>) {
+    pub(crate) fn request_cache_page(&mut self, from: Bound<CacheKey>) {
         let Some(catch_up) = &mut self.catch_up else { return };
         let leader = self.leadership.leader.map(|leader| leader.id);
         let mut others = catch_up.others.clone();
         others.ids.sort_by_key(|other| Some(*other) != leader);
-        catch_up.coming.abort_all();
-        catch_up.coming.spawn(ask(others, from, catch_up.since));
+        catch_up.pending_page.abort_all();
+        catch_up.pending_page.spawn(fetch_page(others, from, catch_up.required_index));
     }
 
     /// Passes a received page to the cache, or requests it again if it is outdated.
-    pub(crate) fn take_page(&mut self, copied: CopiedPage) {
+    pub(crate) fn on_cache_page(&mut self, copied: CopiedPage) {
         match &self.catch_up {
-            Some(catch_up) if copied.applied < catch_up.since => self.copy(copied.from),
-            _ => self.cache.ask(Request::Copy(copied)),
+            Some(catch_up) if copied.applied < catch_up.required_index => self.request_cache_page(copied.from),
+            _ => self.cache.send(Request::ImportPage(copied)),
         }
     }
 }
 
 /// Asks the coordinators in turn until one that has applied `since` responds. Prefers one with a complete table.
-async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPage {
+async fn fetch_page(others: OtherCoordinators, from: Bound<CacheKey>, since: LogIndex) -> CopiedPage {
     loop {
         let mut second_best = None;
         for other in &others.ids {
-            match others.peers.results(*other, from).await {
+            match others.peers.fetch_cache_page(*other, from).await {
                 Ok(Some((applied, page))) if applied >= since => {
                     let page: Page = match codec::decode(&page) {
                         Ok(page) => page,
@@ -109,7 +109,7 @@ async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPa
                             continue;
                         }
                     };
-                    let is_whole = page.is_whole;
+                    let is_whole = page.is_source_complete;
                     let copied = CopiedPage { from, applied, page };
                     if is_whole {
                         return copied;
@@ -130,6 +130,6 @@ async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPa
         if let Some(copied) = second_best {
             return copied;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }

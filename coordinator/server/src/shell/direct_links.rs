@@ -18,7 +18,7 @@ impl Shell {
     }
 
     /// Tells a client that it may use direct links and resident values, if it may.
-    pub(super) fn allow_client(&self, link: LinkId) {
+    pub(super) fn enable_client_features(&self, link: LinkId) {
         if self.allows_direct() {
             self.links.send_to_client(link, ToClient::AllowDirect);
         }
@@ -28,7 +28,7 @@ impl Shell {
     }
 
     /// Likewise for a registered worker.
-    pub(super) fn allow_worker(&self, worker: WorkerId) {
+    pub(super) fn enable_worker_features(&self, worker: WorkerId) {
         if self.allows_direct() {
             self.links.send_to_worker(worker, ToWorker::AllowDirect);
         }
@@ -38,24 +38,24 @@ impl Shell {
     }
 
     /// Likewise for all peers, after the protocol was raised.
-    pub(super) fn allow_all(&self) {
-        self.links.sessions.values().for_each(|link| self.allow_client(*link));
-        self.links.registered.keys().for_each(|worker| self.allow_worker(*worker));
+    pub(super) fn enable_peer_features(&self) {
+        self.links.sessions.values().for_each(|link| self.enable_client_features(*link));
+        self.links.registered.keys().for_each(|worker| self.enable_worker_features(*worker));
     }
 
     /// The address of a registered worker that accepts direct links.
-    pub(super) fn dialable(&self, worker: WorkerId) -> Option<&Holder> {
-        self.links.of_worker(worker)?.holder.as_ref()
+    pub(super) fn dialable_address(&self, worker: WorkerId) -> Option<&Holder> {
+        self.links.worker_link(worker)?.holder.as_ref()
     }
 
     /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
-    pub(super) fn want_link(&self, worker: WorkerId, job: JobId) {
+    pub(super) fn arrange_direct_link(&self, worker: WorkerId, job: JobId) {
         let client = self
             .state
             .jobs
             .get(&job)
             .and_then(|job| self.links.clients.get(self.links.sessions.get(&job.session)?));
-        match (client, self.dialable(worker)) {
+        match (client, self.dialable_address(worker)) {
             (Some(client), Some(worker)) => {
                 _ = client.out.send(ToClient::Dial(Some(worker.clone())))
             }
@@ -64,16 +64,16 @@ impl Shell {
     }
 
     /// Names a worker for a client's first link. The choice varies with the time, since the last one may be unreachable.
-    pub(super) fn want_worker(&self, session: SessionId) {
-        let all = || self.links.registered.keys().filter_map(|worker| self.dialable(*worker));
+    pub(super) fn suggest_worker(&self, session: SessionId) {
+        let all = || self.links.registered.keys().filter_map(|worker| self.dialable_address(*worker));
         let chosen =
             (self.now().0 as usize).checked_rem(all().count()).and_then(|at| all().nth(at));
         self.links.send_to_session(session, ToClient::Dial(chosen.cloned()));
     }
 
     /// Tells a client and the worker that it cannot reach to meet at the relay.
-    pub(super) fn want_relay(&mut self, session: SessionId, worker: String) {
-        let is_it = |id: &&WorkerId| self.dialable(**id).is_some_and(|it| it.node.name == worker);
+    pub(super) fn arrange_relay(&mut self, session: SessionId, worker: String) {
+        let is_it = |id: &&WorkerId| self.dialable_address(**id).is_some_and(|it| it.node.name == worker);
         let Some(&id) = self.links.registered.keys().find(is_it) else { return };
         let Some(relay) = self.relay_holder() else { return };
         self.links.send_to_worker(id, ToWorker::BlobWanted { by: relay.clone() });
@@ -81,14 +81,14 @@ impl Shell {
     }
 
     /// Passes a worker's request for arguments to the client of their batch.
-    pub(super) fn want_arguments(&self, worker: WorkerId, wanted: WantArguments) {
+    pub(super) fn forward_arguments_request(&self, worker: WorkerId, wanted: WantArguments) {
         if let Some(session) = self.session_of(wanted.batch) {
             self.links.send_to_session(session, ToClient::WantArguments(worker, wanted));
         }
     }
 
     /// Forwards requested arguments to the worker, if they come from the client of their batch.
-    pub(super) fn pass_arguments(&self, from: SessionId, worker: WorkerId, arguments: Arguments) {
+    pub(super) fn forward_arguments(&self, from: SessionId, worker: WorkerId, arguments: Arguments) {
         if self.session_of(arguments.wanted.batch) == Some(from) {
             self.links.send_to_worker(worker, ToWorker::Arguments(arguments));
         }

@@ -10,12 +10,12 @@ use allhands_common::wire::report::Report;
 use allhands_scheduler::{Command, Dispatcher};
 
 use super::proposals::Urgency;
-use crate::cache::machine_ms;
+use crate::cache::wall_clock_ms;
 use crate::shell::Shell;
 use crate::shell::reports::Reports;
 
 /// How long the leader collects details before it records them. That much is lost with the leader.
-const EVERY: Duration = Duration::from_millis(250);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Tolerated difference between the machine's clock and the clock in the log.
 const DRIFT_MS_MAX: u64 = 1000;
@@ -38,7 +38,7 @@ pub(crate) struct Recording {
     /// `None` if a program without a cluster keeps no history.
     pub(crate) recorder: Option<Box<dyn Recorder>>,
     /// The clock offset that this leader has proposed: wall-clock time minus cluster time.
-    pub(super) clock_ms: u64,
+    pub(super) clock_offset_ms: u64,
     /// When the dispatcher's details are recorded next.
     pub(super) due: Option<Instant>,
     pub(super) reports: Reports,
@@ -48,7 +48,7 @@ impl Shell {
     /// Starts to record, when this coordinator becomes the leader.
     pub(super) fn begin_recording(&mut self) {
         self.dispatcher.iter_mut().for_each(Dispatcher::enable_history);
-        self.recording.clock_ms = 0;
+        self.recording.clock_offset_ms = 0;
         self.recording.reports = Reports::default();
         self.check_clock();
     }
@@ -57,38 +57,38 @@ impl Shell {
     pub(super) fn check_clock(&mut self) {
         let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
         let Some(dispatcher) = dispatcher else { return };
-        let clock_ms = machine_ms().saturating_sub(dispatcher.cluster_time(self.now()).0);
-        if clock_ms.abs_diff(self.recording.clock_ms) > DRIFT_MS_MAX {
-            self.recording.clock_ms = clock_ms;
+        let clock_ms = wall_clock_ms().saturating_sub(dispatcher.cluster_time(self.now()).0);
+        if clock_ms.abs_diff(self.recording.clock_offset_ms) > DRIFT_MS_MAX {
+            self.recording.clock_offset_ms = clock_ms;
             // It is short, so it fits.
             _ = self.proposals.push(self.now(), Command::Clock { clock_ms }, Urgency::Unawaited);
         }
     }
 
     /// Records details if they are due. Called after each step.
-    pub(super) fn record_if_due(&mut self) {
+    pub(super) fn flush_history_if_due(&mut self) {
         if self.dispatcher.as_ref().is_some_and(Dispatcher::has_details) {
             let now = self.now();
-            if *self.recording.due.get_or_insert(now + EVERY) <= now {
-                self.record();
+            if *self.recording.due.get_or_insert(now + FLUSH_INTERVAL) <= now {
+                self.flush_history();
             }
         }
     }
 
     /// Hands over what the dispatcher has observed.
-    pub(super) fn record(&mut self) {
-        let Recording { recorder, clock_ms, due, .. } = &mut self.recording;
+    pub(super) fn flush_history(&mut self) {
+        let Recording { recorder, clock_offset_ms, due, .. } = &mut self.recording;
         *due = None;
         if let (Some(recorder), Some(dispatcher)) = (recorder, &mut self.dispatcher)
             && dispatcher.has_details()
         {
-            recorder.details(dispatcher.take_details(&self.state, *clock_ms));
+            recorder.details(dispatcher.take_details(&self.state, *clock_offset_ms));
         }
     }
 
     pub(super) fn record_end(&mut self, summary: &Summary) {
-        self.record();
-        self.record_use(summary.job);
+        self.flush_history();
+        self.record_job_usage(summary.job);
         self.recording.reports.forget_job(summary.job);
         if let Some(recorder) = &self.recording.recorder {
             recorder.summary(summary.clone());

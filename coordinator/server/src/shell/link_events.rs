@@ -19,7 +19,7 @@ impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
             LinkEvent::ClientUp { link, owner, out } => {
-                self.introduce_leader(|term, leader| {
+                self.announce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
                 if !self.members.all.is_empty() {
@@ -37,7 +37,7 @@ impl Shell {
                 self.links.clients.insert(link, new);
             }
             LinkEvent::WorkerUp { link, node, out } => {
-                self.introduce_leader(|term, leader| {
+                self.announce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
                 if !self.members.all.is_empty() {
@@ -47,7 +47,7 @@ impl Shell {
                     node,
                     out,
                     holder: None,
-                    held: Vec::new(),
+                    partial_inventory: Vec::new(),
                     register: None,
                     worker: None,
                     term: None,
@@ -56,23 +56,23 @@ impl Shell {
             }
             LinkEvent::Client { link, message } => self.handle_client(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker(link, message),
-            LinkEvent::Down { link } => self.leave(link),
-            LinkEvent::Ask { requester: Requester::Owner(owner), request, response } => {
+            LinkEvent::Down { link } => self.on_link_down(link),
+            LinkEvent::Admin { requester: Requester::Owner(owner), request, response } => {
                 _ = response.send(self.respond_to_owner(owner, request));
             }
-            LinkEvent::Ask { request: AdminRequest::Cache(request), response, .. } if self.leads() => {
-                let responder = Responder::new(move |says| _ = response.send(AdminResponse::Cache(says)));
-                self.ask_cache(None, request, responder);
+            LinkEvent::Admin { request: AdminRequest::Cache(request), response, .. } if self.is_leader() => {
+                let responder = Responder::new(move |reply| _ = response.send(AdminResponse::Cache(reply)));
+                self.handle_cache_request(None, request, responder);
             }
-            LinkEvent::Ask {
+            LinkEvent::Admin {
                 requester: Requester::Operator(name),
                 request: AdminRequest::Trust(change),
                 response,
-            } if self.leads() => {
+            } if self.is_leader() => {
                 self.change_trust(&name, change, response);
             }
             LinkEvent::Join { request, response } => self.join(&request, response),
-            LinkEvent::Raise { protocol } => {
+            LinkEvent::RaiseProtocol { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
                     // The command is short, and the request is repeated until it takes effect.
                     _ = self.proposals.push(
@@ -82,13 +82,13 @@ impl Shell {
                     );
                 }
             }
-            LinkEvent::Ask { requester: Requester::Operator(name), request, response } => {
+            LinkEvent::Admin { requester: Requester::Operator(name), request, response } => {
                 let reply = self.respond_to_operator(name, request);
                 // The operator may have given up.
                 let _ = response.send(reply);
             }
-            LinkEvent::Copy { to } => {
-                self.cache.ask(Request::Show { applied: self.state.applied, to });
+            LinkEvent::ExportCache { to } => {
+                self.cache.send(Request::Export { applied: self.state.applied, to });
             }
         }
     }
@@ -103,7 +103,7 @@ impl Shell {
         let (session, term, owner) = (link.session, link.term, link.owner.clone());
         let (out, all_hits) = (link.out.clone(), Arc::clone(&link.all_hits));
         if term.is_some() {
-            self.peek(&owner, &message, &out, all_hits);
+            self.peek_cache(&owner, &message, &out, all_hits);
         }
         match &message {
             // Followers accept programs too.
@@ -112,14 +112,14 @@ impl Shell {
                 if let (Some(session), Some(_)) = (session, term) {
                     self.events.push(Event::Client { session, owner, message: FromClient::Heartbeat });
                 }
-                return self.take_piece(id, *program, *piece, bytes.bytes.clone());
+                return self.receive_program_piece(id, *program, *piece, bytes.bytes.clone());
             }
-            FromClient::Program(program) => return self.offered_program(id, program.clone()),
+            FromClient::Program(program) => return self.handle_program_offer(id, program.clone()),
             FromClient::OfferCompression { program, earlier } => {
-                return self.compresses(id, *program, earlier);
+                return self.enable_upload_compression(id, *program, earlier);
             }
             FromClient::OpenJob { program, .. } if term.is_some() => {
-                self.want_program(id, program.clone());
+                self.request_program(id, program.clone());
             }
             FromClient::OpenJob { .. } => {}
             FromClient::QueryCache { request, query } if term.is_some() => {
@@ -127,27 +127,27 @@ impl Shell {
                 let responder = Responder::new(move |response| {
                     _ = out.send(ToClient::CacheResponse { request, response });
                 });
-                return self.ask_cache(Some(owner), query.clone(), responder);
+                return self.handle_cache_request(Some(owner), query.clone(), responder);
             }
             FromClient::QueryCache { .. } => {}
             FromClient::WantRelay { worker } => {
-                session.into_iter().for_each(|session| self.want_relay(session, worker.clone()))
+                session.into_iter().for_each(|session| self.arrange_relay(session, worker.clone()))
             }
             FromClient::Arguments(worker, arguments) => session
                 .into_iter()
-                .for_each(|from| self.pass_arguments(from, *worker, arguments.clone())),
+                .for_each(|from| self.forward_arguments(from, *worker, arguments.clone())),
             FromClient::Tree(to, received) => {
-                session.into_iter().for_each(|from| self.tell_workers(from, *to, received))
+                session.into_iter().for_each(|from| self.forward_to_workers(from, *to, received))
             }
             FromClient::Reader(FromReader::WantAddress(of)) => {
-                session.into_iter().for_each(|it| self.tell_address(Reader::Session(it), *of))
+                session.into_iter().for_each(|it| self.send_worker_address(Reader::Session(it), *of))
             }
             FromClient::WantWorker => {
-                session.into_iter().for_each(|session| self.want_worker(session))
+                session.into_iter().for_each(|session| self.suggest_worker(session))
             }
             FromClient::ExpectedTasks(_) | FromClient::Exit(_) | FromClient::Detach => {
                 if let (Some(session), Some(_)) = (session, term) {
-                    self.hear_report(session, &owner, &message);
+                    self.handle_program_report(session, &owner, &message);
                 }
             }
             FromClient::Attach { .. }
@@ -191,14 +191,14 @@ impl Shell {
         link.term = Some(term);
         let owner = link.owner.clone();
         self.links.sessions.insert(session, id);
-        self.allow_client(id);
+        self.enable_client_features(id);
         self.events.push(Event::Client { session, owner, message });
         self.retry_programs();
     }
 
     fn handle_worker(&mut self, id: LinkId, message: FromWorker) {
         let Some(link) = self.links.workers.get_mut(&id) else { return };
-        let Some(mut message) = message.reassemble_inventory(&mut link.held) else { return };
+        let Some(mut message) = message.reassemble_inventory(&mut link.partial_inventory) else { return };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
             registration.store_info.node = link.node.clone();
@@ -212,15 +212,15 @@ impl Shell {
             FromWorker::WantProgram { program, piece } => {
                 self.serve_program(worker, program, piece)
             }
-            FromWorker::WantArguments(wanted) => self.want_arguments(worker, wanted),
-            FromWorker::Tree(job, received) => self.tell_program(worker, job, received),
-            FromWorker::WantLink { job } => self.want_link(worker, job),
+            FromWorker::WantArguments(wanted) => self.forward_arguments_request(worker, wanted),
+            FromWorker::Tree(job, received) => self.forward_to_program(worker, job, received),
+            FromWorker::WantLink { job } => self.arrange_direct_link(worker, job),
             FromWorker::WantPartner(job) => {
                 self.links
                     .send_to_worker(worker, ToWorker::Partner(job, self.partner(worker, job)));
             }
             FromWorker::Reader(FromReader::WantAddress(of)) => {
-                self.tell_address(Reader::Worker(worker), of)
+                self.send_worker_address(Reader::Worker(worker), of)
             }
             message => self.events.push(Event::Worker { worker, message }),
         }
@@ -245,7 +245,7 @@ impl Shell {
         self.events.push(Event::Worker { worker, message });
     }
 
-    fn leave(&mut self, id: LinkId) {
+    fn on_link_down(&mut self, id: LinkId) {
         if let Some(link) = self.links.clients.remove(&id)
             && let Some(session) = link.session
             && self.links.sessions.get(&session) == Some(&id)

@@ -42,7 +42,7 @@ pub(crate) struct ConnectedWorker {
     /// Where other workers can dial it, once it has registered an address.
     pub(crate) holder: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
-    pub(crate) held: Vec<InventoryEntry>,
+    pub(crate) partial_inventory: Vec<InventoryEntry>,
     /// Its last `Register`.
     pub(crate) register: Option<FromWorker>,
     /// The worker's id, once it has sent `Register`.
@@ -60,12 +60,12 @@ pub(crate) struct LinkTable {
     pub(crate) sessions: BTreeMap<SessionId, LinkId>,
     pub(crate) registered: BTreeMap<WorkerId, LinkId>,
     /// Whether the end of the cluster was announced.
-    pub(crate) are_dismissed: bool,
+    pub(crate) is_shutdown_announced: bool,
 }
 
 impl LinkTable {
     /// Closes the links of all attached peers. They reconnect and attach again, here or elsewhere.
-    pub(crate) fn dismiss_attached(&mut self) {
+    pub(crate) fn disconnect_attached(&mut self) {
         self.sessions.clear();
         self.registered.clear();
         self.clients.retain(|_, link| link.term.is_none());
@@ -101,7 +101,7 @@ impl LinkTable {
     }
 
     /// Asks registered workers for the stacks of a job's tasks.
-    pub(crate) fn take_stacks(&self, job: JobId) {
+    pub(crate) fn request_stacks(&self, job: JobId) {
         let links = self.registered.values().filter_map(|link| self.workers.get(link));
         for link in links {
             let _ = link.out.send(ToWorker::CaptureStacks(job));
@@ -109,21 +109,21 @@ impl LinkTable {
     }
 
     /// Tells workers that the cluster ends.
-    pub(crate) fn dismiss(&mut self) {
-        self.are_dismissed = true;
+    pub(crate) fn announce_shutdown(&mut self) {
+        self.is_shutdown_announced = true;
         for link in self.workers.values() {
             let _ = link.out.send(ToWorker::Dismiss);
         }
     }
 
     /// The link of a registered worker.
-    pub(crate) fn of_worker(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
+    pub(crate) fn worker_link(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
         self.workers.get(self.registered.get(&worker)?)
     }
 
     /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
-        if let Some(link) = self.of_worker(worker) {
+        if let Some(link) = self.worker_link(worker) {
             let _ = link.out.send(message);
         }
     }

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::peers::Others;
+use crate::peers::OtherCoordinators;
 use crate::shell::Shell;
 use crate::shell::links::LinkId;
 
@@ -32,7 +32,7 @@ mod hand_out;
 mod store;
 mod tree;
 
-use hand_out::CHUNKS_UNDER_WAY_MAX;
+use hand_out::CHUNKS_IN_FLIGHT_MAX;
 pub use store::serve;
 use store::{STORE_BYTES_MAX, Store};
 use tree::Tree;
@@ -42,7 +42,7 @@ const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 
 /// Chunks of one upload that are asked for and not yet written. Four fill the window of a link; more would only queue in front of
 /// the client's other messages.
-const CHUNKS_ASKED_MAX: usize = 4;
+const CHUNKS_REQUESTED_MAX: usize = 4;
 
 /// The programs of this coordinator.
 #[derive(Debug)]
@@ -58,11 +58,11 @@ pub(crate) struct Programs {
     /// Which worker fetches from which, for the programs of jobs.
     trees: BTreeMap<ProgramId, Tree>,
     /// A permit for each chunk on its way over a worker's link.
-    under_way: Arc<Semaphore>,
+    chunk_permits: Arc<Semaphore>,
     /// Clients that have offered a program, and are notified when it is stored.
     subscribers: BTreeMap<ProgramId, BTreeMap<LinkId, Program>>,
     /// `None` in an embedded cluster.
-    pub(super) others: Option<Arc<Others>>,
+    pub(super) others: Option<Arc<OtherCoordinators>>,
 }
 
 /// A program that is being received.
@@ -78,17 +78,17 @@ struct Upload {
     /// The chunks received so far; `None` until the manifest is processed.
     assembly: Option<Arc<Assembly>>,
     /// Missing chunks that were not asked for yet.
-    unasked: VecDeque<u32>,
+    unrequested: VecDeque<u32>,
     /// Chunks that were asked for and are not written yet, and whether each has come.
-    asked: BTreeMap<Piece, bool>,
+    requested: BTreeMap<Piece, bool>,
     /// The bytes of the chunks that have come, as they were sent.
     sent_bytes: usize,
 }
 
 impl Upload {
     /// Whether only writes are left, so that the client is no longer needed.
-    fn has_come(&self) -> bool {
-        self.assembly.is_some() && self.unasked.is_empty() && self.asked.values().all(|came| *came)
+    fn is_received(&self) -> bool {
+        self.assembly.is_some() && self.unrequested.is_empty() && self.requested.values().all(|came| *came)
     }
 }
 
@@ -96,9 +96,9 @@ impl Upload {
 #[derive(Debug)]
 pub(crate) enum WorkDone {
     /// A manifest was compared with the stored programs.
-    Begun { id: ProgramId, result: Result<Assembly, AssemblyError> },
+    ManifestCompared { id: ProgramId, result: Result<Assembly, AssemblyError> },
     /// A chunk was verified and written.
-    Written { id: ProgramId, to: Arc<Assembly>, piece: Piece, result: Result<(), AssemblyError> },
+    Written { id: ProgramId, assembly: Arc<Assembly>, piece: Piece, result: Result<(), AssemblyError> },
     /// A program was stored.
     Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
     /// Other coordinators were asked for a program. The result is its manifest, if one had it.
@@ -109,7 +109,7 @@ pub(crate) enum WorkDone {
 
 impl Programs {
     /// The programs in `dir`.
-    pub(crate) fn open(dir: Option<PathBuf>, others: Option<Others>) -> io::Result<Self> {
+    pub(crate) fn open(dir: Option<PathBuf>, others: Option<OtherCoordinators>) -> io::Result<Self> {
         Ok(Self {
             store: dir.map(|dir| Store::open(dir, STORE_BYTES_MAX)).transpose()?,
             uploads: BTreeMap::new(),
@@ -117,14 +117,14 @@ impl Programs {
             busy: BTreeSet::new(),
             waiting: BTreeMap::new(),
             trees: BTreeMap::new(),
-            under_way: Arc::new(Semaphore::new(CHUNKS_UNDER_WAY_MAX)),
+            chunk_permits: Arc::new(Semaphore::new(CHUNKS_IN_FLIGHT_MAX)),
             subscribers: BTreeMap::new(),
             others: others.map(Arc::new),
         })
     }
 
     /// Waits for background work to finish; `None` if there is none. Cancel-safe.
-    pub(crate) async fn done(&mut self) -> Option<WorkDone> {
+    pub(crate) async fn next_completed(&mut self) -> Option<WorkDone> {
         // The work does not panic.
         self.work.join_next().await?.ok()
     }
@@ -137,12 +137,12 @@ impl Programs {
 
 impl Shell {
     /// Handles a client's offer of a program. The client is notified once the program is stored here.
-    pub(crate) fn offered_program(&mut self, link: LinkId, program: Program) {
+    pub(crate) fn handle_program_offer(&mut self, link: LinkId, program: Program) {
         let Some(store) = &mut self.programs.store else { return };
         let id = program.id;
         self.programs.subscribers.entry(id).or_default().insert(link, program.clone());
         match store.is_checked(id) {
-            Some(true) => self.tell_holders(id),
+            Some(true) => self.notify_program_stored(id),
             Some(false) if !self.programs.busy.contains(&id) => self.check_program(id),
             Some(false) => {}
             None => match self.leadership.leader.filter(|leader| leader.id != self.id) {
@@ -150,13 +150,13 @@ impl Shell {
                 Some(leader) if !self.programs.uploads.contains_key(&id) => {
                     self.fetch_program(id, Some(leader.id));
                 }
-                Some(_) | None => self.want_program(link, program),
+                Some(_) | None => self.request_program(link, program),
             },
         }
     }
 
     /// Notes that the client of an upload compresses chunks, and chooses the first of its `earlier` builds that is here too.
-    pub(crate) fn compresses(&mut self, link: LinkId, id: ProgramId, earlier: &[ProgramId]) {
+    pub(crate) fn enable_upload_compression(&mut self, link: LinkId, id: ProgramId, earlier: &[ProgramId]) {
         let upload = self.programs.uploads.get_mut(&id).filter(|upload| upload.from == link);
         if let Some((upload, store)) = upload.zip(self.programs.store.as_ref()) {
             upload.is_compressed = true;
@@ -164,14 +164,14 @@ impl Shell {
         }
     }
 
-    fn tell_holders(&mut self, id: ProgramId) {
+    fn notify_program_stored(&mut self, id: ProgramId) {
         for link in self.programs.subscribers.remove(&id).unwrap_or_default().into_keys() {
             self.links.send_to_client(link, ToClient::HasProgram(id));
         }
     }
 
     /// Requests `program` from a client, unless it is here or already being received.
-    pub(crate) fn want_program(&mut self, link: LinkId, program: Program) {
+    pub(crate) fn request_program(&mut self, link: LinkId, program: Program) {
         let Some(store) = &self.programs.store else { return };
         let id = program.id;
         let upload = self.programs.uploads.get(&id);
@@ -187,15 +187,15 @@ impl Shell {
             );
             return self.refuse_program(link, id, &cause);
         }
-        let (is_compressed, base, assembly, unasked, asked, sent_bytes) = Default::default();
+        let (is_compressed, base, assembly, unrequested, requested, sent_bytes) = Default::default();
         let upload = Upload {
             program,
             from: link,
             is_compressed,
             base,
             assembly,
-            unasked,
-            asked,
+            unrequested,
+            requested,
             sent_bytes,
         };
         self.programs.uploads.insert(id, upload);
@@ -210,7 +210,7 @@ impl Shell {
         let message = ToClient::Refused { batch: None, request: None, reason };
         self.links.send_to_client(link, message);
         self.programs.subscribers.remove(&id);
-        self.unknown_program(id);
+        self.notify_program_unknown(id);
     }
 
     /// Requests a program from a client after another source has failed. Workers keep waiting while such a client may still
@@ -221,9 +221,9 @@ impl Shell {
         let mut offers = self.programs.subscribers.get(&id).into_iter().flatten();
         let offer = offers.find(|(link, _)| self.links.clients.contains_key(link));
         match offer.map(|(link, program)| (*link, program.clone())).or_else(|| self.source_of(id)) {
-            Some((link, program)) => self.want_program(link, program),
+            Some((link, program)) => self.request_program(link, program),
             None if may_reconnect => {}
-            None => self.unknown_program(id),
+            None => self.notify_program_unknown(id),
         }
     }
 
@@ -235,14 +235,14 @@ impl Shell {
     }
 
     /// Workers that wait for a program are told that nobody has it.
-    fn unknown_program(&mut self, id: ProgramId) {
+    fn notify_program_unknown(&mut self, id: ProgramId) {
         for worker in self.programs.waiting.remove(&id).unwrap_or_default().into_keys() {
             self.links.send_to_worker(worker, ToWorker::ProgramUnknown { program: id });
         }
     }
 
     /// Handles a piece of a program from a client.
-    pub(crate) fn take_piece(&mut self, link: LinkId, id: ProgramId, piece: Piece, bytes: Bytes) {
+    pub(crate) fn receive_program_piece(&mut self, link: LinkId, id: ProgramId, piece: Piece, bytes: Bytes) {
         let Some(store) = &self.programs.store else { return };
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         // Another client may have the same program, but its pieces were not requested.
@@ -254,13 +254,13 @@ impl Shell {
                 let (dir, length) = (store.dir().to_owned(), upload.program.bytes);
                 self.programs.start(id, move || {
                     let result = Assembly::begin(&dir, id, &bytes, length);
-                    WorkDone::Begun { id, result }
+                    WorkDone::ManifestCompared { id, result }
                 });
             }
             (Some(assembly), Piece::Chunk(chunk) | Piece::Compressed { chunk, .. })
-                if upload.asked.get(&piece) == Some(&false) =>
+                if upload.requested.get(&piece) == Some(&false) =>
             {
-                upload.asked.insert(piece, true);
+                upload.requested.insert(piece, true);
                 upload.sent_bytes += bytes.len();
                 let to = Arc::clone(assembly);
                 self.programs.work.spawn_blocking(move || {
@@ -268,7 +268,7 @@ impl Shell {
                         Piece::Compressed { base, .. } => to.add_compressed_chunk(chunk, &bytes, base),
                         Piece::Manifest | Piece::Chunk(_) => to.add_chunk(chunk, bytes),
                     };
-                    WorkDone::Written { id, to, piece, result }
+                    WorkDone::Written { id, assembly: to, piece, result }
                 });
             }
             (None | Some(_), _) => {}
@@ -276,7 +276,7 @@ impl Shell {
     }
 
     /// Continues after a chunk was written, unless its upload was given up or begun anew.
-    fn written(
+    fn handle_chunk_written(
         &mut self,
         id: ProgramId,
         to: &Arc<Assembly>,
@@ -287,35 +287,35 @@ impl Shell {
         if !upload.assembly.as_ref().is_some_and(|assembly| Arc::ptr_eq(assembly, to)) {
             return;
         }
-        upload.asked.remove(&piece);
+        upload.requested.remove(&piece);
         let from = upload.from;
         match (result, piece) {
-            (Ok(()), _) => self.go_on(id),
+            (Ok(()), _) => self.continue_upload(id),
             // One of the two copies of the base is damaged or gone.
             (Err(AssemblyError::Damaged { chunk }), Piece::Compressed { base: Some(_), .. }) => {
                 upload.base = None;
-                upload.unasked.push_front(chunk);
-                self.go_on(id);
+                upload.unrequested.push_front(chunk);
+                self.continue_upload(id);
             }
             (Err(error), _) => self.refuse_program(from, id, &chain(&error)),
         }
     }
 
     /// Asks for the next chunks of a program, or stores it.
-    fn go_on(&mut self, id: ProgramId) {
+    fn continue_upload(&mut self, id: ProgramId) {
         let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         let from = upload.from;
-        while upload.asked.len() < CHUNKS_ASKED_MAX
-            && let Some(chunk) = upload.unasked.pop_front()
+        while upload.requested.len() < CHUNKS_REQUESTED_MAX
+            && let Some(chunk) = upload.unrequested.pop_front()
         {
             let piece = match upload.is_compressed {
                 true => Piece::Compressed { chunk, base: upload.base },
                 false => Piece::Chunk(chunk),
             };
-            upload.asked.insert(piece, false);
+            upload.requested.insert(piece, false);
             self.links.send_to_client(from, ToClient::WantProgram { program: id, piece });
         }
-        if !upload.asked.is_empty() {
+        if !upload.requested.is_empty() {
             return;
         }
         let Upload { program: Program { name, bytes, .. }, sent_bytes, .. } = &*upload;
@@ -326,19 +326,19 @@ impl Shell {
     }
 
     /// Continues after a manifest was compared with the stored programs.
-    fn begun(&mut self, id: ProgramId, result: Result<Assembly, AssemblyError>) {
+    fn handle_manifest_compared(&mut self, id: ProgramId, result: Result<Assembly, AssemblyError>) {
         let Some(upload) = self.programs.uploads.get(&id) else { return };
-        let (from, is_there) = (upload.from, self.links.clients.contains_key(&upload.from));
-        if !is_there {
+        let (from, is_connected) = (upload.from, self.links.clients.contains_key(&upload.from));
+        if !is_connected {
             return self.fall_back_on_client(id);
         }
         match result {
             Ok(assembly) => {
                 if let Some(upload) = self.programs.uploads.get_mut(&id) {
-                    upload.unasked = assembly.missing().into();
+                    upload.unrequested = assembly.missing().into();
                     upload.assembly = Some(Arc::new(assembly));
                 }
-                self.go_on(id);
+                self.continue_upload(id);
             }
             Err(error) => self.refuse_program(from, id, &chain(&error)),
         }
@@ -346,23 +346,23 @@ impl Shell {
 
     /// Sends a worker a piece of a program, or lets it wait until the program is available.
     pub(crate) fn serve_program(&mut self, worker: WorkerId, program: ProgramId, piece: Piece) {
-        if !self.registered_worker(worker) {
+        if !self.is_worker_registered(worker) {
             return;
         }
         let Some(store) = &mut self.programs.store else { return };
         let checked = store.is_checked(program);
         if checked == Some(true) {
-            return self.hand_out(worker, program, piece);
+            return self.send_program_piece(worker, program, piece);
         }
         self.programs.waiting.entry(program).or_default().insert(worker, piece);
-        let has_come = self.programs.uploads.get(&program).is_some_and(Upload::has_come);
-        if has_come || self.programs.busy.contains(&program) {
+        let is_received = self.programs.uploads.get(&program).is_some_and(Upload::is_received);
+        if is_received || self.programs.busy.contains(&program) {
             return;
         }
         match self.source_of(program) {
             // The file is from before this process started, and is not checked yet.
             _ if checked.is_some() => self.check_program(program),
-            Some((link, program)) => self.want_program(link, program),
+            Some((link, program)) => self.request_program(link, program),
             None => self.fetch_program(program, None),
         }
     }
@@ -404,15 +404,15 @@ impl Shell {
     }
 
     /// Handles the result of background work.
-    pub(crate) fn program_done(&mut self, done: WorkDone) {
+    pub(crate) fn handle_program_work_done(&mut self, done: WorkDone) {
         let Some(store) = &mut self.programs.store else { return };
         let id = match done {
-            WorkDone::Begun { id, result } => {
+            WorkDone::ManifestCompared { id, result } => {
                 self.programs.busy.remove(&id);
-                return self.begun(id, result);
+                return self.handle_manifest_compared(id, result);
             }
-            WorkDone::Written { id, to, piece, result } => {
-                return self.written(id, &to, piece, result);
+            WorkDone::Written { id, assembly, piece, result } => {
+                return self.handle_chunk_written(id, &assembly, piece, result);
             }
             WorkDone::Stored { id, from, result } => {
                 self.programs.busy.remove(&id);
@@ -437,7 +437,7 @@ impl Shell {
                         for link in offers.into_keys() {
                             self.refuse_program(link, id, &error.to_string());
                         }
-                        return self.unknown_program(id);
+                        return self.notify_program_unknown(id);
                     }
                 }
                 id
@@ -459,7 +459,7 @@ impl Shell {
             }
         };
         if self.programs.store.as_mut().and_then(|store| store.is_checked(id)) == Some(true) {
-            self.tell_holders(id);
+            self.notify_program_stored(id);
         }
         for (worker, piece) in self.programs.waiting.remove(&id).unwrap_or_default() {
             self.serve_program(worker, id, piece);

@@ -39,7 +39,7 @@ const ENTRY_HEAD_BYTES: usize = 64;
 pub(crate) enum EntryError {
     /// The entry is shorter than it says.
     #[error("the entry is truncated: it has only {0} bytes")]
-    Short(usize),
+    Truncated(usize),
     /// Its head is of another version.
     #[error(
         "the entry was probably written by a newer version of allhands: upgrade this coordinator"
@@ -54,7 +54,7 @@ pub(crate) enum EntryError {
 const UNAWAITED_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// Outcomes wait for at most this part of their tasks' run time.
-const RUN_TIME_SHARE: u32 = 8;
+const RUN_TIME_DIVISOR: u32 = 8;
 
 /// Timers are too coarse for a shorter wait.
 const SPACING_MIN: Duration = Duration::from_millis(2);
@@ -83,7 +83,7 @@ pub(crate) struct Proposals {
     /// Total size of the waiting commands.
     bytes: usize,
     /// Whether somebody waits for one of them.
-    awaited: bool,
+    is_awaited: bool,
     /// When they are proposed even if nobody waits for them.
     due: Option<Instant>,
     /// When the last entry went to a replicated log.
@@ -115,7 +115,7 @@ impl Proposals {
             .map(|at| at + STREAM_SPACING);
         let deferred = self.deferred_until(&command).max(streamed).filter(|until| *until > now);
         let deferred = deferred.or_else(|| lingers.then(|| now + self.commit_time));
-        self.awaited |= urgency != Urgency::Unawaited && deferred.is_none();
+        self.is_awaited |= urgency != Urgency::Unawaited && deferred.is_none();
         self.due = self.due.into_iter().chain(deferred).chain([now + UNAWAITED_DELAY_MAX]).min();
         self.waiting.push_back((command, bytes));
         self.bytes += bytes;
@@ -126,20 +126,20 @@ impl Proposals {
     fn deferred_until(&self, command: &Command) -> Option<Instant> {
         let Command::Finish { task_us, range, .. } = command else { return None };
         let run_us = task_us.saturating_mul(range.len());
-        let spacing = Duration::from_micros((run_us / RUN_TIME_SHARE).into()).min(UNAWAITED_DELAY_MAX);
+        let spacing = Duration::from_micros((run_us / RUN_TIME_DIVISOR).into()).min(UNAWAITED_DELAY_MAX);
         self.replicated_at.filter(|_| spacing >= SPACING_MIN).map(|at| at + spacing)
     }
 
     /// Notes that the last entry is committed.
-    pub(crate) fn committed(&mut self, now: Instant) {
-        let taken = self.replicated_at.map_or(Duration::ZERO, |at| now.since(at));
+    pub(crate) fn record_commit(&mut self, now: Instant) {
+        let elapsed = self.replicated_at.map_or(Duration::ZERO, |at| now.since(at));
         // One stall says nothing about the disks.
-        self.commit_time = taken.min(self.commit_time + SLOW_COMMIT / 4);
+        self.commit_time = elapsed.min(self.commit_time + SLOW_COMMIT / 4);
     }
 
     /// Marks the queued commands as awaited.
-    pub(crate) fn hurry(&mut self) {
-        self.awaited = !self.waiting.is_empty();
+    pub(crate) fn mark_awaited(&mut self) {
+        self.is_awaited = !self.waiting.is_empty();
     }
 
     /// Total size of the waiting commands.
@@ -148,8 +148,8 @@ impl Proposals {
     }
 
     /// Whether an entry should be made now.
-    pub(crate) fn pressing(&self, now: Instant) -> bool {
-        self.awaited
+    pub(crate) fn should_propose(&self, now: Instant) -> bool {
+        self.is_awaited
             || self.waiting.len() >= ENTRY_COMMANDS_MAX
             || self.due.is_some_and(|due| due <= now)
     }
@@ -178,7 +178,7 @@ impl Proposals {
             commands.push(command);
         }
         if self.waiting.is_empty() {
-            (self.awaited, self.due) = (false, None);
+            (self.is_awaited, self.due) = (false, None);
             // Free the capacity that a burst has left.
             self.waiting.shrink_to(ENTRY_COMMANDS_MAX / 4);
         }
@@ -260,11 +260,11 @@ pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
 pub(crate) fn decode(mut bytes: Bytes) -> Result<Entry, EntryError> {
     let whole = bytes.len();
     let Some(length) = bytes.get(..4).and_then(|four| four.try_into().ok()) else {
-        return Err(EntryError::Short(whole));
+        return Err(EntryError::Truncated(whole));
     };
     let length = u32::from_le_bytes(length) as usize;
     if bytes.len() < 4 + length {
-        return Err(EntryError::Short(whole));
+        return Err(EntryError::Truncated(whole));
     }
     let head = bytes.split_to(4 + length);
     let mut entry: Entry = codec::decode(&head[4..])?;
@@ -300,7 +300,7 @@ mod tests {
         let (mut sent, mut got) = (entry, again);
         assert_eq!(bulk::gather(&mut sent), bulk::gather(&mut got));
         assert_eq!((got.at, got.commands.len()), (ClusterTime(9), 2));
-        assert!(matches!(decode(bytes.slice(..3)), Err(EntryError::Short(3))));
+        assert!(matches!(decode(bytes.slice(..3)), Err(EntryError::Truncated(3))));
         assert!(matches!(decode(bytes.slice(..bytes.len() - 1)), Err(EntryError::Bulk(_))));
     }
 
@@ -309,17 +309,17 @@ mod tests {
         let mut proposals = Proposals::default();
         let acknowledge = Command::Acknowledge(vec![(BatchId([1; 16]), 1)]);
         proposals.push(Instant(0), acknowledge, Urgency::Unawaited).unwrap();
-        assert!(!proposals.pressing(Instant(0)));
-        assert!(proposals.pressing(Instant(0) + UNAWAITED_DELAY_MAX));
+        assert!(!proposals.should_propose(Instant(0)));
+        assert!(proposals.should_propose(Instant(0) + UNAWAITED_DELAY_MAX));
         proposals.push(Instant(0), append(1), Urgency::Awaited).unwrap();
-        assert!(proposals.pressing(Instant(0)));
+        assert!(proposals.should_propose(Instant(0)));
         assert_eq!(proposals.take(ClusterTime(0)).map(|entry| entry.commands.len()), Some(2));
-        assert!(!proposals.pressing(Instant(u64::MAX)));
-        proposals.hurry();
-        assert!(!proposals.pressing(Instant(u64::MAX)), "there is nothing");
+        assert!(!proposals.should_propose(Instant(u64::MAX)));
+        proposals.mark_awaited();
+        assert!(!proposals.should_propose(Instant(u64::MAX)), "there is nothing");
         proposals.push(Instant(0), append(1), Urgency::Unawaited).unwrap();
-        proposals.hurry();
-        assert!(proposals.pressing(Instant(0)));
+        proposals.mark_awaited();
+        assert!(proposals.should_propose(Instant(0)));
     }
 
     #[test]
@@ -338,7 +338,7 @@ mod tests {
             };
             let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now_us), finish, Urgency::Awaited).unwrap();
-            proposals.due().filter(|_| !proposals.pressing(Instant(now_us)))
+            proposals.due().filter(|_| !proposals.should_propose(Instant(now_us)))
         };
         assert_eq!(waits_until(1, 10_000), None);
         assert_eq!(waits_until(1, 80_000), Some(Instant(10_000)));
@@ -350,15 +350,15 @@ mod tests {
     fn part_of_a_batch_waits_for_the_rest_only_if_commits_are_slow() {
         let after = |commits_us: &[u64]| {
             let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
-            commits_us.iter().for_each(|us| proposals.committed(Instant(*us)));
+            commits_us.iter().for_each(|us| proposals.record_commit(Instant(*us)));
             proposals.push(Instant(0), append(1), Urgency::Partial).unwrap();
             proposals
         };
-        assert!(after(&[500, 500, 900_000]).pressing(Instant(0)));
+        assert!(after(&[500, 500, 900_000]).should_propose(Instant(0)));
         let mut slow = after(&[5_000; 10]);
-        assert!(!slow.pressing(Instant(4_999)) && slow.pressing(Instant(5_000)));
+        assert!(!slow.should_propose(Instant(4_999)) && slow.should_propose(Instant(5_000)));
         slow.push(Instant(1), append(1), Urgency::Awaited).unwrap();
-        assert!(slow.pressing(Instant(1)));
+        assert!(slow.should_propose(Instant(1)));
     }
 
     #[test]
@@ -366,8 +366,8 @@ mod tests {
         for (now, is_at_once) in [(1_000, false), (8_000, true)] {
             let mut proposals = Proposals { replicated_at: Some(Instant(0)), ..Default::default() };
             proposals.push(Instant(now), append(1), Urgency::Streamed).unwrap();
-            assert_eq!(proposals.pressing(Instant(now)), is_at_once);
-            assert!(proposals.pressing(Instant(8_000)));
+            assert_eq!(proposals.should_propose(Instant(now)), is_at_once);
+            assert!(proposals.should_propose(Instant(8_000)));
         }
     }
 
@@ -422,6 +422,6 @@ mod tests {
         let refused =
             proposals.push(Instant(0), open(3 << 20, 1 << 20), Urgency::Awaited).unwrap_err();
         assert!(refused.bytes > 4 << 20);
-        assert!(!proposals.pressing(Instant(u64::MAX)));
+        assert!(!proposals.should_propose(Instant(u64::MAX)));
     }
 }

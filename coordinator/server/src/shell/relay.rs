@@ -42,14 +42,14 @@ pub(crate) struct Relay {
     /// Where it listens; port 0 is any.
     listen: SocketAddr,
     /// Where others reach this machine.
-    reached_at: watch::Receiver<IpAddr>,
+    advertised_ip: watch::Receiver<IpAddr>,
     /// The coordinator's directory of programs.
     programs: PathBuf,
-    running: Option<Running>,
+    running: Option<RunningRelay>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningRelay {
     sources: Arc<Sources>,
     /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be dialled.
     holder: Holder,
@@ -80,22 +80,22 @@ impl Relay {
     pub(crate) const fn new(
         identity: Identity,
         listen: SocketAddr,
-        reached_at: watch::Receiver<IpAddr>,
+        advertised_ip: watch::Receiver<IpAddr>,
         programs: PathBuf,
     ) -> Self {
-        Self { identity, listen, reached_at, programs, running: None }
+        Self { identity, listen, advertised_ip, programs, running: None }
     }
 
-    fn running(&mut self) -> Result<&Running, RelayError> {
+    fn ensure_running(&mut self) -> Result<&RunningRelay, RelayError> {
         let mut running = match self.running.take() {
             Some(running) => running,
             None => self.start()?,
         };
-        running.holder.addresses[0].set_ip(*self.reached_at.borrow());
+        running.holder.addresses[0].set_ip(*self.advertised_ip.borrow());
         Ok(self.running.insert(running))
     }
 
-    fn start(&self) -> Result<Running, RelayError> {
+    fn start(&self) -> Result<RunningRelay, RelayError> {
         let own = self.identity.own();
         let node = Node { role: own.role, name: own.name.clone() };
         let runtime = node::runtime()?;
@@ -107,9 +107,9 @@ impl Relay {
         let bound = endpoint.local_address()?;
         let sources = Arc::new(Sources::default());
         handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs.clone()));
-        let address = SocketAddr::new(*self.reached_at.borrow(), bound.port());
+        let address = SocketAddr::new(*self.advertised_ip.borrow(), bound.port());
         tracing::info!(%address, "relay listening");
-        Ok(Running { sources, holder: Holder { node, addresses: vec![address] }, _threads })
+        Ok(RunningRelay { sources, holder: Holder { node, addresses: vec![address] }, _threads })
     }
 }
 
@@ -135,14 +135,14 @@ async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, p
     // The reports are not needed: failures are logged too.
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));
-    pass_through.begin(node);
+    pass_through.set_node(node);
     std::future::pending().await
 }
 
 impl Shell {
     /// The name and address of the relay, which this starts; `None` if it cannot run.
     pub(crate) fn relay_holder(&mut self) -> Option<Holder> {
-        let running = self.relay.as_mut()?.running().inspect_err(|error| {
+        let running = self.relay.as_mut()?.ensure_running().inspect_err(|error| {
             tracing::error!(
                 error = chain(error),
                 "cannot start relaying data between programs and workers"
@@ -152,14 +152,14 @@ impl Shell {
     }
 
     /// Relays a blob to a node that cannot reach its holders.
-    pub(crate) fn pass_on(
+    pub(crate) fn relay_blob(
         &mut self,
         to: Requester,
         blob: BlobRef,
         from: Vec<(WorkerId, Holder, bool)>,
         clients: Vec<(SessionId, Holder)>,
     ) {
-        let running = self.relay.as_mut().map(Relay::running);
+        let running = self.relay.as_mut().map(Relay::ensure_running);
         let holders = match running {
             Some(Ok(running)) => {
                 // Ask the holders to dial the relay, whether or not it can dial them.
@@ -174,7 +174,7 @@ impl Shell {
                         .send_to_session(session, ToClient::BlobWanted { blob: blob.id, by: by() });
                     sources.push((client, true));
                 }
-                running.sources.learn(blob, sources);
+                running.sources.insert(blob, sources);
                 vec![(running.holder.clone(), true)]
             }
             Some(Err(error)) => {

@@ -12,24 +12,24 @@ use allhands_scheduler::Requester;
 use super::Shell;
 
 impl Shell {
-    pub(super) fn tell_address(&self, to: Requester, worker: WorkerId) {
-        self.tell_reader(to, ToReader::Address(worker, self.dialable(worker).cloned()));
+    pub(super) fn send_worker_address(&self, to: Requester, worker: WorkerId) {
+        self.send_to_reader(to, ToReader::Address(worker, self.dialable_address(worker).cloned()));
     }
 
-    fn tell_reader(&self, to: Requester, message: ToReader) {
+    fn send_to_reader(&self, to: Requester, message: ToReader) {
         match to {
             Requester::Worker(id) => self.links.send_to_worker(id, ToWorker::Reader(message)),
             Requester::Session(id) => self.links.send_to_session(id, ToClient::Reader(message)),
         }
     }
 
-    pub(super) fn give_value(&self, to: Requester, id: ValueId, segment: Option<SegmentId>) {
+    pub(super) fn send_stored_value(&self, to: Requester, id: ValueId, segment: Option<SegmentId>) {
         let read = segment.map(|segment| self.segments.read(segment)).transpose();
         let read = read.inspect_err(|error| {
             tracing::error!(error = chain(error), "cannot read a task's outcome")
         });
         let value = Value::new(id, read.ok().flatten());
-        self.tell_reader(to, ToReader::Value(value));
+        self.send_to_reader(to, ToReader::Value(value));
     }
 
     /// The worker that keeps the copies of a job's values for `worker`: the next one by id, on another machine if there is one.
@@ -41,7 +41,7 @@ impl Shell {
         if !self.state.allows_residents() || !self.links.sessions.contains_key(&job.session) {
             return None;
         }
-        let own = self.dialable(worker)?;
+        let own = self.dialable_address(worker)?;
         let (registered, dispatcher) = (&self.links.registered, self.dispatcher.as_ref()?);
         let others = registered.range(worker..).skip(1).chain(registered.range(..worker));
         let mut able = others.filter_map(|(id, link)| {

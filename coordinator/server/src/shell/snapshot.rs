@@ -17,21 +17,21 @@ impl Shell {
             state: state.to_snapshot().into(),
             segments: state.segments().collect(),
         };
-        self.with_state_elsewhere(encode).await
+        self.with_state_on_blocking_thread(encode).await
     }
 
     /// Replaces the state. After `Break` the loop must end.
     pub(super) async fn install(&mut self, image: SnapshotImage) -> ControlFlow<()> {
         let replace =
             move |state: &mut State| State::from_snapshot(&image.state).map(|new| *state = new);
-        if let Err(error) = self.with_state_elsewhere(replace).await? {
+        if let Err(error) = self.with_state_on_blocking_thread(replace).await? {
             tracing::error!(%error, "cannot install a Raft snapshot");
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     }
 
-    async fn with_state_elsewhere<T: Send + 'static>(
+    async fn with_state_on_blocking_thread<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut State) -> T + Send + 'static,
     ) -> ControlFlow<(), T> {

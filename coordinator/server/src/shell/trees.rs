@@ -9,7 +9,7 @@ use super::Shell;
 
 impl Shell {
     /// Passes a worker's message to the program of `job`.
-    pub(super) fn tell_program(&self, worker: WorkerId, job: JobId, mut message: ToProgram) {
+    pub(super) fn forward_to_program(&self, worker: WorkerId, job: JobId, mut message: ToProgram) {
         let job_state = self.state.jobs.get(&job).filter(|job| !job.was_attached());
         let link = job_state.and_then(|job| self.links.sessions.get(&job.session));
         let client = link.and_then(|link| self.links.clients.get(link));
@@ -31,7 +31,7 @@ impl Shell {
     }
 
     /// Passes a program's message to one worker, or to all.
-    pub(super) fn tell_workers(
+    pub(super) fn forward_to_workers(
         &self,
         from: SessionId,
         to: Option<WorkerId>,

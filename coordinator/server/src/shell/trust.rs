@@ -25,12 +25,12 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::proposals::Urgency;
-use crate::cache::machine_ms;
-use crate::peers::named;
+use crate::cache::wall_clock_ms;
+use crate::peers::parse_certificate_name;
 use crate::shell::{Shell, proposals};
 
 /// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks are off too.
-const CLOCKS_APART_MAX: Duration = Duration::from_secs(30 * 60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// How many days a certificate issued for the standing token is valid. It is short because pods come and go, and the cluster remembers each until it expires.
 const STANDING_DAYS: u32 = 7;
@@ -53,7 +53,7 @@ pub(crate) enum TrustWaiter {
 
 impl TrustWaiter {
     /// Sends the reply or the refusal. The requester may be gone.
-    fn tell(self, refused: Option<TrustError>) {
+    fn respond(self, refused: Option<TrustError>) {
         match (self, refused) {
             (Self::Operator(to, done), None) => _ = to.send(AdminResponse::Done(done)),
             (Self::Operator(to, _), Some(why)) => _ = to.send(AdminResponse::Refused(why.to_string())),
@@ -69,13 +69,13 @@ impl TrustWaiter {
 ///
 /// # Errors
 /// When a name is too long.
-pub fn revocation(names: impl Iterator<Item = String>) -> Result<Bytes, EncodeError> {
+pub fn encode_revocation(names: impl Iterator<Item = String>) -> Result<Bytes, EncodeError> {
     let commands = names.map(|name| Command::Trust(TrustChange::Revoke { name })).collect();
     proposals::encode(Entry { at: ClusterTime(0), commands })
 }
 
 fn now() -> UnixSeconds {
-    UnixSeconds(machine_ms() / 1000)
+    UnixSeconds(wall_clock_ms() / 1000)
 }
 
 impl Shell {
@@ -86,15 +86,15 @@ impl Shell {
         change: TrustChange,
         responder: oneshot::Sender<AdminResponse>,
     ) {
-        let change = by_this_clock(change);
-        match self.done(operator, &change) {
+        let change = to_local_clock(change);
+        match self.validate_trust_change(operator, &change) {
             Ok(done) => self.propose_trust(change, TrustWaiter::Operator(responder, done)),
             Err(why) => _ = responder.send(AdminResponse::Refused(why)),
         }
     }
 
     /// Validates a change. Returns the operator's message for success, or the reason for a refusal.
-    fn done(&self, operator: &str, change: &TrustChange) -> Result<String, String> {
+    fn validate_trust_change(&self, operator: &str, change: &TrustChange) -> Result<String, String> {
         self.state.trust.check(change).map_err(|error| error.to_string())?;
         match change {
             TrustChange::AddToken { token, .. } => {
@@ -134,7 +134,7 @@ impl Shell {
                  admin with `allhands init DIR --add admin:NAME`"
             )),
             TrustChange::Revoke { name }
-                if named(name).is_some_and(|id| self.members.get(id).is_some()) =>
+                if parse_certificate_name(name).is_some_and(|id| self.members.get(id).is_some()) =>
             {
                 Err(format!(
                     "{name} is a coordinator, and cannot be revoked. If its identity folder was \
@@ -143,7 +143,7 @@ impl Shell {
             }
             TrustChange::Revoke { name } => {
                 let exists = self.state.trust.identities.contains_key(name)
-                    || self.connected().contains_key(name);
+                    || self.connected_identities().contains_key(name);
                 let machine = self.links.workers.values().find(|link| {
                     let record = link.worker.and_then(|worker| self.state.workers.get(&worker));
                     record.is_some_and(|record| record.name == *name)
@@ -155,17 +155,17 @@ impl Shell {
                         link.node
                     ));
                 }
-                let unheard = "; check the spelling, because no identity of that name is connected or has joined with a token";
+                let spelling_hint = "; check the spelling, because no identity of that name is connected or has joined with a token";
                 Ok(format!(
                     "{name} is revoked: it can no longer connect{}",
-                    if exists { "" } else { unheard }
+                    if exists { "" } else { spelling_hint }
                 ))
             }
         }
     }
 
     fn check_name(&self, name: &str) -> Result<(), TrustError> {
-        if is_valid_name(name) && named(name).is_none() {
+        if is_valid_name(name) && parse_certificate_name(name).is_none() {
             Ok(())
         } else {
             Err(TrustError::BadName { name: name.to_owned() })
@@ -173,7 +173,7 @@ impl Shell {
     }
 
     /// The certificate names of all connected clients and workers. Each of them is connected to all coordinators.
-    fn connected(&self) -> BTreeMap<&String, Role> {
+    fn connected_identities(&self) -> BTreeMap<&String, Role> {
         let workers = self.links.workers.values().map(|link| (&link.node, Role::Worker));
         workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }
@@ -229,7 +229,7 @@ impl Shell {
         };
         let coordinator = || credentials.identity.own().name.clone();
         let seconds = at.0.abs_diff(request.clock.0);
-        if seconds > CLOCKS_APART_MAX.as_secs() {
+        if seconds > CLOCK_SKEW_MAX.as_secs() {
             return Err(JoinRefusal::ClockSkew { coordinator: coordinator(), seconds });
         }
         let issuing = credentials.issuing.as_ref();
@@ -257,7 +257,7 @@ impl Shell {
         if standing.is_none() {
             self.state.trust.check(&change).map_err(JoinRefusal::Trust)?;
         }
-        if let Some(role) = self.connected().get(&name) {
+        if let Some(role) = self.connected_identities().get(&name) {
             return Err(JoinRefusal::Trust(TrustError::NameTaken { name, role: *role }));
         }
         let (chain_pem, authority_pem) =
@@ -275,7 +275,7 @@ impl Shell {
     }
 
     /// Applies a decided change, and answers its waiters.
-    pub(crate) fn trust_changed(&mut self, change: &TrustChange, refused: Option<&TrustError>) {
+    pub(crate) fn handle_trust_change(&mut self, change: &TrustChange, refused: Option<&TrustError>) {
         let revoked = self.state.trust.affected_revocation(change).filter(|_| refused.is_none());
         if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
             credentials.identity.add_revocations([revoked.clone()]);
@@ -287,11 +287,11 @@ impl Shell {
             tracing::info!(%name, role = %issued.role, token = %id, "a node joined with a token");
         }
         let decided = self.trust_waiters.extract_if(.., |(waited, _)| waited == change);
-        decided.for_each(|(_, waiter)| waiter.tell(refused.cloned()));
+        decided.for_each(|(_, waiter)| waiter.respond(refused.cloned()));
     }
 
     /// Rejects all revoked identities, after a snapshot has replaced the state.
-    pub(crate) fn distrust_all(&self) {
+    pub(crate) fn distrust_revoked(&self) {
         if let Some(credentials) = &self.credentials {
             credentials.identity.add_revocations(self.state.trust.revoked());
         }
@@ -308,7 +308,7 @@ impl Shell {
             is_revoked: false,
         };
         let mut all: BTreeMap<&String, IdentityView> = BTreeMap::new();
-        for (name, role) in self.connected() {
+        for (name, role) in self.connected_identities() {
             let one = all.entry(name).or_insert_with(|| view(name));
             (one.role, one.is_connected) = (Some(role), true);
         }
@@ -325,7 +325,7 @@ impl Shell {
 }
 
 /// Converts a token's times from the requester's clock to this machine's.
-fn by_this_clock(mut change: TrustChange) -> TrustChange {
+fn to_local_clock(mut change: TrustChange) -> TrustChange {
     if let TrustChange::AddToken { token, at, .. } = &mut change {
         let now = now();
         token.expires_at = UnixSeconds(now.0.saturating_add(token.expires_at.0.saturating_sub(at.0)));

@@ -10,21 +10,21 @@ use crate::cache::{ServiceEvent, CopiedPage, entry, evict};
 
 impl Service {
     /// Stores those results of a page that are missing here.
-    pub(super) fn copy(&mut self, CopiedPage { from, page, .. }: CopiedPage) {
+    pub(super) fn import_page(&mut self, CopiedPage { from, page, .. }: CopiedPage) {
         let Some(table) = self.table() else { return };
         // Another copy may have started since this page was requested.
-        if table.lacks().ok().flatten() != Some(from) {
+        if table.catch_up_cursor().ok().flatten() != Some(from) {
             return;
         }
         let Page { results, functions, more, .. } = page;
-        functions.into_iter().for_each(|(id, name)| _ = self.names.entry(id).or_insert(name));
+        functions.into_iter().for_each(|(id, name)| _ = self.functions.entry(id).or_insert(name));
         let last = results.last().map(|(key, _)| *key);
-        let (mut needed, most) = (Vec::new(), evict::room_for_one(&self.config));
+        let (mut needed, most) = (Vec::new(), evict::result_bytes_max(&self.config));
         // Local results came through the log, and are newer than the page's.
-        self.write();
+        self.flush_and_evict();
         let Ok(reader) = table.read() else { return };
         for (key, bytes) in results {
-            let is_here = self.fresh.results.contains_key(&key) || reader.head(&key).is_some();
+            let is_here = self.buffered.results.contains_key(&key) || reader.head(&key).is_some();
             let outcome = entry::decode(&key, &bytes).filter(|_| !is_here);
             let Some(needs) = outcome.and_then(|(_, outcome)| outcome.blobs()) else { continue };
             if needs.iter().map(|blob| blob.bytes).sum::<u64>() <= most {
@@ -33,25 +33,25 @@ impl Service {
             }
         }
         drop(reader);
-        self.tell_needed(needed, Vec::new());
-        self.write();
-        self.note_lacks(last.filter(|_| more).map(Bound::Excluded));
+        self.report_blob_changes(needed, Vec::new());
+        self.flush_and_evict();
+        self.save_catch_up_cursor(last.filter(|_| more).map(Bound::Excluded));
         match more {
-            true => self.tell_lacks(),
+            true => self.report_catch_up_cursor(),
             false => tracing::info!("the result cache has caught up with the other coordinators"),
         }
     }
 
-    pub(super) fn note_lacks(&mut self, lacks: Option<Bound<CacheKey>>) {
-        if let Some(Err(error)) = self.table().map(|table| table.set_lacks(lacks)) {
+    pub(super) fn save_catch_up_cursor(&mut self, cursor: Option<Bound<CacheKey>>) {
+        if let Some(Err(error)) = self.table().map(|table| table.set_catch_up_cursor(cursor)) {
             tracing::warn!(%error, "cannot save the progress of copying the result cache from other coordinators");
         }
     }
 
     /// Tells the loop where copying must continue, if it is not complete.
-    pub(super) fn tell_lacks(&mut self) {
-        if let Some(Ok(Some(from))) = self.table().map(|table| table.lacks()) {
-            _ = self.events.send(ServiceEvent::Lacks(from));
+    pub(super) fn report_catch_up_cursor(&mut self) {
+        if let Some(Ok(Some(from))) = self.table().map(|table| table.catch_up_cursor()) {
+            _ = self.events.send(ServiceEvent::CatchUpFrom(from));
         }
     }
 }

@@ -3,52 +3,52 @@
 use std::time::{Duration, Instant};
 
 use super::Service;
-use crate::cache::entry::Place;
+use crate::cache::entry::LogLocation;
 use crate::extent::Extent;
 
 /// Log filters use this name, so it does not follow the path of the module.
 const LOG_TARGET: &str = "allhands_server::cache::service::logged";
 
 /// The longest time for which trimming blocks requests.
-const TRIMMING_MAX: Duration = Duration::from_millis(20);
+const TRIM_TIME_SLICE: Duration = Duration::from_millis(20);
 /// How often files are checked again that cannot be trimmed yet, because others still have a link to them.
-const TRIM_EVERY: Duration = Duration::from_secs(1);
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
-pub(super) struct Links {
+pub(super) struct LogLinks {
     /// Whether the file system can trim them. `None` until the first.
-    are_possible: Option<bool>,
+    is_supported: Option<bool>,
     /// The file that was linked last, and whether that succeeded.
-    last: Option<(u64, bool)>,
+    last_linked: Option<(u64, bool)>,
     /// When trimming goes on, and with which file.
     next_trim: Option<(Instant, u64)>,
 }
 
-impl Links {
+impl LogLinks {
     /// How long until [`Service::trim_if_due`] has work.
-    pub(super) fn wait(&self) -> Duration {
+    pub(super) fn time_until_trim(&self) -> Duration {
         self.next_trim.map_or(Duration::MAX, |(at, _)| at.saturating_duration_since(Instant::now()))
     }
 }
 
 impl Service {
     /// Keeps the `length` bytes at `extent`. After `None` they must be copied.
-    pub(super) fn link(&mut self, extent: &Extent, length: usize) -> Option<Place> {
+    pub(super) fn link(&mut self, extent: &Extent, length: usize) -> Option<LogLocation> {
         let (table, file) = (self.table()?, extent.file.number);
-        if self.links.last.is_none_or(|(last, _)| last != file) {
+        if self.links.last_linked.is_none_or(|(last, _)| last != file) {
             let is_possible =
-                *self.links.are_possible.get_or_insert_with(|| table.prepare_links().is_ok());
-            self.links.last = Some((file, is_possible && table.link(&extent.file).is_ok()));
+                *self.links.is_supported.get_or_insert_with(|| table.prepare_links().is_ok());
+            self.links.last_linked = Some((file, is_possible && table.link(&extent.file).is_ok()));
         }
         let (offset, length) = (extent.offset.try_into().ok()?, length.try_into().ok()?);
-        (self.links.last == Some((file, true))).then_some(Place { file, offset, length })
+        (self.links.last_linked == Some((file, true))).then_some(LogLocation { file, offset, length })
     }
 
     pub(super) fn trim_if_due(&mut self) {
         let Some(Ok(table)) = &self.table else { return };
         let Some((at, _)) = self.links.next_trim else {
             self.links.next_trim =
-                table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_EVERY, 0));
+                table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
             return;
         };
         if at <= Instant::now() {
@@ -60,23 +60,23 @@ impl Service {
     fn trim(&mut self) {
         let Some(table) = self.table() else { return };
         // The table does not know the places of these yet.
-        if self.since.is_some() {
-            self.write();
+        if self.oldest_result_at.is_some() {
+            self.flush_and_evict();
             // Eviction lets further results in.
-            self.write_fresh();
+            self.flush();
         }
         let (begun, mut from) = (Instant::now(), self.links.next_trim.map_or(0, |(_, from)| from));
-        self.links.last = None;
+        self.links.last_linked = None;
         while let Some(number) = table.next_untrimmed(from) {
             if let Err(error) = table.trim(number) {
                 tracing::debug!(target: LOG_TARGET, %error, number, "cannot free the space of removed cached results");
             }
             from = number + 1;
-            if begun.elapsed() >= TRIMMING_MAX {
-                self.links.next_trim = Some((Instant::now() + TRIMMING_MAX, from));
+            if begun.elapsed() >= TRIM_TIME_SLICE {
+                self.links.next_trim = Some((Instant::now() + TRIM_TIME_SLICE, from));
                 return;
             }
         }
-        self.links.next_trim = table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_EVERY, 0));
+        self.links.next_trim = table.next_untrimmed(0).map(|_| (Instant::now() + TRIM_INTERVAL, 0));
     }
 }

@@ -20,7 +20,7 @@ impl Service {
     }
 
     pub(super) fn end_spool(&mut self, batch: BatchId) {
-        self.write();
+        self.flush_and_evict();
         self.spools.remove(&batch);
     }
 
@@ -45,20 +45,20 @@ impl Service {
             if self.spools.contains_key(&batch) || !spool.is_owned() && wanted != Some(&caching) {
                 continue;
             }
-            let (function, whose) = (self.name(&owner, &caching), Owner::of(&owner));
-            self.write();
+            let (function, whose) = (self.register_function(&owner, &caching), Owner::from_name(&owner));
+            self.flush_and_evict();
             let reader = table.read().ok();
             spool.read(&mut |SpooledResult { key, codec, value, at_ms }| {
-                let key = whose.key(&key);
+                let key = whose.table_key(&key);
                 let written = reader.as_ref().and_then(|reader| reader.head(&key));
                 if written.is_none_or(|head| head.at_ms < at_ms) {
-                    let head = Head { at_ms, function, used_h: hour_of(at_ms), task_us: 0 };
+                    let head = Head { at_ms, function, last_used_hour: hour_of(at_ms), task_us: 0 };
                     let outcome = Outcome { tag: DONE, codec, value, names: &[] };
                     self.add(key, Some(entry::encode(&key, &head, outcome)));
                 }
             });
             drop(reader);
-            self.write();
+            self.flush_and_evict();
         }
     }
 }

@@ -31,12 +31,12 @@ impl Table {
         let is_there = |blob: &Blob| {
             let is_anew = before.iter().any(|old| old.id == blob.id());
             let txn = self.env.read_txn().ok().filter(|_| !is_anew);
-            txn.is_some_and(|txn| self.has(&txn, &blob.id()).unwrap_or(false))
+            txn.is_some_and(|txn| self.has_blob_file(&txn, &blob.id()).unwrap_or(false))
         };
         let missing = blobs.iter().filter(|blob| !is_there(blob));
         let import = missing.map(|blob| {
             let io = |source| ReadError::Io { id: blob.id(), path: PathBuf::new(), source };
-            let path = self.files.new_name().map_err(io)?;
+            let path = self.files.new_private_path().map_err(io)?;
             blob.save(&path)?;
             Ok(ImportedBlob { manifest: Arc::clone(blob.manifest()), path })
         });
@@ -44,7 +44,7 @@ impl Table {
     }
 
     /// [Writes](Self::write) results along with their imported blobs. Writes nothing and returns `false` if a blob is missing.
-    pub(in crate::cache) fn keep(
+    pub(in crate::cache) fn write_with_blobs(
         &self,
         changes: &Changes,
         names: &BTreeMap<u64, CachedFunction>,
@@ -63,17 +63,17 @@ impl Table {
         }
         for blob in changes.results.values().flatten().flat_map(|bytes| blobs_of(bytes)) {
             // Another process may have removed a blob that was still there during the import.
-            if !self.has(&txn, &blob.id)? {
+            if !self.has_blob_file(&txn, &blob.id)? {
                 return Ok(false);
             }
         }
-        self.change(&mut txn, changes, names)?;
+        self.apply_changes(&mut txn, changes, names)?;
         txn.commit()?;
         Ok(true)
     }
 
     /// Removes files left by a crash, which the table does not know.
-    pub(in crate::cache) fn tidy(&self) -> Result<(), heed::Error> {
+    pub(in crate::cache) fn remove_orphan_files(&self) -> Result<(), heed::Error> {
         // The transaction keeps other processes from adding a file meanwhile.
         let txn = self.write_txn()?;
         for blob in self.files.list() {
@@ -84,13 +84,13 @@ impl Table {
         Ok(())
     }
 
-    fn has(&self, txn: &RoTxn<'_>, blob: &BlobId) -> Result<bool, heed::Error> {
+    fn has_blob_file(&self, txn: &RoTxn<'_>, blob: &BlobId) -> Result<bool, heed::Error> {
         let bytes = self.blobs.get(txn, &blob.0)?.and_then(length_of);
         Ok(bytes.is_some_and(|bytes| self.files.has(blob, bytes)))
     }
 
     /// All blobs that results need.
-    pub(in crate::cache) fn needed(&self) -> Result<Vec<BlobRef>, heed::Error> {
+    pub(in crate::cache) fn needed_blobs(&self) -> Result<Vec<BlobRef>, heed::Error> {
         let txn = self.env.read_txn()?;
         let mut needed = Vec::new();
         for row in self.blobs.iter(&txn)? {

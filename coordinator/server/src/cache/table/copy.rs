@@ -18,7 +18,7 @@ use super::{Table, read_function};
 const PAGE_BYTES: usize = 1 << 20;
 
 /// The note that records the progress: the last copied key, or empty when complete. It is absent before the first page.
-const COPIED: &[u8] = b"copied";
+const CATCH_UP_CURSOR_KEY: &[u8] = b"copied";
 
 /// A page of encoded results.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) struct Page {
     /// Whether more results follow.
     pub(crate) more: bool,
     /// Whether the source table is complete itself.
-    pub(crate) is_whole: bool,
+    pub(crate) is_source_complete: bool,
 }
 
 impl Table {
@@ -48,7 +48,7 @@ impl Table {
                 more = true;
                 break;
             }
-            let (Ok(key), Some(head)) = (key.try_into(), entry::head(result)) else { continue };
+            let (Ok(key), Some(head)) = (key.try_into(), entry::decode_head(result)) else { continue };
             if let Entry::Vacant(unknown) = functions.entry(head.function) {
                 let function = self.functions.get(&txn, &head.function.to_le_bytes())?;
                 let Some(function) = function.and_then(read_function) else { continue };
@@ -56,21 +56,21 @@ impl Table {
                 let function = CachedFunction { results: 0, bytes: 0, ..function };
                 unknown.insert(function);
             }
-            let Some(result) = self.logged.whole(result, &mut buffer) else { continue };
+            let Some(result) = self.logged.with_value(result, &mut buffer) else { continue };
             bytes += result.len();
             results.push((CacheKey(key), Bytes::copy_from_slice(result)));
         }
         drop(txn);
-        Ok(Page { results, functions, more, is_whole: self.lacks()?.is_none() })
+        Ok(Page { results, functions, more, is_source_complete: self.catch_up_cursor()?.is_none() })
     }
 
     /// The key after which results remain to be copied; `None` if the table is complete.
     ///
     /// # Errors
     /// The table cannot be read.
-    pub(in super::super) fn lacks(&self) -> Result<Option<Bound<CacheKey>>, heed::Error> {
+    pub(in super::super) fn catch_up_cursor(&self) -> Result<Option<Bound<CacheKey>>, heed::Error> {
         let txn = self.env.read_txn()?;
-        Ok(match self.notes.get(&txn, COPIED)? {
+        Ok(match self.metadata.get(&txn, CATCH_UP_CURSOR_KEY)? {
             Some([]) => None,
             Some(key) => {
                 Some(key.try_into().map_or(Bound::Unbounded, |key| Bound::Excluded(CacheKey(key))))
@@ -83,17 +83,17 @@ impl Table {
     ///
     /// # Errors
     /// The write fails.
-    pub(in super::super) fn set_lacks(
+    pub(in super::super) fn set_catch_up_cursor(
         &self,
-        lacks: Option<Bound<CacheKey>>,
+        cursor: Option<Bound<CacheKey>>,
     ) -> Result<(), heed::Error> {
         let mut txn = self.env.write_txn()?;
-        match lacks {
-            None => self.notes.put(&mut txn, COPIED, &[])?,
+        match cursor {
+            None => self.metadata.put(&mut txn, CATCH_UP_CURSOR_KEY, &[])?,
             Some(Bound::Excluded(key) | Bound::Included(key)) => {
-                self.notes.put(&mut txn, COPIED, &key.0)?;
+                self.metadata.put(&mut txn, CATCH_UP_CURSOR_KEY, &key.0)?;
             }
-            Some(Bound::Unbounded) => _ = self.notes.delete(&mut txn, COPIED)?,
+            Some(Bound::Unbounded) => _ = self.metadata.delete(&mut txn, CATCH_UP_CURSOR_KEY)?,
         }
         txn.commit()
     }

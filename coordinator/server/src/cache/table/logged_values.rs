@@ -15,38 +15,38 @@ use allhands_store::table::heed::types::{Bytes, Unit};
 use allhands_store::table::heed::{self, Database, RwTxn};
 
 use super::{PAGE_BYTES, Table};
-use crate::cache::entry::{self, Place};
+use crate::cache::entry::{self, LogLocation};
 use crate::extent::LogFile;
 use crate::segments::SEGMENT_BYTES_MAX;
 
 #[derive(Debug)]
-pub(super) struct Logged {
+pub(super) struct LoggedValues {
     directory: PathBuf,
     /// The keys are a [`Place`] and the key of its result: equal values of one segment share their bytes.
-    places: Database<Bytes, Unit>,
+    locations: Database<Bytes, Unit>,
     /// The files that may have unused space.
     untrimmed: Mutex<BTreeSet<u64>>,
 }
 
-impl Logged {
-    pub(super) fn new(directory: PathBuf, places: Database<Bytes, Unit>) -> Self {
+impl LoggedValues {
+    pub(super) fn new(directory: PathBuf, locations: Database<Bytes, Unit>) -> Self {
         let files = fs::read_dir(&directory).into_iter().flatten().flatten();
         let numbers = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
-        Self { untrimmed: Mutex::new(numbers.collect()), directory, places }
+        Self { untrimmed: Mutex::new(numbers.collect()), directory, locations }
     }
 
-    pub(super) fn add(&self, txn: &mut RwTxn<'_>, place: Place, key: &[u8]) -> heed::Result<()> {
-        self.places.put(txn, &[&place.to_bytes(), key].concat(), &())
+    pub(super) fn add(&self, txn: &mut RwTxn<'_>, place: LogLocation, key: &[u8]) -> heed::Result<()> {
+        self.locations.put(txn, &[&place.to_bytes(), key].concat(), &())
     }
 
-    pub(super) fn remove(&self, txn: &mut RwTxn<'_>, place: Place, key: &[u8]) -> heed::Result<()> {
+    pub(super) fn remove(&self, txn: &mut RwTxn<'_>, place: LogLocation, key: &[u8]) -> heed::Result<()> {
         self.untrimmed().insert(place.file);
-        self.places.delete(txn, &[&place.to_bytes(), key].concat()).map(drop)
+        self.locations.delete(txn, &[&place.to_bytes(), key].concat()).map(drop)
     }
 
     /// An encoded result with its value, which may have to be read into `buffer`. It is not checked.
-    pub(super) fn whole<'a>(&self, bytes: &'a [u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
-        let Some(place) = entry::place(bytes) else { return Some(bytes) };
+    pub(super) fn with_value<'a>(&self, bytes: &'a [u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+        let Some(place) = entry::log_location(bytes) else { return Some(bytes) };
         let file = File::open(self.path(place.file))
             .ok()
             .filter(|_| place.length as usize <= SEGMENT_BYTES_MAX)?;
@@ -94,7 +94,7 @@ impl Table {
     pub(in crate::cache) fn trim(&self, number: u64) -> heed::Result<()> {
         self.logged.untrimmed().remove(&number);
         let (txn, path) = (self.env.read_txn()?, self.logged.path(number));
-        let mut rows = self.logged.places.prefix_iter(&txn, &Place::prefix(number))?.peekable();
+        let mut rows = self.logged.locations.prefix_iter(&txn, &LogLocation::prefix(number))?.peekable();
         if rows.peek().is_none() {
             return Ok(fs::remove_file(path)?);
         }
@@ -110,7 +110,7 @@ impl Table {
             if pages.is_empty() { Ok(()) } else { file.free(pages) }
         };
         for row in rows {
-            let Some(place) = row?.0.get(..16).and_then(Place::from_bytes) else { continue };
+            let Some(place) = row?.0.get(..16).and_then(LogLocation::from_bytes) else { continue };
             free(used_end, place.offset.into())?;
             used_end = used_end.max(u64::from(place.offset) + u64::from(place.length));
         }

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
-use crate::extent::tests::logged;
+use crate::extent::tests::write_log_file;
 
 const BYTES: u64 = 100_000;
 const ALL: [u32; 4] = [1, 2, 3, 4];
@@ -16,15 +16,15 @@ fn publish_logged(dir: &Path) {
         builder.push(DONE, [&vec![number as u8; BYTES as usize][..]].into_iter());
     }
     let outcomes = rows(&mut builder);
-    cache.ask(Request::Publish {
+    cache.send(Request::Publish {
         arguments: arguments(&ALL),
-        extent: Some(logged(dir, 7, outcomes.segment.bytes())),
+        extent: Some(write_log_file(dir, 7, outcomes.segment.bytes())),
         outcomes,
         held: Vec::new(),
         pending_refresh: None,
         owner: "ann".into(),
         caching: caching("f"),
-        made: SegmentId(0),
+        argument_segment: SegmentId(0),
         at_ms: 100,
         task_us: 0,
     });
@@ -51,7 +51,7 @@ fn values_are_not_copied_and_their_space_is_freed_once_the_log_is_purged() {
 
     let table = Table::open(dir).unwrap();
     let remove =
-        |numbers: [u32; 2]| table.remove(&numbers.map(|n| Owner::of("ann").key(&key(n)))).unwrap();
+        |numbers: [u32; 2]| table.remove(&numbers.map(|n| Owner::from_name("ann").table_key(&key(n)))).unwrap();
     remove([1, 3]);
     table.trim(7).unwrap();
     assert_eq!((taken(&link), table.next_untrimmed(0)), (4, Some(7)), "the log still needs them");

@@ -64,7 +64,7 @@ fn leader_confirms_the_accepted_tasks_of_a_batch_before_it_refuses_oversized_one
     let mut rig = rig();
     let entry = Entry { at: ClusterTime(1), commands: opened() };
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
-    rig.shell.act(too_long());
+    rig.shell.run_action(too_long());
     let appended = CommittedTasks { batch: BATCH, tasks: 1, sealed: false };
     assert_eq!(rig.client.try_recv(), Ok(ToClient::Appended(vec![appended])));
     match rig.client.try_recv() {
@@ -78,8 +78,8 @@ fn leader_confirms_the_accepted_tasks_of_a_batch_before_it_refuses_oversized_one
 #[test]
 fn new_batch_is_cancelled_if_its_tasks_are_too_large_for_a_raft_log_entry() {
     let mut rig = rig();
-    opened().into_iter().for_each(|command| rig.shell.act(Action::Propose(command)));
-    rig.shell.act(too_long());
+    opened().into_iter().for_each(|command| rig.shell.run_action(Action::Propose(command)));
+    rig.shell.run_action(too_long());
     let entry = rig.shell.proposals.take(ClusterTime(1)).unwrap();
     rig.shell.state.apply(LogIndex(1), entry, &mut Vec::new());
     let stop = rig.shell.state.batches[&BATCH].stopped().unwrap();
@@ -92,13 +92,13 @@ fn former_leader_cannot_lead_again_while_its_earlier_raft_writes_are_pending() {
     let mut rig = rig();
     let (shell, leader) = (&mut rig.shell, Some(Leader { term: 7, id: CoordinatorId(1) }));
     (shell.leadership, shell.applied_leader) = (Leadership { leader, am_leader: true }, leader);
-    shell.leadership_changed();
-    assert!(shell.leads());
+    shell.on_leadership_changed();
+    assert!(shell.is_leader());
     shell.in_flight.push(InFlight(Box::pin(std::future::pending())));
     shell.step_down();
     shell.take_lead();
-    assert!(!shell.leads());
+    assert!(!shell.is_leader());
     shell.in_flight.clear();
     shell.take_lead();
-    assert!(shell.leads());
+    assert!(shell.is_leader());
 }

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
 use super::PROGRAM_BYTES_MAX;
-use crate::peers::Others;
+use crate::peers::OtherCoordinators;
 
-impl Others {
+impl OtherCoordinators {
     /// Fetches a program into `dir` `from` one coordinator, or else from the first that has it. Returns its manifest, or
     /// `None` if none of them delivers it.
     ///
@@ -47,20 +47,20 @@ impl Others {
         id: ProgramId,
         dir: PathBuf,
     ) -> Result<Option<Arc<Manifest>>, AssemblyError> {
-        let Some(manifest) = self.piece(other, id, Piece::Manifest).await else { return Ok(None) };
+        let Some(manifest) = self.fetch_piece(other, id, Piece::Manifest).await else { return Ok(None) };
         let begin = move || Assembly::begin(&dir, id, &manifest, PROGRAM_BYTES_MAX);
-        let assembly = Arc::new(blocking(begin).await?);
+        let assembly = Arc::new(run_blocking(begin).await?);
         for chunk in assembly.missing() {
-            let bytes = self.piece(other, id, Piece::Chunk(chunk)).await;
+            let bytes = self.fetch_piece(other, id, Piece::Chunk(chunk)).await;
             let Some(bytes) = bytes else { return Ok(None) };
             let assembly = Arc::clone(&assembly);
-            blocking(move || assembly.add_chunk(chunk, bytes)).await?;
+            run_blocking(move || assembly.add_chunk(chunk, bytes)).await?;
         }
-        blocking(move || Ok(Some(assembly.finish()?))).await
+        run_blocking(move || Ok(Some(assembly.finish()?))).await
     }
 
-    async fn piece(&self, other: CoordinatorId, id: ProgramId, piece: Piece) -> Option<Bytes> {
-        let got = self.peers.program(other, id, piece).await;
+    async fn fetch_piece(&self, other: CoordinatorId, id: ProgramId, piece: Piece) -> Option<Bytes> {
+        let got = self.peers.fetch_program(other, id, piece).await;
         got.unwrap_or_else(|error| {
             let cause = chain(&*error);
             tracing::warn!(coordinator = other.0, program = %id, cause, "cannot fetch a program from a coordinator");
@@ -69,7 +69,7 @@ impl Others {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AssemblyError> + Send + 'static,
 ) -> Result<T, AssemblyError> {
     // The work does not panic, and is not aborted.

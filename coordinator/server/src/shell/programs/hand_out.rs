@@ -19,18 +19,18 @@ use crate::shell::Shell;
 
 /// Chunks that are being read or sent, over all links of workers. They share the socket with Raft, so they go only as fast as
 /// workers acknowledge them. Eight keep a network busy even if some go to slow workers.
-pub(super) const CHUNKS_UNDER_WAY_MAX: usize = 8;
+pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 8;
 
 /// Up to this length a program, such as a script, costs less to send than a connection between two workers.
-const SHORT_PROGRAM_BYTES_MAX: u64 = 64 << 10;
+const SMALL_PROGRAM_BYTES_MAX: u64 = 64 << 10;
 
 /// A chunk that holds its permit until QUIC drops it, which is when the worker has acknowledged it.
-struct UnderWay {
+struct InFlightChunk {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for UnderWay {
+impl AsRef<[u8]> for InFlightChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -38,16 +38,16 @@ impl AsRef<[u8]> for UnderWay {
 
 impl Shell {
     /// Sends a worker a piece of a verified program.
-    pub(super) fn hand_out(&mut self, worker: WorkerId, id: ProgramId, piece: Piece) {
+    pub(super) fn send_program_piece(&mut self, worker: WorkerId, id: ProgramId, piece: Piece) {
         let Some(store) = &self.programs.store else { return };
-        let (Some(link), Some(manifest)) = (self.links.of_worker(worker), store.manifest(id))
+        let (Some(link), Some(manifest)) = (self.links.worker_link(worker), store.manifest(id))
         else {
             return;
         };
         let chunk = match piece {
             Piece::Manifest => {
-                if manifest.bytes() > SHORT_PROGRAM_BYTES_MAX {
-                    self.name_holders(worker, id);
+                if manifest.bytes() > SMALL_PROGRAM_BYTES_MAX {
+                    self.send_program_holders(worker, id);
                 }
                 let message = piece_response(id, piece, program::encode_manifest(&manifest));
                 return self.links.send_to_worker(worker, message);
@@ -58,25 +58,25 @@ impl Shell {
         };
         // A strong sender would keep a dismissed link open.
         let (out, path) = (link.out.downgrade(), store.path(id));
-        let under_way = Arc::clone(&self.programs.under_way);
+        let permits = Arc::clone(&self.programs.chunk_permits);
         tokio::spawn(async move {
-            let _permit = under_way.acquire_owned().await.ok()?;
+            let _permit = permits.acquire_owned().await.ok()?;
             let out = out.upgrade()?;
             let read = spawn_blocking(move || program::read_chunk(&File::open(path)?, chunk));
-            let read = read.await.ok()?.map(|bytes| Bytes::from_owner(UnderWay { bytes, _permit }));
+            let read = read.await.ok()?.map(|bytes| Bytes::from_owner(InFlightChunk { bytes, _permit }));
             out.send(piece_response(id, piece, read)).ok()
         });
     }
 
-    fn name_holders(&mut self, to: WorkerId, program: ProgramId) {
+    fn send_program_holders(&mut self, to: WorkerId, program: ProgramId) {
         let relay = self.relay_holder();
         let trees = &mut self.programs.trees;
         if !trees.contains_key(&program) {
             trees.retain(|id, _| self.state.jobs.values().any(|job| job.program.id == *id));
         }
         let hangs = |id| self.dispatcher.as_ref().is_some_and(|it| it.disk_hangs(id));
-        let mut above = trees.entry(program).or_default().above(to).filter(|id| !hangs(*id));
-        let worker = above.find_map(|id| self.links.of_worker(id)?.holder.clone());
+        let mut above = trees.entry(program).or_default().next_sources(to).filter(|id| !hangs(*id));
+        let worker = above.find_map(|id| self.links.worker_link(id)?.holder.clone());
         self.links.send_to_worker(to, ToWorker::ProgramHolders { program, worker, relay });
     }
 }

@@ -31,7 +31,7 @@ pub(super) struct Store {
 struct StoredProgram {
     bytes: u64,
     /// When it was last used, by the store's clock.
-    used: u64,
+    last_used: u64,
     /// Set once this process has written or verified the file.
     manifest: Option<Arc<Manifest>>,
 }
@@ -77,7 +77,7 @@ impl Store {
 
     fn insert(&mut self, id: ProgramId, bytes: u64, manifest: Option<Arc<Manifest>>) {
         self.clock += 1;
-        self.programs.insert(id, StoredProgram { bytes, used: self.clock, manifest });
+        self.programs.insert(id, StoredProgram { bytes, last_used: self.clock, manifest });
     }
 
     pub(super) fn has(&self, id: ProgramId) -> bool {
@@ -88,7 +88,7 @@ impl Store {
     pub(super) fn is_checked(&mut self, id: ProgramId) -> Option<bool> {
         self.clock += 1;
         let program = self.programs.get_mut(&id)?;
-        program.used = self.clock;
+        program.last_used = self.clock;
         Some(program.manifest.is_some())
     }
 
@@ -109,7 +109,7 @@ impl Store {
         let mut total: u64 = self.programs.values().map(|stored| stored.bytes).sum();
         while total > self.bytes_max {
             let idle = self.programs.iter().filter(|(id, _)| !live.contains(id));
-            let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.used) else { return };
+            let Some((id, stored)) = idle.min_by_key(|(_, stored)| stored.last_used) else { return };
             let (id, bytes) = (*id, stored.bytes);
             tracing::info!(program = %id, bytes, "deleting an unused executable from this coordinator's disk to make room");
             self.remove(id);

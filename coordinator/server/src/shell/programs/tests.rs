@@ -108,8 +108,8 @@ fn holder(worker: WorkerId) -> Holder {
 fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
     let (out, heard) = unbounded_channel();
     let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
-    let (held, register, term) = (Vec::new(), None, None);
-    let link = ConnectedWorker { node, out, holder, held, register, worker, term };
+    let (partial_inventory, register, term) = (Vec::new(), None, None);
+    let link = ConnectedWorker { node, out, holder, partial_inventory, register, worker, term };
     shell.links.workers.insert(LinkId(100 + id.0), link);
     shell.links.registered.insert(id, LinkId(100 + id.0));
     heard
@@ -118,7 +118,7 @@ fn register(shell: &mut Shell, id: WorkerId) -> UnboundedReceiver<ToWorker> {
 impl Rig {
     /// A client says a piece of its program.
     fn say(&mut self, from: LinkId, bytes: &[u8], piece: Piece) {
-        self.shell.take_piece(from, id_of(bytes), piece, piece_of(bytes, piece));
+        self.shell.receive_program_piece(from, id_of(bytes), piece, piece_of(bytes, piece));
     }
 
     /// The first client gives its program: what was asked for.
@@ -134,8 +134,8 @@ impl Rig {
 
     /// Lets what is done beside the loop be done.
     async fn work(&mut self) {
-        while let Some(done) = self.shell.programs.done().await {
-            self.shell.program_done(done);
+        while let Some(done) = self.shell.programs.next_completed().await {
+            self.shell.handle_program_work_done(done);
         }
     }
 
@@ -177,9 +177,9 @@ impl Rig {
 #[tokio::test]
 async fn leader_gets_an_executable_from_only_one_client_and_saves_it_before_serving_it() {
     let mut rig = rig();
-    rig.shell.want_program(FIRST, program(BYTES));
+    rig.shell.request_program(FIRST, program(BYTES));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
-    rig.shell.want_program(OTHER, program(BYTES));
+    rig.shell.request_program(OTHER, program(BYTES));
     assert_eq!(rig.asked(), None, "it is coming already");
     rig.say(OTHER, BYTES, Piece::Manifest);
     rig.work().await;
@@ -199,10 +199,10 @@ async fn leader_gets_an_executable_from_only_one_client_and_saves_it_before_serv
 async fn rebuilt_program_uploads_only_changed_chunks() {
     let mut rig = rig();
     let mut bytes = ten_chunks();
-    rig.shell.want_program(FIRST, program(&bytes));
+    rig.shell.request_program(FIRST, program(&bytes));
     assert_eq!(rig.give(&bytes).await.len(), 11);
     bytes[7 * CHUNK] = 0;
-    rig.shell.want_program(FIRST, program(&bytes));
+    rig.shell.request_program(FIRST, program(&bytes));
     assert_eq!(rig.give(&bytes).await, [Piece::Manifest, Piece::Chunk(7)]);
     rig.shell.serve_program(WORKER, id_of(&bytes), Piece::Chunk(7));
     assert!(rig.served().await.unwrap() == bytes[7 * CHUNK..8 * CHUNK]);
@@ -212,7 +212,7 @@ async fn rebuilt_program_uploads_only_changed_chunks() {
 async fn program_upload_is_requested_again_when_the_client_reconnects() {
     for is_looked_at in [false, true] {
         let mut rig = rig();
-        rig.shell.want_program(FIRST, program(BYTES));
+        rig.shell.request_program(FIRST, program(BYTES));
         assert_eq!(rig.asked(), Some(Piece::Manifest));
         rig.say(FIRST, BYTES, Piece::Manifest);
         if !is_looked_at {
@@ -223,7 +223,7 @@ async fn program_upload_is_requested_again_when_the_client_reconnects() {
         rig.shell.links.clients.insert(LinkId(9), link);
         rig.shell.links.sessions.insert(CLIENT, LinkId(9));
         // Resent over each link.
-        rig.shell.offered_program(LinkId(9), program(BYTES));
+        rig.shell.handle_program_offer(LinkId(9), program(BYTES));
         rig.work().await;
         assert_eq!(rig.asked(), Some(Piece::Manifest));
         assert_eq!(rig.shell.programs.uploads[&id_of(BYTES)].from, LinkId(9));
@@ -247,9 +247,9 @@ async fn worker_waits_for_a_program_until_its_client_reconnects() {
     for is_fetching in [false, true] {
         let (mut rig, id) = (with_absent_client(), id_of(BYTES));
         rig.shell.programs.busy.extend(is_fetching.then_some(id));
-        rig.shell.offered_program(FIRST, program(BYTES));
+        rig.shell.handle_program_offer(FIRST, program(BYTES));
         if is_fetching {
-            rig.shell.program_done(WorkDone::Fetched { id, result: Ok(None) });
+            rig.shell.handle_program_work_done(WorkDone::Fetched { id, result: Ok(None) });
         }
         for piece in [Piece::Manifest, Piece::Chunk(0)] {
             assert_eq!(rig.asked(), Some(piece));
@@ -292,11 +292,11 @@ async fn program_found_on_disk_is_served_only_if_its_hash_matches() {
 async fn oversized_program_is_refused() {
     let mut rig = rig();
     let bytes = PROGRAM_BYTES_MAX + 1;
-    rig.shell.want_program(FIRST, Program { bytes, ..program(BYTES) });
+    rig.shell.request_program(FIRST, Program { bytes, ..program(BYTES) });
     let reason = rig.refused();
     assert!(reason.contains(&bytes.to_string()) && reason.contains("strip"), "{reason}");
 
-    rig.shell.want_program(FIRST, Program { bytes: 3, ..program(BYTES) });
+    rig.shell.request_program(FIRST, Program { bytes: 3, ..program(BYTES) });
     assert_eq!(rig.asked(), Some(Piece::Manifest));
     rig.say(FIRST, BYTES, Piece::Manifest);
     rig.work().await;
@@ -333,22 +333,22 @@ async fn uploader_is_notified_when_its_program_is_on_disk() {
         Ok(other) => panic!("{other:?}"),
         Err(_) => None,
     };
-    rig.shell.offered_program(FIRST, program(BYTES));
+    rig.shell.handle_program_offer(FIRST, program(BYTES));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
     rig.say(FIRST, BYTES, Piece::Manifest);
     rig.work().await;
     assert_eq!(rig.asked(), Some(Piece::Chunk(0)));
     rig.say(FIRST, BYTES, Piece::Chunk(0));
     assert_eq!(told(&mut rig), None, "it is not on the disk yet");
-    rig.shell.offered_program(OTHER, program(BYTES));
+    rig.shell.handle_program_offer(OTHER, program(BYTES));
     rig.work().await;
     let both = [told(&mut rig), told(&mut rig)];
     assert_eq!(both, [Some(id_of(BYTES)); 2]);
-    rig.shell.offered_program(OTHER, program(BYTES));
+    rig.shell.handle_program_offer(OTHER, program(BYTES));
     assert_eq!(told(&mut rig), Some(id_of(BYTES)), "it is there");
     // After a restart, the file is verified before it is served.
     let mut rig = rig_in(rig.dir);
-    rig.shell.offered_program(FIRST, program(BYTES));
+    rig.shell.handle_program_offer(FIRST, program(BYTES));
     assert_eq!(told(&mut rig), None);
     rig.work().await;
     assert_eq!(told(&mut rig), Some(id_of(BYTES)));
@@ -357,7 +357,7 @@ async fn uploader_is_notified_when_its_program_is_on_disk() {
 /// A rig that has stored a program of ten chunks.
 async fn with_large_program() -> (Rig, ProgramId) {
     let (mut rig, bytes) = (rig(), ten_chunks());
-    rig.shell.want_program(FIRST, program(&bytes));
+    rig.shell.request_program(FIRST, program(&bytes));
     rig.give(&bytes).await;
     (rig, id_of(&bytes))
 }
@@ -378,7 +378,7 @@ async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_d
     for is_damaged in [false, true] {
         let (mut rig, mut bytes) = (rig(), noisy_chunks());
         let base = id_of(&bytes);
-        rig.shell.want_program(FIRST, program(&bytes));
+        rig.shell.request_program(FIRST, program(&bytes));
         rig.give(&bytes).await;
         if is_damaged {
             let path = programs(rig.dir.path()).join(base.to_string());
@@ -386,8 +386,8 @@ async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_d
             fs::write(path, [&ten_chunks()[..9 * CHUNK], &[0; CHUNK]].concat()).unwrap();
         }
         bytes[9 * CHUNK] ^= 1;
-        rig.shell.want_program(FIRST, program(&bytes));
-        rig.shell.compresses(FIRST, id_of(&bytes), &[id_of(b"unknown here"), base]);
+        rig.shell.request_program(FIRST, program(&bytes));
+        rig.shell.enable_upload_compression(FIRST, id_of(&bytes), &[id_of(b"unknown here"), base]);
         let asked = rig.give(&bytes).await;
         let bases = [Some(base), None].map(|base| Piece::Compressed { chunk: 9, base });
         assert_eq!(asked[1..], bases[..=usize::from(is_damaged)]);
@@ -399,7 +399,7 @@ async fn rebuilt_program_is_compressed_against_an_earlier_build_unless_that_is_d
 #[tokio::test]
 async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
     let (mut rig, bytes) = (rig(), ten_chunks());
-    rig.shell.want_program(FIRST, program(&bytes));
+    rig.shell.request_program(FIRST, program(&bytes));
     assert_eq!(rig.asked(), Some(Piece::Manifest));
     rig.say(FIRST, &bytes, Piece::Manifest);
     rig.work().await;
@@ -410,7 +410,7 @@ async fn upload_is_pipelined_and_stops_at_a_damaged_chunk() {
     }
     rig.work().await;
     assert_eq!(asked(&mut rig), [Piece::Chunk(4)], "only one was asked for");
-    rig.shell.take_piece(FIRST, id_of(&bytes), Piece::Chunk(0), "wrong".into());
+    rig.shell.receive_program_piece(FIRST, id_of(&bytes), Piece::Chunk(0), "wrong".into());
     rig.work().await;
     assert!(rig.refused().contains("chunk 0 of the executable does not match"));
 }
@@ -439,10 +439,10 @@ async fn program_chunks_in_flight_to_workers_are_limited() {
     let (mut rig, id) = with_large_program().await;
     (0..10).for_each(|chunk| rig.shell.serve_program(WORKER, id, Piece::Chunk(chunk)));
     let mut under_way = Vec::new();
-    for _ in 0..CHUNKS_UNDER_WAY_MAX {
+    for _ in 0..CHUNKS_IN_FLIGHT_MAX {
         under_way.push(rig.served().await.unwrap());
     }
-    assert_eq!(rig.shell.programs.under_way.available_permits(), 0);
+    assert_eq!(rig.shell.programs.chunk_permits.available_permits(), 0);
     assert!(rig.worker.is_empty());
     under_way.pop();
     assert_eq!(rig.served().await.unwrap()[0], 8);

@@ -15,13 +15,13 @@ pub(super) struct Tree {
     /// The worker at `n` is below the one at `(n - 1) / 2`.
     workers: Vec<WorkerId>,
     /// Each worker's place in `workers`, and how often it has asked.
-    places: BTreeMap<WorkerId, (usize, usize)>,
+    positions: BTreeMap<WorkerId, (usize, usize)>,
 }
 
 impl Tree {
     /// Records a worker's request, and returns its ancestors, nearest first. A worker asks again if its holder has failed, so each further request begins one level higher.
-    pub(super) fn above(&mut self, worker: WorkerId) -> impl Iterator<Item = WorkerId> {
-        let (place, requests) = self.places.entry(worker).or_insert_with(|| {
+    pub(super) fn next_sources(&mut self, worker: WorkerId) -> impl Iterator<Item = WorkerId> {
+        let (place, requests) = self.positions.entry(worker).or_insert_with(|| {
             self.workers.push(worker);
             (self.workers.len() - 1, 0)
         });
@@ -38,7 +38,7 @@ mod tests {
     #[test]
     fn each_retry_of_a_program_download_asks_a_worker_closer_to_the_original_source() {
         let mut tree = Tree::default();
-        let mut above = |worker| tree.above(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
+        let mut above = |worker| tree.next_sources(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
         let first: Vec<_> = (10..17).map(|worker| above(worker).first().copied()).collect();
         assert_eq!(first, [None, Some(10), Some(10), Some(11), Some(11), Some(12), Some(12)]);
         assert_eq!([above(17), above(17)], [vec![13, 11, 10], vec![11, 10]]);

@@ -27,26 +27,26 @@ struct Contents {
 }
 
 impl Cache {
-    fn kept(&self) -> MutexGuard<'_, Contents> {
+    fn contents(&self) -> MutexGuard<'_, Contents> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn chunk(&self, blob: BlobId, chunk: u32) -> Option<Bytes> {
-        self.kept().chunks.get(&(blob, chunk)).cloned()
+        self.contents().chunks.get(&(blob, chunk)).cloned()
     }
 }
 
 impl ChunkStore for Cache {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
-        Ok(self.kept().manifests.get(&blob).cloned())
+        Ok(self.contents().manifests.get(&blob).cloned())
     }
 
     fn open(&self, manifest: &Manifest) -> Result<BlobGuard, StoreError> {
-        let mut kept = self.kept();
-        if kept.manifests.len() >= MANIFESTS_MAX {
-            kept.manifests.pop_first();
+        let mut contents = self.contents();
+        if contents.manifests.len() >= MANIFESTS_MAX {
+            contents.manifests.pop_first();
         }
-        kept.manifests.insert(manifest.id(), Arc::new(manifest.clone()));
+        contents.manifests.insert(manifest.id(), Arc::new(manifest.clone()));
         Ok(BlobGuard::new(()))
     }
 
@@ -60,8 +60,8 @@ impl ChunkStore for Cache {
     }
 
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
-        let kept = self.kept();
-        let here = kept.chunks.range((blob, 0)..=(blob, u32::MAX));
+        let contents = self.contents();
+        let here = contents.chunks.range((blob, 0)..=(blob, u32::MAX));
         Ok(here.map(|((_, chunk), _)| ChunkRange::new(*chunk, chunk + 1)).collect())
     }
 
@@ -70,14 +70,14 @@ impl ChunkStore for Cache {
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &VerifiedChunk) -> Result<(), StoreError> {
-        let mut kept = self.kept();
-        if kept.chunks.insert((blob, chunk), bytes.bytes().clone()).is_none() {
-            kept.order.push_back((blob, chunk));
+        let mut contents = self.contents();
+        if contents.chunks.insert((blob, chunk), bytes.bytes().clone()).is_none() {
+            contents.order.push_back((blob, chunk));
         }
-        while kept.order.len() > CHUNKS_MAX
-            && let Some(oldest) = kept.order.pop_front()
+        while contents.order.len() > CHUNKS_MAX
+            && let Some(oldest) = contents.order.pop_front()
         {
-            kept.chunks.remove(&oldest);
+            contents.chunks.remove(&oldest);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use super::cache::Cache;
 const SOURCES_MAX: usize = 4096;
 
 /// Timeout for one chunk. The requester has given up by then.
-const WITHIN: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The holders of the relayed blobs.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(super) struct Sources(Mutex<BTreeMap<BlobId, Source>>);
 type Source = (u64, Vec<(Holder, bool)>);
 
 impl Sources {
-    pub(super) fn learn(&self, blob: BlobRef, holders: Vec<(Holder, bool)>) {
+    pub(super) fn insert(&self, blob: BlobRef, holders: Vec<(Holder, bool)>) {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if entries.len() >= SOURCES_MAX && !entries.contains_key(&blob.id) {
             entries.pop_first();
@@ -35,7 +35,7 @@ impl Sources {
         entries.insert(blob.id, (blob.bytes, holders));
     }
 
-    fn of(&self, blob: BlobId) -> Option<Source> {
+    fn get(&self, blob: BlobId) -> Option<Source> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&blob).cloned()
     }
 }
@@ -55,14 +55,14 @@ impl PassThrough {
     }
 
     /// Sets the node that fetches requested chunks.
-    pub(super) fn begin(&self, node: Transfer) {
+    pub(super) fn set_node(&self, node: Transfer) {
         self.node.get_or_init(|| node);
     }
 
     /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
-    fn take(&self, blob: BlobId, bytes: Range<u64>) -> Option<Arc<Manifest>> {
-        let (length, holders) = self.sources.of(blob)?;
-        let fetch = Fetch { blob, length, bytes: Some(bytes), holders, timeout: WITHIN };
+    fn fetch_range(&self, blob: BlobId, bytes: Range<u64>) -> Option<Arc<Manifest>> {
+        let (length, holders) = self.sources.get(blob)?;
+        let fetch = Fetch { blob, length, bytes: Some(bytes), holders, timeout: FETCH_TIMEOUT };
         match self.runtime.block_on(self.node.get()?.fetch(fetch)) {
             Ok(fetched) => Some(fetched.manifest),
             Err(error) => {
@@ -76,7 +76,7 @@ impl PassThrough {
 
 impl ChunkStore for PassThrough {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
-        Ok(self.cache.manifest(blob)?.or_else(|| self.take(blob, 0..0)))
+        Ok(self.cache.manifest(blob)?.or_else(|| self.fetch_range(blob, 0..0)))
     }
 
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
@@ -91,7 +91,7 @@ impl ChunkStore for PassThrough {
             return Ok(ChunkLookup::Intact(bytes));
         }
         let range = self.manifest(blob)?.and_then(|manifest| manifest.range_of(chunk));
-        let came = range.and_then(|range| self.take(blob, range));
+        let came = range.and_then(|range| self.fetch_range(blob, range));
         let bytes = came.and_then(|_| self.cache.chunk(blob, chunk));
         Ok(bytes.map_or(ChunkLookup::Absent, ChunkLookup::Intact))
     }
@@ -101,20 +101,20 @@ impl ChunkStore for PassThrough {
         _manifest: &Manifest,
         _bytes: Range<u64>,
     ) -> Result<(ChunkSet, BlobGuard), StoreError> {
-        Err(keeps_nothing())
+        Err(read_only_error())
     }
 
     fn open(&self, _manifest: &Manifest) -> Result<BlobGuard, StoreError> {
-        Err(keeps_nothing())
+        Err(read_only_error())
     }
 
     fn write(&self, _blob: BlobId, _chunk: u32, _bytes: &VerifiedChunk) -> Result<(), StoreError> {
-        Err(keeps_nothing())
+        Err(read_only_error())
     }
 }
 
 /// The error for writes to this store. Fetched chunks go to the cache instead.
-fn keeps_nothing() -> StoreError {
+fn read_only_error() -> StoreError {
     StoreError {
         what: "the relay was asked to store data, but only forwards it (this is a bug in allhands)"
             .into(),
