@@ -15,19 +15,19 @@ use pyo3::types::PyByteArray;
 use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 
-use crate::error::of_cluster;
-use crate::fork::Local;
-use crate::wait::apart;
+use crate::error::from_cluster_error;
+use crate::fork::ProcessLocal;
+use crate::wait::run_interruptibly;
 
 /// For fewer pages the system call of [`byte_array`] does not pay.
-const POPULATED_BYTES_MIN: usize = 16 << 10;
+const PREFAULT_BYTES_MIN: usize = 16 << 10;
 
 #[pyclass(frozen, weakref, module = "allhands._native")]
-pub(crate) struct Array(pub(crate) Local<Shared<[u8]>>);
+pub(crate) struct Array(pub(crate) ProcessLocal<Shared<[u8]>>);
 
 impl Array {
     pub(crate) fn new(shared: Shared<[u8]>) -> Self {
-        Self(Local::new(shared))
+        Self(ProcessLocal::new(shared))
     }
 }
 
@@ -36,12 +36,12 @@ impl Array {
     #[staticmethod]
     fn put(py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Self> {
         let bytes = bytes_of(&buffer)?;
-        py.detach(|| allhands::put(bytes)).map(Self::new).map_err(of_cluster)
+        py.detach(|| allhands::put(bytes)).map(Self::new).map_err(from_cluster_error)
     }
 
     #[staticmethod]
     fn open(py: Python<'_>, path: PathBuf) -> PyResult<Self> {
-        py.detach(|| Shared::open(path)).map(Self::new).map_err(of_cluster)
+        py.detach(|| Shared::open(path)).map(Self::new).map_err(from_cluster_error)
     }
 
     #[getter]
@@ -79,28 +79,28 @@ impl Array {
                 None => shared.load()?.as_ptr().expose_provenance(),
             };
             let (shared, private) =
-                ((!writable).then(|| Local::new(shared)), private.map(Arc::new));
+                ((!writable).then(|| ProcessLocal::new(shared)), private.map(Arc::new));
             Ok(Map { shared, private, address, bytes })
         };
-        apart(py, map)
+        run_interruptibly(py, map)
     }
 }
 
 /// A directory for copies of arrays that are not in the store.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Copies(Local<interpreter::Copies>);
+pub(crate) struct Copies(ProcessLocal<interpreter::Copies>);
 
 #[pymethods]
 impl Copies {
     #[new]
     fn new(py: Python<'_>, parent: Option<PathBuf>) -> PyResult<Self> {
         let parent = parent.unwrap_or_else(std::env::temp_dir);
-        Ok(Self(Local::new(py.detach(|| interpreter::Copies::within(&parent))?)))
+        Ok(Self(ProcessLocal::new(py.detach(|| interpreter::Copies::within(&parent))?)))
     }
 
     fn put(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Array> {
         let (copies, bytes) = (self.0.get()?, bytes_of(&buffer)?);
-        py.detach(|| interpreter::copy(copies, bytes)).map(Array::new).map_err(of_cluster)
+        py.detach(|| interpreter::copy(copies, bytes)).map(Array::new).map_err(from_cluster_error)
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
 
 /// Like [`PyByteArray::new`], but prefaults the pages of a large array with one system call.
 pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
-    if bytes.len() < POPULATED_BYTES_MIN {
+    if bytes.len() < PREFAULT_BYTES_MIN {
         return Ok(PyByteArray::new(py, bytes).into_any());
     }
     let array = PyByteArray::new(py, &[]);
@@ -135,7 +135,7 @@ pub(crate) fn byte_array<'py>(py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'
 /// Mapped bytes: those of everybody, or a copy on write.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Map {
-    shared: Option<Local<Shared<[u8]>>>,
+    shared: Option<ProcessLocal<Shared<[u8]>>>,
     private: Option<Arc<SharedMut<[u8]>>>,
     address: usize,
     bytes: usize,
@@ -143,7 +143,7 @@ pub(crate) struct Map {
 
 impl Map {
     /// A map of each of the `parts` of `pages`.
-    pub(crate) fn of_parts(
+    pub(crate) fn from_parts(
         mut pages: SharedMut<[u8]>,
         parts: &[Range<usize>],
     ) -> impl Iterator<Item = Self> {

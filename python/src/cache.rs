@@ -5,11 +5,11 @@ use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use crate::error::of_cluster;
-use crate::execution::{Execution, Given, Outcome, Parcel, Raised};
+use crate::error::from_cluster_error;
+use crate::execution::{Execution, ParcelFromPython, Outcome, Parcel, Raised};
 use crate::function::Function;
 use crate::options::Options;
-use crate::wait::apart;
+use crate::wait::run_interruptibly;
 
 /// A [`CacheStep`]. Its arguments have the places of those of `function::run`, so that its key is the same.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
@@ -48,7 +48,7 @@ impl Results {
                 )));
             }
         };
-        self.submit(py, options, step, missing(), key)
+        self.submit(py, options, step, cache_miss(), key)
     }
 
     fn store(
@@ -56,7 +56,7 @@ impl Results {
         py: Python<'_>,
         options: &Options,
         key: String,
-        parcel: Given<'_>,
+        parcel: ParcelFromPython<'_>,
         seconds: f64,
     ) -> PyResult<Execution> {
         let task_us = (seconds * 1e6) as u32;
@@ -68,9 +68,9 @@ impl Results {
     }
 
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let settings = Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(of_cluster)?;
-        let call = self.call(missing(), key, &settings);
-        py.detach(|| memory()?.forget(&call)).map_err(of_cluster)
+        let settings = Settings::new(CallOptions::UNSET, Vec::new(), None).map_err(from_cluster_error)?;
+        let call = self.call(cache_miss(), key, &settings);
+        py.detach(|| memory()?.forget(&call)).map_err(from_cluster_error)
     }
 }
 
@@ -96,12 +96,12 @@ impl Results {
                 _ => call.refresh().priority(i16::MAX).submit(),
             }
         };
-        py.detach(submit).map(Execution::new).map_err(of_cluster)
+        py.detach(submit).map(Execution::new).map_err(from_cluster_error)
     }
 }
 
 /// The outcome that stands for a cache miss.
-fn missing() -> Outcome {
+fn cache_miss() -> Outcome {
     Err(Raised { text: "not in the cache".into(), retry: false, parcel: Parcel::default() })
 }
 
@@ -122,5 +122,5 @@ pub(crate) fn reduce_cache(
         Some(function) => CacheSelection::Function { namespace, function },
         None => CacheSelection::Namespace(namespace),
     };
-    apart(py, move || memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
+    run_interruptibly(py, move || memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
 }

@@ -7,7 +7,7 @@ use pyo3::types::{PyDict, PyTuple, PyType};
 use pyo3::{PyTraverseError, PyVisit};
 
 type Call<'py> = (Bound<'py, PyAny>, Bound<'py, PyTuple>, Bound<'py, PyDict>);
-type Parts<'a, 'py> =
+type CallParts<'a, 'py> =
     (Borrowed<'a, 'py, PyAny>, Borrowed<'a, 'py, PyTuple>, Borrowed<'a, 'py, PyDict>);
 
 /// Capture a function and its arguments, for `Parallel` to call later.
@@ -56,16 +56,16 @@ thread_local! {
 }
 
 /// Exists while this thread reads calls from an iterator.
-pub(crate) struct Reading;
+pub(crate) struct IterationGuard;
 
-impl Reading {
+impl IterationGuard {
     pub(crate) fn begin() -> Self {
         READING.set(READING.get() + 1);
         Self
     }
 }
 
-impl Drop for Reading {
+impl Drop for IterationGuard {
     fn drop(&mut self) {
         READING.set(READING.get() - 1);
         drop(LAST.take());
@@ -104,7 +104,7 @@ impl Delayed {
 
 /// The function and arguments of a call that [`delayed`] has made. It borrows and matches exact types, because in the stable ABI each reference count update and each subclass check is a function call.
 #[inline]
-pub(crate) fn parts_of<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<Parts<'a, 'py>> {
+pub(crate) fn parts_of<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<CallParts<'a, 'py>> {
     let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;
     let args = call.get_borrowed_item(1).ok()?.cast_exact::<PyTuple>().ok()?;
     let kwargs = call.get_borrowed_item(2).ok()?.cast_exact::<PyDict>().ok()?;

@@ -13,24 +13,24 @@ import_exception!(allhands._errors, TaskCancelledError);
 import_exception!(allhands._errors, TaskCrashedError);
 import_exception!(allhands._errors, TaskTimeoutError);
 
-pub(crate) fn of_cluster(error: allhands::Error) -> PyErr {
-    refusal(chain(&error))
+pub(crate) fn from_cluster_error(error: allhands::Error) -> PyErr {
+    cluster_error(chain(&error))
 }
 
 /// An error in the options of a call.
-pub(crate) fn invalid(error: allhands::Error) -> PyErr {
+pub(crate) fn invalid_options(error: allhands::Error) -> PyErr {
     PyValueError::new_err(chain(&error))
 }
 
-pub(crate) fn lost(cause: String) -> PyErr {
+pub(crate) fn result_lost(cause: String) -> PyErr {
     ResultLostError::new_err(format!("cannot get the result of a task: {cause}"))
 }
 
-pub(crate) fn refusal(text: impl Into<String>) -> PyErr {
+pub(crate) fn cluster_error(text: impl Into<String>) -> PyErr {
     ClusterError::new_err(text.into())
 }
 
-pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
+pub(crate) fn from_task_error(error: &allhands::TaskError) -> PyErr {
     let text = error.to_string();
     match error.cause() {
         Some(Cause::Cancelled { .. }) => TaskCancelledError::new_err(text),
@@ -45,6 +45,6 @@ pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
             ResultLostError::new_err(text)
         }
         None if allhands::interpreter::has_expired(error) => LeaseExpiredError::new_err(text),
-        None => refusal(text),
+        None => cluster_error(text),
     }
 }

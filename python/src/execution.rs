@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 
 use crate::array::Array;
-use crate::error::{of_cluster, of_task};
-use crate::fork::Local;
+use crate::error::{from_cluster_error, from_task_error};
+use crate::fork::ProcessLocal;
 use crate::wait::{duration, interruptible};
 
 /// A pickle, and what it refers to. The cluster sees the handles, and keeps what they name.
@@ -24,18 +24,18 @@ pub(crate) struct Parcel {
 }
 
 /// A parcel from Python, ...
-pub(crate) type Given<'py> = (Bound<'py, PyBytes>, Vec<Py<Array>>, Vec<Py<Execution>>);
+pub(crate) type ParcelFromPython<'py> = (Bound<'py, PyBytes>, Vec<Py<Array>>, Vec<Py<Execution>>);
 /// ... and for it.
-pub(crate) type Taken<'py> = (Bound<'py, PyBytes>, Vec<Array>, Vec<Execution>);
+pub(crate) type ParcelToPython<'py> = (Bound<'py, PyBytes>, Vec<Array>, Vec<Execution>);
 
 impl Parcel {
-    pub(crate) fn new((pickle, arrays, executions): Given<'_>) -> PyResult<Self> {
+    pub(crate) fn new((pickle, arrays, executions): ParcelFromPython<'_>) -> PyResult<Self> {
         let Handles(arrays, executions) = Handles::new(&arrays, &executions)?;
         Ok(Self { pickle: pickle.as_bytes().to_vec().into(), arrays, executions })
     }
 
-    pub(crate) fn take(self, py: Python<'_>) -> Taken<'_> {
-        let (arrays, executions) = Handles(self.arrays, self.executions).take();
+    pub(crate) fn into_python(self, py: Python<'_>) -> ParcelToPython<'_> {
+        let (arrays, executions) = Handles(self.arrays, self.executions).into_python();
         (PyBytes::new(py, &self.pickle), arrays, executions)
     }
 }
@@ -51,7 +51,7 @@ impl Handles {
         Ok(Self(arrays, handles(executions)?))
     }
 
-    pub(crate) fn take(self) -> (Vec<Array>, Vec<Execution>) {
+    pub(crate) fn into_python(self) -> (Vec<Array>, Vec<Execution>) {
         let arrays = self.0.into_iter().map(Array::new).collect();
         (arrays, self.1.into_iter().map(Execution::new).collect())
     }
@@ -68,7 +68,7 @@ pub(crate) struct Raised {
 
 impl Raised {
     /// The exception that the running task ends with. The history shows `text`.
-    pub(crate) fn noted(text: String, retry: bool, parcel: Parcel) -> Self {
+    pub(crate) fn record(text: String, retry: bool, parcel: Parcel) -> Self {
         let first_line = text.lines().next().unwrap_or_default().to_owned();
         interpreter::note_error(text);
         Self { text: first_line, retry, parcel }
@@ -93,11 +93,11 @@ pub(crate) fn handles(executions: &[Py<Execution>]) -> PyResult<Vec<Handle>> {
 }
 
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Execution(Local<Handle>);
+pub(crate) struct Execution(ProcessLocal<Handle>);
 
 impl Execution {
     pub(crate) fn new(handle: Handle) -> Self {
-        Self(Local::new(handle))
+        Self(ProcessLocal::new(handle))
     }
 }
 
@@ -127,10 +127,10 @@ impl Execution {
 
     /// Waits for its end for at most `seconds`. A task keeps its slot meanwhile.
     fn linger(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
-        let (handle, (tell, told)) = (self.0.get()?, sync_channel(1));
+        let (handle, (sender, receiver)) = (self.0.get()?, sync_channel(1));
         py.detach(move || {
-            handle.on_done(move |_| _ = tell.send(()));
-            _ = told.recv_timeout(duration(seconds));
+            handle.on_done(move |_| _ = sender.send(()));
+            _ = receiver.recv_timeout(duration(seconds));
         });
         Ok(())
     }
@@ -139,28 +139,28 @@ impl Execution {
         &self,
         py: Python<'py>,
         timeout: Option<f64>,
-    ) -> PyResult<Option<(bool, Taken<'py>)>> {
+    ) -> PyResult<Option<(bool, ParcelToPython<'py>)>> {
         let handle = self.0.get()?;
         let outcome = interruptible(py, timeout, |time| match handle.result_timeout(time) {
             Ok(outcome) => Ok(Some(outcome)),
             Err(error) if matches!(error.kind(), TaskErrorKind::Overdue { .. }) => Ok(None),
-            Err(error) => Err(of_task(&error)),
+            Err(error) => Err(from_task_error(&error)),
         })?;
         Ok(outcome.map(|outcome| match outcome {
-            Ok(parcel) => (true, parcel.take(py)),
-            Err(raised) => (false, raised.parcel.take(py)),
+            Ok(parcel) => (true, parcel.into_python(py)),
+            Err(raised) => (false, raised.parcel.into_python(py)),
         }))
     }
 }
 
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Watch(pub(crate) Local<interpreter::Watch>);
+pub(crate) struct Watch(pub(crate) ProcessLocal<interpreter::Watch>);
 
 #[pymethods]
 impl Watch {
     #[new]
     fn new() -> Self {
-        Self(Local::new(interpreter::Watch::default()))
+        Self(ProcessLocal::new(interpreter::Watch::default()))
     }
 
     fn add(&self, number: u64, execution: &Execution) -> PyResult<()> {
@@ -178,7 +178,7 @@ impl Watch {
 
     fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Vec<u64>> {
         let watch = self.0.get()?;
-        let wait = |time| watch.wait(Instant::now().checked_add(time)).map_err(of_cluster);
+        let wait = |time| watch.wait(Instant::now().checked_add(time)).map_err(from_cluster_error);
         Ok(interruptible(py, timeout, wait)?.unwrap_or_default())
     }
 }

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use crate::execution::{Given, Handles, Outcome, Parcel, Raised, Taken};
+use crate::execution::{ParcelFromPython, Handles, Outcome, Parcel, Raised, ParcelToPython};
 use crate::{outcome, plain};
 
 /// The runner, and the namespace of `sys`.
@@ -21,18 +21,18 @@ static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 static HAS_OUTPUT: AtomicBool = AtomicBool::new(false);
 
 /// After so many calls of a batch, half lines are flushed every few milliseconds: a flush takes as long as a short call.
-const FLUSHED_CALLS: u64 = 1000;
+const EAGER_FLUSH_CALLS: u64 = 1000;
 
 thread_local! {
-    static READY: RefCell<Option<Ready>> = const { RefCell::new(None) };
+    static READY: RefCell<Option<PreparedBatch>> = const { RefCell::new(None) };
 }
 
 /// The batch for whose next call this process is set up.
-struct Ready {
+struct PreparedBatch {
     batch: Option<[u8; 16]>,
     function: Py<PyAny>,
     /// When the files in its context were last checked for changes.
-    checked: Timespec,
+    checked_at: Timespec,
     calls: u64,
 }
 
@@ -66,19 +66,19 @@ pub(crate) fn note_output() {
 
 /// The parcels that all calls of the running task's batch share.
 #[pyfunction]
-pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<Taken<'_>> {
+pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<ParcelToPython<'_>> {
     let parcels = interpreter::lend_context::<Vec<Parcel>>();
-    parcels.iter().map(|parcel| parcel.clone().take(py)).collect()
+    parcels.iter().map(|parcel| parcel.clone().into_python(py)).collect()
 }
 
 /// Lets the next plain calls of the running task's batch go straight to `function`.
 #[pyfunction]
 pub(crate) fn stay_ready(function: Py<PyAny>) {
     HAS_OUTPUT.store(false, Ordering::Relaxed);
-    READY.set(Some(Ready {
+    READY.set(Some(PreparedBatch {
         batch: interpreter::batch(),
         function,
-        checked: coarse_now(),
+        checked_at: coarse_now(),
         calls: 0,
     }));
 }
@@ -103,13 +103,13 @@ fn installation() -> Vec<PathBuf> {
 pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
     let outcome = Python::attach(|py| {
         READY.take();
-        let parcels: Vec<_> = parcels.into_iter().map(|parcel| parcel.take(py)).collect();
+        let parcels: Vec<_> = parcels.into_iter().map(|parcel| parcel.into_python(py)).collect();
         let ended = runner(py).call_method1(intern!(py, "run_single"), (parcels,))?;
-        let (parcel, raised): (Given<'_>, Option<_>) = ended.extract()?;
+        let (parcel, raised): (ParcelFromPython<'_>, Option<_>) = ended.extract()?;
         let parcel = Parcel::new(parcel)?;
         PyResult::Ok(match raised {
             None => Ok(parcel),
-            Some((text, retry)) => Err(Raised::noted(text, retry, parcel)),
+            Some((text, retry)) => Err(Raised::record(text, retry, parcel)),
         })
     });
     // The executor makes the task's failure of a panic.
@@ -138,7 +138,7 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
         py.detach(check_context);
         let row = match strings {
             [pickle, _text, place, ..] => {
-                let (arrays, executions) = handles.take();
+                let (arrays, executions) = handles.into_python();
                 let parcel = (PyBytes::new(py, pickle), arrays, executions);
                 (py.None(), py.None(), parcel, PyBytes::new(py, place)).into_pyobject(py)?
             }
@@ -149,11 +149,11 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
         };
         let batch = PyBytes::new(py, &batch.unwrap_or_default());
         match runner(py).call_method1(intern!(py, "run_row"), (batch, row))?.extract()? {
-            Ran::Plain((value,)) => {
+            RunnerOutput::Plain((value,)) => {
                 flush(py);
                 finish(Ok(value), true, out)
             }
-            Ran::Ended(ended) => outcome::write(ended, out),
+            RunnerOutput::Ended(ended) => outcome::write(ended, out),
         }
     });
     status.unwrap_or_else(|error| {
@@ -163,10 +163,10 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
 
 /// What the runner gives for a call of a run.
 #[derive(FromPyObject)]
-enum Ran<'py> {
+enum RunnerOutput<'py> {
     /// A value that may be plain.
     Plain((Bound<'py, PyAny>,)),
-    Ended(outcome::Ended<'py>),
+    Ended(outcome::PickledOutcome<'py>),
 }
 
 #[inline]
@@ -181,14 +181,14 @@ fn run_plain(
     let (last, calls) = READY.with_borrow_mut(|ready| {
         ready.as_mut().map_or((None, 0), |ready| {
             ready.calls += 1;
-            (Some(std::mem::replace(&mut ready.checked, now)), ready.calls)
+            (Some(std::mem::replace(&mut ready.checked_at, now)), ready.calls)
         })
     });
     let (py, is_new_tick) = (function.py(), last != Some(now));
     if is_new_tick {
         check_context();
     }
-    if is_new_tick || calls <= FLUSHED_CALLS {
+    if is_new_tick || calls <= EAGER_FLUSH_CALLS {
         flush(py);
     }
     let ended = ended.map_err(|error| error.into_value(py).into_bound(py).into_any());
@@ -204,7 +204,7 @@ fn finish<'py>(
 ) -> PyResult<CallStatus> {
     let (Ok(object) | Err(object)) = &ended;
     let py = object.py();
-    if ended.is_ok() && is_silent && plain::Writer::new(out, None).value(object, 0).is_some() {
+    if ended.is_ok() && is_silent && plain::Writer::new(out, None).write_value(object, 0).is_some() {
         return Ok(CallStatus::Done);
     }
     out.clear();

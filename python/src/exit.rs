@@ -8,22 +8,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use allhands::interpreter::{self, Exit};
 use pyo3::prelude::*;
 
-use crate::fork::Local;
+use crate::fork::ProcessLocal;
 
 /// The status of a process that was interrupted, by the shell's convention.
 const INTERRUPTED: c_int = 130;
 
 /// Set while a session waits for the status: the exception that nobody has caught, if there is one.
-static WAITING: Mutex<Option<Local<Option<String>>>> = Mutex::new(None);
+static PENDING_EXIT: Mutex<Option<ProcessLocal<Option<String>>>> = Mutex::new(None);
 
-fn waiting() -> MutexGuard<'static, Option<Local<Option<String>>>> {
-    WAITING.lock().unwrap_or_else(PoisonError::into_inner)
+fn pending_exit() -> MutexGuard<'static, Option<ProcessLocal<Option<String>>>> {
+    PENDING_EXIT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// As `shutdown`, for a program that an interrupt ends. Python then kills itself, and has no status.
 #[pyfunction]
 pub(crate) fn shutdown_interrupted(py: Python<'_>) {
-    py.detach(|| end(Some(Exit::Interrupted)));
+    py.detach(|| end_session(Some(Exit::Interrupted)));
 }
 
 /// As `shutdown`, but the session ends with the process. `error` says why, should the status be a failure.
@@ -31,22 +31,22 @@ pub(crate) fn shutdown_interrupted(py: Python<'_>) {
 pub(crate) fn shutdown_at_exit(py: Python<'_>, error: Option<String>) {
     py.detach(|| match call_at_exit() {
         true => {
-            *waiting() = Some(Local::new(error));
+            *pending_exit() = Some(ProcessLocal::new(error));
             interpreter::stop_listening();
         }
-        false => end(error.map(Exit::Failed)),
+        false => end_session(error.map(Exit::Failed)),
     });
 }
 
 /// Ends a session that waits for the status, because a later exit handler begins another.
-pub(crate) fn end_waiting() {
-    let was = waiting().take();
-    if was.is_some_and(|was| was.is_own()) {
-        end(None);
+pub(crate) fn end_pending_session() {
+    let was = pending_exit().take();
+    if was.is_some_and(|was| was.is_from_this_process()) {
+        end_session(None);
     }
 }
 
-fn end(exit: Option<Exit>) {
+fn end_session(exit: Option<Exit>) {
     interpreter::exit_with(exit);
     allhands::shutdown();
 }
@@ -67,7 +67,7 @@ fn call_at_exit() -> bool {
 }
 
 extern "C" fn exits(status: c_int, _: *mut c_void) {
-    let Some(error) = waiting().take().filter(Local::is_own) else { return };
+    let Some(error) = pending_exit().take().filter(ProcessLocal::is_from_this_process) else { return };
     let exit = match (status & 0xff, error.get().ok().cloned().flatten()) {
         (0, _) => Exit::Succeeded,
         (INTERRUPTED, _) => Exit::Interrupted,
@@ -75,7 +75,7 @@ extern "C" fn exits(status: c_int, _: *mut c_void) {
         (status, _) => Exit::Failed(format!("the program exited with status {status}")),
     };
     // This thread's locals are gone already. Without another thread, the session ends with its lease.
-    if let Ok(ending) = std::thread::Builder::new().spawn(|| end(Some(exit))) {
+    if let Ok(ending) = std::thread::Builder::new().spawn(|| end_session(Some(exit))) {
         _ = ending.join();
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use pyo3::prelude::*;
 
-use crate::error::refusal;
+use crate::error::cluster_error;
 
 /// Forks between the process that has loaded this module and this one.
 static FORKS: AtomicU32 = AtomicU32::new(0);
@@ -17,31 +17,31 @@ pub(crate) fn forked() {
 
 /// Makes room for a session of the child. Not at the fork: this takes locks, and most children never call.
 pub(crate) fn forget_parent() {
-    static FORGOTTEN: AtomicU32 = AtomicU32::new(0);
+    static HANDLED_FORKS: AtomicU32 = AtomicU32::new(0);
     let forks = FORKS.load(Ordering::Relaxed);
-    if FORGOTTEN.swap(forks, Ordering::Relaxed) != forks {
+    if HANDLED_FORKS.swap(forks, Ordering::Relaxed) != forks {
         allhands::interpreter::forked();
     }
 }
 
 /// A value that belongs to the process that has made it.
-pub(crate) struct Local<T> {
+pub(crate) struct ProcessLocal<T> {
     value: Option<T>,
-    forks: u32,
+    forks_at_creation: u32,
 }
 
-impl<T> Local<T> {
+impl<T> ProcessLocal<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Some(value), forks: FORKS.load(Ordering::Relaxed) }
+        Self { value: Some(value), forks_at_creation: FORKS.load(Ordering::Relaxed) }
     }
 
-    pub(crate) fn is_own(&self) -> bool {
-        self.forks == FORKS.load(Ordering::Relaxed)
+    pub(crate) fn is_from_this_process(&self) -> bool {
+        self.forks_at_creation == FORKS.load(Ordering::Relaxed)
     }
 
     pub(crate) fn get(&self) -> PyResult<&T> {
-        self.value.as_ref().filter(|_| self.is_own()).ok_or_else(|| {
-            refusal(
+        self.value.as_ref().filter(|_| self.is_from_this_process()).ok_or_else(|| {
+            cluster_error(
                 "this object was created before a fork, and belongs to the parent: create it \
                  again in the child",
             )
@@ -49,9 +49,9 @@ impl<T> Local<T> {
     }
 }
 
-impl<T> Drop for Local<T> {
+impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
-        if !self.is_own() {
+        if !self.is_from_this_process() {
             std::mem::forget(self.value.take());
         }
     }

@@ -5,16 +5,16 @@ use std::sync::LazyLock;
 use allhands::interpreter::{self, Alias, Cache, UntypedFunction};
 use pyo3::prelude::*;
 
-use crate::error::of_cluster;
-use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, handles};
+use crate::error::from_cluster_error;
+use crate::execution::{Execution, ParcelFromPython, Handle, Outcome, Parcel, Raised, handles};
 use crate::executor::{row_text, run_row, run_single};
 use crate::job::Detached;
 use crate::options::Options;
 
 /// Arguments of [`run`], a bit each.
-const PARCELS: u8 = 1;
-const AWAITED: u8 = 2;
-const TEXT: u8 = 8;
+const PARCELS_ARGUMENT: u8 = 1;
+const AWAITED_ARGUMENT: u8 = 2;
+const TEXT_ARGUMENT: u8 = 8;
 
 /// A single call. It starts when `_awaited` have ended. `_key` is all that the cache sees of it, and `_text` all that people do.
 ///
@@ -31,7 +31,7 @@ pub(crate) fn row_function() -> UntypedFunction {
 }
 
 /// Lets other processes find [`run`], [`run_row`] and `echo`.
-pub(crate) fn list(echo: &interpreter::Function<Outcome>) {
+pub(crate) fn register(echo: &interpreter::Function<Outcome>) {
     interpreter::list(&Function::new(String::new(), None).0, echo, row_function());
 }
 
@@ -42,21 +42,21 @@ pub(crate) struct Function(pub(crate) interpreter::Function<Outcome>);
 impl Function {
     #[new]
     fn new(name: String, cache: Option<(String, u128, Option<u64>)>) -> Self {
-        let ignored = PARCELS | AWAITED | TEXT;
+        let ignored = PARCELS_ARGUMENT | AWAITED_ARGUMENT | TEXT_ARGUMENT;
         let cache = cache.map(|(namespace, version, max_age_ms)| Cache {
             namespace,
             version,
             max_age_ms,
             ignored,
         });
-        let alias = Alias { name, waits: AWAITED, cache };
+        let alias = Alias { name, waits: AWAITED_ARGUMENT, cache };
         Self(interpreter::Function::of(run).alias(alias, |raised: &Raised| raised.retry))
     }
 
     fn submit(
         &self,
         options: &Bound<'_, Options>,
-        parcels: Vec<Given<'_>>,
+        parcels: Vec<ParcelFromPython<'_>>,
         text: String,
         awaited: Vec<Py<Execution>>,
         key: String,
@@ -76,6 +76,6 @@ impl Function {
                 None => call.submit(),
             }
         };
-        options.py().detach(submit).map(Execution::new).map_err(of_cluster)
+        options.py().detach(submit).map(Execution::new).map_err(from_cluster_error)
     }
 }

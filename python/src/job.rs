@@ -7,27 +7,27 @@ use std::thread;
 use allhands::{Cluster, JobId, interpreter};
 use pyo3::prelude::*;
 
-use crate::error::{of_cluster, refusal};
+use crate::error::{from_cluster_error, cluster_error};
 use crate::execution::{Execution, Handle};
-use crate::fork::Local;
-use crate::wait::{apart, duration, interruptible};
+use crate::fork::ProcessLocal;
+use crate::wait::{run_interruptibly, duration, interruptible};
 
 /// A job that takes calls.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Detached(Local<Mutex<Option<allhands::Detached>>>, #[pyo3(get, name = "id")] u64);
+pub(crate) struct Detached(ProcessLocal<Mutex<Option<allhands::Detached>>>, #[pyo3(get, name = "id")] u64);
 
 #[pymethods]
 impl Detached {
     #[new]
     fn new(py: Python<'_>, name: String, seconds: f64) -> PyResult<Self> {
-        let job = apart(py, move || Cluster::from_env()?.detached(name, duration(seconds)))?;
+        let job = run_interruptibly(py, move || Cluster::from_env()?.detached(name, duration(seconds)))?;
         let id = job.id().0;
-        Ok(Self(Local::new(Mutex::new(Some(job))), id))
+        Ok(Self(ProcessLocal::new(Mutex::new(Some(job))), id))
     }
 
     fn leave(&self, py: Python<'_>) -> PyResult<()> {
         let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
-        job.map_or(Ok(()), |job| apart(py, move || job.leave().map(drop)))
+        job.map_or(Ok(()), |job| run_interruptibly(py, move || job.leave().map(drop)))
     }
 }
 
@@ -35,7 +35,7 @@ impl Detached {
     pub(crate) fn cluster(&self) -> PyResult<Cluster> {
         let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner);
         let left = || {
-            refusal(format!(
+            cluster_error(format!(
                 "cannot submit to job {}: this program has detached from the job",
                 self.1
             ))
@@ -46,14 +46,14 @@ impl Detached {
 
 /// A detached job, as a later program sees it. The reader of its results holds a clone of the second field.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Job(Local<Arc<allhands::Job>>, Arc<()>);
+pub(crate) struct Job(ProcessLocal<Arc<allhands::Job>>, Arc<()>);
 
 #[pymethods]
 impl Job {
     #[new]
     fn new(py: Python<'_>, id: u64) -> PyResult<Self> {
-        let job = apart(py, move || Cluster::from_env()?.job(JobId(id)))?;
-        Ok(Self(Local::new(Arc::new(job)), Arc::default()))
+        let job = run_interruptibly(py, move || Cluster::from_env()?.job(JobId(id)))?;
+        Ok(Self(ProcessLocal::new(Arc::new(job)), Arc::default()))
     }
 
     fn name(&self) -> PyResult<&str> {
@@ -62,13 +62,13 @@ impl Job {
 
     fn progress(&self, py: Python<'_>) -> PyResult<(u64, u64, u64)> {
         let job = Arc::clone(self.0.get()?);
-        let progress = apart(py, move || job.progress())?;
+        let progress = run_interruptibly(py, move || job.progress())?;
         Ok((progress.done, progress.failed, progress.total.unwrap_or(0)))
     }
 
     fn execution(&self, id: &str) -> PyResult<Execution> {
         let task = id.parse().map_err(|_| {
-            refusal(format!("{id:?} is not the id of an execution (a submitted task)"))
+            cluster_error(format!("{id:?} is not the id of an execution (a submitted task)"))
         })?;
         Ok(Execution::new(self.0.get()?.execution(task)))
     }
@@ -81,29 +81,29 @@ impl Job {
         let (job, reading) = (Arc::clone(self.0.get()?), Arc::clone(&self.1));
         // This job and this call have one each.
         if Arc::strong_count(&reading) > 2 {
-            return Err(refusal(
+            return Err(cluster_error(
                 "another iterator is already reading this job's results: finish that one first",
             ));
         }
-        let (tell, told) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         // A wait for the next result cannot be interrupted.
         let read = move || {
-            _ = interpreter::results(&job).try_for_each(|ended| tell.send(ended));
-            drop((reading, job, tell));
+            _ = interpreter::results(&job).try_for_each(|ended| sender.send(ended));
+            drop((reading, job, sender));
         };
         thread::Builder::new().name("allhands-results".into()).spawn(read)?;
-        Ok(JobResults(Local::new(Mutex::new(told))))
+        Ok(JobResults(ProcessLocal::new(Mutex::new(receiver))))
     }
 }
 
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct JobResults(Local<Mutex<Receiver<Handle>>>);
+pub(crate) struct JobResults(ProcessLocal<Mutex<Receiver<Handle>>>);
 
 #[pymethods]
 impl JobResults {
     fn next(&self, py: Python<'_>) -> PyResult<Option<Execution>> {
-        let told = self.0.get()?;
-        let next = |time| match told.lock().map(|told| told.recv_timeout(time)) {
+        let receiver = self.0.get()?;
+        let next = |time| match receiver.lock().map(|receiver| receiver.recv_timeout(time)) {
             Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
             ended => Ok(Some(ended.ok().and_then(Result::ok))),
         };
@@ -113,5 +113,5 @@ impl JobResults {
 
 #[pyfunction]
 pub(crate) fn cancel_group(name: &str) -> PyResult<()> {
-    Cluster::from_env().map(|cluster| cluster.cancel_group(name)).map_err(of_cluster)
+    Cluster::from_env().map(|cluster| cluster.cancel_group(name)).map_err(from_cluster_error)
 }

@@ -71,6 +71,6 @@ mod _native {
 
     #[pymodule_init]
     fn init() {
-        crate::function::list(&crate::cache::echo_function());
+        crate::function::register(&crate::cache::echo_function());
     }
 }

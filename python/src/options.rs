@@ -6,7 +6,7 @@ use allhands::interpreter::{Backoff, CallNumber, CallOptions, CallResources, Set
 use allhands::{Prefer, Resources};
 use pyo3::prelude::*;
 
-use crate::error::invalid;
+use crate::error::invalid_options;
 use crate::wait::duration;
 
 /// Calls with the same one share their `n_jobs`.
@@ -84,7 +84,7 @@ impl Options {
         }
         let settings =
             Settings::new(options, env.into_iter().collect(), cap.map(|cap| cap.0.clone()));
-        Ok(Self { settings: settings.map_err(invalid)?, defer })
+        Ok(Self { settings: settings.map_err(invalid_options)?, defer })
     }
 }
 

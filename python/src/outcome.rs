@@ -16,8 +16,8 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::array::{Map, byte_array, bytes_of};
-use crate::error::lost;
-use crate::execution::{Given, Handles, Outcome, Parcel, Raised};
+use crate::error::result_lost;
+use crate::execution::{ParcelFromPython, Handles, Outcome, Parcel, Raised};
 use crate::plain;
 
 const PICKLED: u8 = 0;
@@ -26,20 +26,20 @@ const PICKLED: u8 = 0;
 const ALIGNMENT: usize = 64;
 
 /// What the runner makes of a call: a parcel, its buffers, and of an exception its text and whether it may be tried again.
-pub(crate) type Ended<'py> = (Given<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
+pub(crate) type PickledOutcome<'py> = (ParcelFromPython<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
 
 /// An outcome as the program reads it.
-pub(crate) enum Read<'py> {
+pub(crate) enum DecodedOutcome<'py> {
     Plain(Bound<'py, PyAny>),
     /// Whether the call has returned, its parcel, and the buffers of that.
     Pickled(Bound<'py, PyAny>),
 }
 
-pub(crate) fn write(ended: Ended<'_>, out: &mut Vec<u8>) -> PyResult<CallStatus> {
+pub(crate) fn write(ended: PickledOutcome<'_>, out: &mut Vec<u8>) -> PyResult<CallStatus> {
     let ((pickle, arrays, executions), buffers, raised) = ended;
     let refused = |message| Ok(CallStatus::BadResult { message });
     if let Some((text, retry)) = raised {
-        let raised = Raised::noted(text, retry, Parcel::new((pickle, arrays, executions))?);
+        let raised = Raised::record(text, retry, Parcel::new((pickle, arrays, executions))?);
         let written = interpreter::encode_result(&Outcome::Err(raised), out);
         return written.map_or_else(refused, |()| Ok(CallStatus::Failed));
     }
@@ -56,8 +56,8 @@ pub(crate) fn write(ended: Ended<'_>, out: &mut Vec<u8>) -> PyResult<CallStatus>
     let lengths = lengths.flat_map(|length| (length as u64).to_le_bytes());
     let head: Vec<u8> = [PICKLED].into_iter().chain(lengths).collect();
     let (mut all, mut end) = (vec![&head[..]], head.len());
-    for (place, piece) in pieces.into_iter().enumerate() {
-        let start = start_of(place, end);
+    for (index, piece) in pieces.into_iter().enumerate() {
+        let start = piece_offset(index, end);
         all.extend([&[0; ALIGNMENT][..start - end], piece]);
         end = start + piece.len();
     }
@@ -65,21 +65,21 @@ pub(crate) fn write(ended: Ended<'_>, out: &mut Vec<u8>) -> PyResult<CallStatus>
 }
 
 /// Where a piece begins if the one before it ends at `end`.
-const fn start_of(place: usize, end: usize) -> usize {
-    if place < 2 { end } else { end.next_multiple_of(ALIGNMENT) }
+const fn piece_offset(index: usize, end: usize) -> usize {
+    if index < 2 { end } else { end.next_multiple_of(ALIGNMENT) }
 }
 
 #[inline]
-pub(crate) fn read<'py>(py: Python<'py>, bytes: &[u8], map: MapValue<'_>) -> PyResult<Read<'py>> {
+pub(crate) fn read<'py>(py: Python<'py>, bytes: &[u8], map: MapValue<'_>) -> PyResult<DecodedOutcome<'py>> {
     match bytes.first() {
-        Some(plain::FIRST_TAG..) => plain::read(py, &mut &*bytes).map(Read::Plain),
-        Some(&PICKLED) => read_pickled(py, bytes, map).map(Read::Pickled),
+        Some(plain::FIRST_TAG..) => plain::read(py, &mut &*bytes).map(DecodedOutcome::Plain),
+        Some(&PICKLED) => read_pickled(py, bytes, map).map(DecodedOutcome::Pickled),
         _ => {
-            let Err(raised) = interpreter::decode::<Outcome>(bytes).map_err(lost)? else {
-                return Err(plain::damaged());
+            let Err(raised) = interpreter::decode::<Outcome>(bytes).map_err(result_lost)? else {
+                return Err(plain::invalid_encoding());
             };
-            let outcome = (false, raised.parcel.take(py), py.None());
-            Ok(Read::Pickled(outcome.into_pyobject(py)?.into_any()))
+            let outcome = (false, raised.parcel.into_python(py), py.None());
+            Ok(DecodedOutcome::Pickled(outcome.into_pyobject(py)?.into_any()))
         }
     }
 }
@@ -93,22 +93,22 @@ fn read_pickled<'py>(
     let mut number = || plain::take(&mut rest).map(|bytes| u64::from_le_bytes(bytes) as usize);
     let lengths = (0..number()?).map(|_| number()).collect::<PyResult<Vec<_>>>()?;
     let (mut end, mut pieces) = (bytes.len() - rest.len(), Vec::new());
-    for (place, length) in lengths.into_iter().enumerate() {
-        let start = start_of(place, end);
+    for (index, length) in lengths.into_iter().enumerate() {
+        let start = piece_offset(index, end);
         end = start
             .checked_add(length)
             .filter(|end| *end <= bytes.len())
-            .ok_or_else(plain::damaged)?;
+            .ok_or_else(plain::invalid_encoding)?;
         pieces.push(start..end);
     }
-    let [handles, pickle, buffers @ ..] = &pieces[..] else { return Err(plain::damaged()) };
+    let [handles, pickle, buffers @ ..] = &pieces[..] else { return Err(plain::invalid_encoding()) };
     let (arrays, executions) = match &bytes[handles.clone()] {
         [] => Default::default(),
-        handles => interpreter::decode::<Handles>(handles).map_err(lost)?.take(),
+        handles => interpreter::decode::<Handles>(handles).map_err(result_lost)?.into_python(),
     };
     let buffers: Vec<Bound<'py, PyAny>> = match (!buffers.is_empty()).then(map).flatten() {
         Some(pages) => {
-            let maps = Map::of_parts(pages, buffers);
+            let maps = Map::from_parts(pages, buffers);
             maps.map(|map| Ok(Bound::new(py, map)?.into_any())).collect::<PyResult<_>>()?
         }
         None => {

@@ -31,31 +31,31 @@ const CONTAINERS_MAX: usize = 32;
 pub(crate) struct Writer<'a, 'py> {
     out: &'a mut Vec<u8>,
     /// The ids of objects that a copy must not replace.
-    held: Option<&'a Bound<'py, PyDict>>,
+    shared_objects: Option<&'a Bound<'py, PyDict>>,
     /// The lists and dicts so far. Only a pickle keeps one object at two places.
     seen: Vec<usize>,
 }
 
 impl<'a, 'py> Writer<'a, 'py> {
-    pub(crate) const fn new(out: &'a mut Vec<u8>, held: Option<&'a Bound<'py, PyDict>>) -> Self {
-        Self { out, held, seen: Vec::new() }
+    pub(crate) const fn new(out: &'a mut Vec<u8>, shared_objects: Option<&'a Bound<'py, PyDict>>) -> Self {
+        Self { out, shared_objects, seen: Vec::new() }
     }
 
     /// Writes arguments: their count, each of them, and then the pairs of `kwargs`.
     #[inline]
-    pub(crate) fn call(
+    pub(crate) fn write_call(
         &mut self,
         args: &Bound<'py, PyTuple>,
         kwargs: &Bound<'py, PyDict>,
     ) -> Option<()> {
         self.out.push(u8::try_from(args.len()).ok()?);
-        args.iter_borrowed().try_for_each(|arg| self.value(&arg, 0))?;
-        if kwargs.is_empty() { Some(()) } else { self.pairs(kwargs, 0) }
+        args.iter_borrowed().try_for_each(|arg| self.write_value(&arg, 0))?;
+        if kwargs.is_empty() { Some(()) } else { self.write_pairs(kwargs, 0) }
     }
 
     /// `None` if the value is not plain. Some of it may have been written then.
     #[inline]
-    pub(crate) fn value(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+    pub(crate) fn write_value(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
         if value.is_exact_instance_of::<PyInt>() {
             self.put(INT, &value.extract::<i64>().ok()?.to_le_bytes())
         } else if let Ok(float) = value.cast_exact::<PyFloat>() {
@@ -63,55 +63,55 @@ impl<'a, 'py> Writer<'a, 'py> {
         } else if value.is_none() {
             self.put(NONE, &[])
         } else {
-            self.other(value, depth)
+            self.write_non_numeric(value, depth)
         }
     }
 
-    fn other(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+    fn write_non_numeric(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
         if let Ok(truth) = value.cast_exact::<PyBool>() {
             self.put(if truth.is_true() { TRUE } else { FALSE }, &[])
         } else if let Ok(text) = value.cast_exact::<PyString>() {
             // Check the length first, because `to_str` makes a large string keep a UTF-8 copy of itself.
             let text = (value.len().ok()? <= BYTES_MAX).then(|| text.to_str().ok())??;
-            self.string(STR, text.as_bytes())
+            self.write_string(STR, text.as_bytes())
         } else if let Ok(bytes) = value.cast_exact::<PyBytes>() {
-            self.string(BYTES, bytes.as_bytes())
+            self.write_string(BYTES, bytes.as_bytes())
         } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
-            self.begin(TUPLE, tuple.len(), depth)?;
-            tuple.iter_borrowed().try_for_each(|item| self.value(&item, depth + 1))
+            self.write_header(TUPLE, tuple.len(), depth)?;
+            tuple.iter_borrowed().try_for_each(|item| self.write_value(&item, depth + 1))
         } else if let Ok(list) = value.cast_exact::<PyList>() {
-            self.visit(value)?;
-            self.begin(LIST, list.len(), depth)?;
-            list.iter().try_for_each(|item| self.value(&item, depth + 1))
+            self.mark_seen(value)?;
+            self.write_header(LIST, list.len(), depth)?;
+            list.iter().try_for_each(|item| self.write_value(&item, depth + 1))
         } else {
             let dict = value.cast_exact::<PyDict>().ok()?;
-            self.visit(value)?;
-            self.begin(DICT, dict.len(), depth)?;
-            self.pairs(dict, depth + 1)
+            self.mark_seen(value)?;
+            self.write_header(DICT, dict.len(), depth)?;
+            self.write_pairs(dict, depth + 1)
         }
     }
 
-    fn pairs(&mut self, dict: &Bound<'py, PyDict>, depth: usize) -> Option<()> {
+    fn write_pairs(&mut self, dict: &Bound<'py, PyDict>, depth: usize) -> Option<()> {
         dict.iter().try_for_each(|(key, value)| {
-            self.value(&key, depth)?;
-            self.value(&value, depth)
+            self.write_value(&key, depth)?;
+            self.write_value(&value, depth)
         })
     }
 
-    fn visit(&mut self, container: &Bound<'py, PyAny>) -> Option<()> {
+    fn mark_seen(&mut self, container: &Bound<'py, PyAny>) -> Option<()> {
         let id = container.as_ptr().addr();
-        let is_held = self.held.is_some_and(|held| held.contains(id).unwrap_or(true));
+        let is_held = self.shared_objects.is_some_and(|held| held.contains(id).unwrap_or(true));
         let is_new = !is_held && self.seen.len() < CONTAINERS_MAX && !self.seen.contains(&id);
         is_new.then(|| self.seen.push(id))
     }
 
-    fn begin(&mut self, tag: u8, length: usize, depth: usize) -> Option<()> {
+    fn write_header(&mut self, tag: u8, length: usize, depth: usize) -> Option<()> {
         let fits = length <= BYTES_MAX && depth < CONTAINERS_MAX;
         fits.then(|| self.put(tag, &(length as u32).to_le_bytes()))?
     }
 
-    fn string(&mut self, tag: u8, bytes: &[u8]) -> Option<()> {
-        self.begin(tag, bytes.len(), 0)?;
+    fn write_string(&mut self, tag: u8, bytes: &[u8]) -> Option<()> {
+        self.write_header(tag, bytes.len(), 0)?;
         self.out.extend_from_slice(bytes);
         Some(())
     }
@@ -132,7 +132,7 @@ pub(crate) type Arguments<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, PyDict>
 pub(crate) fn read_call<'py>(py: Python<'py>, mut bytes: &[u8]) -> PyResult<Arguments<'py>> {
     let args = match take(&mut bytes)? {
         [1] => PyTuple::new(py, [read(py, &mut bytes)?])?,
-        [count] => PyTuple::new(py, items(py, &mut bytes, count.into())?)?,
+        [count] => PyTuple::new(py, read_items(py, &mut bytes, count.into())?)?,
     };
     let kwargs = (!bytes.is_empty()).then(|| PyDict::new(py));
     while let Some(kwargs) = kwargs.as_ref().filter(|_| !bytes.is_empty()) {
@@ -148,7 +148,7 @@ pub(crate) fn read<'py>(py: Python<'py>, bytes: &mut &[u8]) -> PyResult<Bound<'p
         STR..=DICT => u32::from_le_bytes(take(bytes)?) as usize,
         _ => 0,
     };
-    let mut string = || bytes.split_off(..length).ok_or_else(damaged);
+    let mut string = || bytes.split_off(..length).ok_or_else(invalid_encoding);
     Ok(match tag {
         NONE => py.None().into_bound(py),
         TRUE | FALSE => PyBool::new(py, tag == TRUE).to_owned().into_any(),
@@ -156,18 +156,18 @@ pub(crate) fn read<'py>(py: Python<'py>, bytes: &mut &[u8]) -> PyResult<Bound<'p
         BYTES => PyBytes::new(py, string()?).into_any(),
         INT => PyInt::new(py, i64::from_le_bytes(take(bytes)?)).into_any(),
         FLOAT => PyFloat::new(py, f64::from_le_bytes(take(bytes)?)).into_any(),
-        TUPLE => PyTuple::new(py, items(py, bytes, length)?)?.into_any(),
-        LIST => PyList::new(py, items(py, bytes, length)?)?.into_any(),
+        TUPLE => PyTuple::new(py, read_items(py, bytes, length)?)?.into_any(),
+        LIST => PyList::new(py, read_items(py, bytes, length)?)?.into_any(),
         DICT => {
             let dict = PyDict::new(py);
             (0..length).try_for_each(|_| dict.set_item(read(py, bytes)?, read(py, bytes)?))?;
             dict.into_any()
         }
-        _ => return Err(damaged()),
+        _ => return Err(invalid_encoding()),
     })
 }
 
-fn items<'py>(
+fn read_items<'py>(
     py: Python<'py>,
     bytes: &mut &[u8],
     count: usize,
@@ -177,13 +177,13 @@ fn items<'py>(
 
 #[inline]
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> PyResult<[u8; N]> {
-    let (first, rest) = bytes.split_first_chunk().ok_or_else(damaged)?;
+    let (first, rest) = bytes.split_first_chunk().ok_or_else(invalid_encoding)?;
     *bytes = rest;
     Ok(*first)
 }
 
 #[cold]
-pub(crate) fn damaged() -> PyErr {
+pub(crate) fn invalid_encoding() -> PyErr {
     PyValueError::new_err(
         "the encoding of a task's argument or result is invalid; this is a bug in allhands",
     )

@@ -5,18 +5,18 @@ use std::sync::{Mutex, PoisonError};
 use allhands::interpreter;
 use pyo3::prelude::*;
 
-use crate::fork::Local;
+use crate::fork::ProcessLocal;
 
 /// A number of tasks that counts beside those which the engine has, until it is dropped.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Plan(Local<Mutex<Option<interpreter::Plan>>>);
+pub(crate) struct Plan(ProcessLocal<Mutex<Option<interpreter::Plan>>>);
 
 #[pymethods]
 impl Plan {
     /// It belongs to the present session. Without one, as in a task, it does nothing.
     #[new]
     fn new(py: Python<'_>) -> Self {
-        Self(Local::new(Mutex::new(py.detach(interpreter::plan))))
+        Self(ProcessLocal::new(Mutex::new(py.detach(interpreter::plan))))
     }
 
     fn set(&self, total: Option<u64>) {

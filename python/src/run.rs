@@ -11,18 +11,18 @@ use pyo3::sync::MutexExt;
 use pyo3::types::{PyDict, PyList, PyTuple};
 
 use crate::delayed;
-use crate::error::{of_cluster, of_task, refusal};
-use crate::execution::{Given, Handles, Parcel, Watch};
-use crate::fork::Local;
+use crate::error::{from_cluster_error, from_task_error, cluster_error};
+use crate::execution::{ParcelFromPython, Handles, Parcel, Watch};
+use crate::fork::ProcessLocal;
 use crate::function::row_function;
 use crate::options::Options;
-use crate::outcome::{self, Read};
+use crate::outcome::{self, DecodedOutcome};
 use crate::plain;
 use crate::wait::{duration, interruptible};
 
 /// One thread may append calls while another reads outcomes.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Run(Local<Mutex<State>>);
+pub(crate) struct Run(ProcessLocal<Mutex<State>>);
 
 struct State {
     /// `None` after `cancel`.
@@ -38,15 +38,15 @@ struct State {
 /// A function with what its calls share.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Part {
-    part: Local<interpreter::Part>,
+    part: ProcessLocal<interpreter::Part>,
     function: Py<PyAny>,
     /// By their ids: the objects that travel with the function.
-    held: Py<PyDict>,
+    shared_objects: Py<PyDict>,
 }
 
 impl State {
     fn run(&mut self) -> PyResult<&mut UntypedRun> {
-        self.run.as_mut().ok_or_else(|| refusal("the calls were cancelled"))
+        self.run.as_mut().ok_or_else(|| cluster_error("the calls were cancelled"))
     }
 
     /// Sends or queues a call. Returns whether the next would be sent too.
@@ -58,7 +58,7 @@ impl State {
             self.queue.push_back(call);
             return Ok(false);
         }
-        run.append(call).map_err(|error| of_cluster(error.into()))?;
+        run.append(call).map_err(|error| from_cluster_error(error.into()))?;
         Ok(run.has_room())
     }
 
@@ -69,7 +69,7 @@ impl State {
             && run.has_room()
             && let Some(call) = self.queue.pop_front()
         {
-            run.append(call).map_err(|error| of_cluster(error.into()))?;
+            run.append(call).map_err(|error| from_cluster_error(error.into()))?;
         }
         if self.is_complete && self.queue.is_empty() {
             run.seal();
@@ -85,7 +85,7 @@ impl Run {
     }
 
     /// Does what may wait for the cluster, without the interpreter's lock.
-    fn detached<T: Send>(
+    fn without_gil<T: Send>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(&mut State) -> PyResult<T> + Send,
@@ -96,7 +96,7 @@ impl Run {
 
     /// Appends a call if its arguments are plain. Only then is `digest` called. Returns whether the window has room for the next.
     #[inline]
-    fn try_plain(
+    fn try_append_plain(
         &self,
         part: &Part,
         (args, kwargs): (&Bound<'_, PyTuple>, &Bound<'_, PyDict>),
@@ -106,21 +106,21 @@ impl Run {
     ) -> PyResult<Option<bool>> {
         let py = args.py();
         buffer.clear();
-        if plain::Writer::new(buffer, Some(part.held.bind(py))).call(args, kwargs).is_none() {
+        if plain::Writer::new(buffer, Some(part.shared_objects.bind(py))).write_call(args, kwargs).is_none() {
             return Ok(None);
         }
         if digest.is_none() && !may_queue && !is_executor() {
             let mut state = self.state(py)?;
             let run = state.run()?;
             run.append_string(part.part.get()?, buffer)
-                .map_err(|error| of_cluster(error.into()))?;
+                .map_err(|error| from_cluster_error(error.into()))?;
             return Ok(Some(run.has_room()));
         }
         let digest = digest.map(|digest| digest.call0()?.extract()).transpose()?;
         let call = part.part.get()?.call(&[buffer]).with_digest(digest);
         // A task may have to wait for its worker.
         match is_executor() {
-            true => self.detached(py, |state| state.append(call, may_queue)).map(Some),
+            true => self.without_gil(py, |state| state.append(call, may_queue)).map(Some),
             false => self.state(py)?.append(call, may_queue).map(Some),
         }
     }
@@ -139,10 +139,10 @@ impl Run {
         let (per_slot, calls, grows) = ahead;
         let ahead = ReadAhead { per_slot, calls, grows };
         let open = || options.settings.open(name, keep.map(duration), ahead);
-        let mut run = py.detach(open).map_err(of_cluster)?;
+        let mut run = py.detach(open).map_err(from_cluster_error)?;
         run.update_window();
         let (run, queue) = (Some(run), VecDeque::new());
-        Ok(Self(Local::new(Mutex::new(State { run, queue, is_paused: false, is_complete: false }))))
+        Ok(Self(ProcessLocal::new(Mutex::new(State { run, queue, is_paused: false, is_complete: false }))))
     }
 
     fn part(
@@ -150,15 +150,15 @@ impl Run {
         py: Python<'_>,
         label: String,
         env: Vec<(String, String)>,
-        parcels: Vec<Given<'_>>,
+        parcels: Vec<ParcelFromPython<'_>>,
         function: Py<PyAny>,
         held: Py<PyDict>,
     ) -> PyResult<Part> {
         let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
-        let part = self.detached(py, |state| {
-            row_function().part(state.run()?, label, env, &parcels).map_err(of_cluster)
+        let part = self.without_gil(py, |state| {
+            row_function().part(state.run()?, label, env, &parcels).map_err(from_cluster_error)
         })?;
-        Ok(Part { part: Local::new(part), function, held })
+        Ok(Part { part: ProcessLocal::new(part), function, shared_objects: held })
     }
 
     fn extend<'py>(
@@ -167,12 +167,12 @@ impl Run {
         calls: &Bound<'py, PyAny>,
         may_queue: bool,
     ) -> PyResult<(bool, Option<(Bound<'py, PyAny>,)>)> {
-        let (_reading, mut buffer) = (delayed::Reading::begin(), Vec::new());
+        let (_guard, mut buffer) = (delayed::IterationGuard::begin(), Vec::new());
         for call in calls.try_iter()? {
             let call = call?;
             let has_room = match (part, delayed::parts_of(&call)) {
                 (Some(part), Some((function, args, kwargs))) if function.is(&part.function) => {
-                    self.try_plain(part, (&args, &kwargs), None, may_queue, &mut buffer)?
+                    self.try_append_plain(part, (&args, &kwargs), None, may_queue, &mut buffer)?
                 }
                 _ => None,
             };
@@ -193,13 +193,13 @@ impl Run {
         digest: Option<&Bound<'_, PyAny>>,
         may_queue: bool,
     ) -> PyResult<bool> {
-        Ok(self.try_plain(part, (args, kwargs), digest, may_queue, &mut Vec::new())?.is_some())
+        Ok(self.try_append_plain(part, (args, kwargs), digest, may_queue, &mut Vec::new())?.is_some())
     }
 
     fn append(
         &self,
         part: &Part,
-        parcel: Given<'_>,
+        parcel: ParcelFromPython<'_>,
         text_and_place: (PyBackedStr, PyBackedBytes),
         digest: Option<[u8; 32]>,
         stored_bytes: usize,
@@ -213,7 +213,7 @@ impl Run {
             return self.state(py)?.append(call, may_queue).map(drop);
         }
         let handles = Handles::new(&arrays, &executions)?;
-        self.detached(py, |state| {
+        self.without_gil(py, |state| {
             let call = call.with_handles(&handles, stored_bytes).with_digest(digest);
             state.append(call, may_queue).map(drop)
         })
@@ -242,7 +242,7 @@ impl Run {
     }
 
     fn send(&self, py: Python<'_>) -> PyResult<()> {
-        self.detached(py, State::send)
+        self.without_gil(py, State::send)
     }
 
     fn pause(&self, py: Python<'_>, is_paused: bool) -> PyResult<()> {
@@ -251,7 +251,7 @@ impl Run {
     }
 
     fn complete(&self, py: Python<'_>, drop_queue: bool) -> PyResult<()> {
-        self.detached(py, |state| {
+        self.without_gil(py, |state| {
             state.is_complete = true;
             if drop_queue {
                 state.queue.clear();
@@ -266,11 +266,11 @@ impl Run {
     fn refusal(&self, py: Python<'_>) -> PyResult<Option<PyErr>> {
         let state = self.state(py)?;
         let ended = state.run.as_ref().filter(|run| run.is_done());
-        Ok(ended.map(|run| of_task(&run.refusal())))
+        Ok(ended.map(|run| from_task_error(&run.refusal())))
     }
 
     fn cancel(&self, py: Python<'_>) {
-        _ = self.detached(py, |state| {
+        _ = self.without_gil(py, |state| {
             state.queue.clear();
             state.run = None;
             Ok(())
@@ -278,7 +278,7 @@ impl Run {
     }
 
     fn fail(&self, py: Python<'_>) -> PyResult<()> {
-        self.detached(py, |state| {
+        self.without_gil(py, |state| {
             state.run.take().into_iter().for_each(UntypedRun::fail);
             Ok(())
         })
@@ -294,9 +294,9 @@ impl Run {
         while let Some((index, read)) =
             run.read(|bytes, map| taken = Some(outcome::read(py, bytes, map)))
         {
-            let read = read.map_err(|error| of_task(&error));
-            match read.and_then(|()| taken.take().ok_or_else(plain::damaged)?) {
-                Ok(Read::Plain(value)) => {
+            let read = read.map_err(|error| from_task_error(&error));
+            match read.and_then(|()| taken.take().ok_or_else(plain::invalid_encoding)?) {
+                Ok(DecodedOutcome::Plain(value)) => {
                     let neighbours = values.take().filter(|(_, next)| *next == index);
                     let list = neighbours.map(|(list, _)| list).unwrap_or_else(|| {
                         let list = PyList::empty(py);
@@ -306,7 +306,7 @@ impl Run {
                     list.append(value)?;
                     values = Some((list, index + 1));
                 }
-                Ok(Read::Pickled(outcome)) => pieces.push((index, outcome)),
+                Ok(DecodedOutcome::Pickled(outcome)) => pieces.push((index, outcome)),
                 Err(error) => pieces.push((index, error.into_value(py).into_bound(py).into_any())),
             }
         }
@@ -323,7 +323,7 @@ impl Run {
     }
 
     fn notify(&self, py: Python<'_>, watch: &Watch, number: u64) -> PyResult<()> {
-        let waker = Waker::from(Arc::new(Giving(watch.0.get()?.clone(), number)));
+        let waker = Waker::from(Arc::new(WatchWaker(watch.0.get()?.clone(), number)));
         if !self.state(py)?.run.as_mut().is_some_and(|run| run.wake_at_outcome(&waker)) {
             waker.wake();
         }
@@ -332,9 +332,9 @@ impl Run {
 }
 
 /// Gives a number to a watch.
-struct Giving(interpreter::Watch, u64);
+struct WatchWaker(interpreter::Watch, u64);
 
-impl Wake for Giving {
+impl Wake for WatchWaker {
     fn wake(self: Arc<Self>) {
         self.0.give(self.1);
     }

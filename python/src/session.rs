@@ -9,10 +9,10 @@ use allhands::interpreter::{self, Script};
 use allhands::{Cluster, Level, Line, TaskMessage};
 use pyo3::prelude::*;
 
-use crate::error::of_cluster;
-use crate::exit::end_waiting;
-use crate::fork::{Local, forget_parent};
-use crate::wait::{apart, in_steps};
+use crate::error::from_cluster_error;
+use crate::exit::end_pending_session;
+use crate::fork::{ProcessLocal, forget_parent};
+use crate::wait::{run_interruptibly, wait_in_steps};
 
 #[pyfunction]
 pub(crate) fn start(
@@ -28,23 +28,23 @@ pub(crate) fn start(
     let (text, is_portable) = script;
     interpreter::describe(Script { name, text, interpreter, is_portable }, arguments);
     interpreter::name_job(job);
-    let (tell, told) = sync_channel(0);
+    let (sender, receiver) = sync_channel(0);
     let start = || {
-        end_waiting();
+        end_pending_session();
         if let Some(slots) = slots {
             interpreter::adopt(Cluster::embedded().slots(slots).start()?);
         }
         Cluster::from_env()?.listen(move |note| match note.said {
-            TaskMessage::Line(line) => _ = tell.send(line),
+            TaskMessage::Line(line) => _ = sender.send(line),
             TaskMessage::Dropped(lines) => {
                 let text = format!("{lines} log lines of tasks were dropped");
-                _ = tell.send(Line::new(Level::Warn, &text, &[]));
+                _ = sender.send(Line::new(Level::Warn, &text, &[]));
             }
             TaskMessage::Progress { .. } => {}
         })
     };
-    py.detach(start).map_err(of_cluster)?;
-    Ok(Lines(Local::new(Mutex::new(told))))
+    py.detach(start).map_err(from_cluster_error)?;
+    Ok(Lines(ProcessLocal::new(Mutex::new(receiver))))
 }
 
 #[pyfunction]
@@ -54,19 +54,19 @@ pub(crate) fn shutdown(py: Python<'_>) {
 
 #[pyfunction]
 pub(crate) fn slots() -> PyResult<u32> {
-    Ok(Cluster::from_env().map_err(of_cluster)?.slots())
+    Ok(Cluster::from_env().map_err(from_cluster_error)?.slots())
 }
 
 #[pyfunction]
 pub(crate) fn resize(py: Python<'_>, slots: u32) -> PyResult<()> {
-    let cluster = Cluster::from_env().map_err(of_cluster)?;
+    let cluster = Cluster::from_env().map_err(from_cluster_error)?;
     py.detach(|| interpreter::resize(&cluster, slots));
     Ok(())
 }
 
 #[pyfunction]
 pub(crate) fn round_trip() -> PyResult<f64> {
-    Ok(interpreter::round_trip(&Cluster::from_env().map_err(of_cluster)?).as_secs_f64())
+    Ok(interpreter::round_trip(&Cluster::from_env().map_err(from_cluster_error)?).as_secs_f64())
 }
 
 /// The working directory, or "" if it was removed. `os.getcwd` hands the GIL to another thread, which each call would pay for.
@@ -77,14 +77,14 @@ pub(crate) fn directory() -> std::ffi::OsString {
 
 #[pyfunction]
 pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
-    apart(py, || Cluster::from_env()?.wait_all())
+    run_interruptibly(py, || Cluster::from_env()?.wait_all())
 }
 
 type Fields = Vec<(String, String)>;
 
 /// What tasks log, until the session ends.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Lines(Local<Mutex<Receiver<Line>>>);
+pub(crate) struct Lines(ProcessLocal<Mutex<Receiver<Line>>>);
 
 #[pymethods]
 impl Lines {
@@ -95,7 +95,7 @@ impl Lines {
             Ok(line) => Ok(Some(line.ok())),
             Err(_) => Ok(Some(None)),
         };
-        let line = in_steps(py, None, Duration::MAX, next)?.flatten();
+        let line = wait_in_steps(py, None, Duration::MAX, next)?.flatten();
         Ok(line.map(|line| (line.text, line.fields)))
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use allhands::interpreter::{self, RootKind, Selection, trees};
 use pyo3::prelude::*;
 
-use crate::error::of_cluster;
+use crate::error::from_cluster_error;
 
 /// `installed` begins with the interpreter.
 #[pyfunction]
@@ -34,10 +34,10 @@ pub(crate) fn name_files(
     files: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
 ) -> PyResult<Vec<(String, String)>> {
-    py.detach(|| interpreter::name_files(&files, &outputs)).map_err(of_cluster)
+    py.detach(|| interpreter::name_files(&files, &outputs)).map_err(from_cluster_error)
 }
 
 #[pyfunction]
 pub(crate) fn digest_files(py: Python<'_>, paths: Vec<PathBuf>) -> PyResult<[u8; 16]> {
-    py.detach(|| trees::digest_files(&paths)).map_err(|error| of_cluster(error.into()))
+    py.detach(|| trees::digest_files(&paths)).map_err(|error| from_cluster_error(error.into()))
 }

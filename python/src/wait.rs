@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use allhands::interpreter::is_executor;
 use pyo3::prelude::*;
 
-use crate::error::{of_cluster, refusal};
+use crate::error::{from_cluster_error, cluster_error};
 
 /// How often a waiting program checks for Ctrl-C.
-const SIGNALS_EVERY: Duration = Duration::from_millis(50);
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The shortest pause between two polls.
 const PAUSE_MIN: Duration = Duration::from_micros(200);
@@ -26,11 +26,11 @@ pub(crate) fn interruptible<T: Send>(
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
 ) -> PyResult<Option<T>> {
     // A task that wakes takes a slot.
-    in_steps(py, timeout, if is_executor() { Duration::MAX } else { SIGNALS_EVERY }, wait)
+    wait_in_steps(py, timeout, if is_executor() { Duration::MAX } else { SIGNAL_CHECK_INTERVAL }, wait)
 }
 
 /// Like [`interruptible`], but checks for signals after each `step`.
-pub(crate) fn in_steps<T: Send>(
+pub(crate) fn wait_in_steps<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
     step: Duration,
@@ -47,7 +47,7 @@ pub(crate) fn in_steps<T: Send>(
         }
         if let Some(sleep) = sleep {
             // The pause grows with the time waited, so a short wait ends promptly and a long one polls rarely.
-            let pause = (begun.elapsed() / 8).clamp(PAUSE_MIN, SIGNALS_EVERY).min(left);
+            let pause = (begun.elapsed() / 8).clamp(PAUSE_MIN, SIGNAL_CHECK_INTERVAL).min(left);
             sleep.call1(py, (pause.as_secs_f64(),))?;
         }
         py.check_signals()?;
@@ -61,21 +61,21 @@ pub(crate) fn poll_with(sleep: Py<PyAny>) {
 }
 
 /// Does what may wait for the cluster and takes no timeout. In a program another thread does it, and goes on after Ctrl-C.
-pub(crate) fn apart<T: Send + 'static>(
+pub(crate) fn run_interruptibly<T: Send + 'static>(
     py: Python<'_>,
     work: impl FnOnce() -> allhands::Result<T> + Send + 'static,
 ) -> PyResult<T> {
     if is_executor() {
-        return py.detach(work).map_err(of_cluster);
+        return py.detach(work).map_err(from_cluster_error);
     }
-    let (tell, told) = sync_channel(1);
-    thread::Builder::new().name("allhands-wait".into()).spawn(move || _ = tell.send(work()))?;
-    let told = Mutex::new(told);
-    let wait = |time| match told.lock().map(|told| told.recv_timeout(time)) {
-        Ok(Ok(done)) => done.map(Some).map_err(of_cluster),
+    let (sender, receiver) = sync_channel(1);
+    thread::Builder::new().name("allhands-wait".into()).spawn(move || _ = sender.send(work()))?;
+    let receiver = Mutex::new(receiver);
+    let wait = |time| match receiver.lock().map(|receiver| receiver.recv_timeout(time)) {
+        Ok(Ok(done)) => done.map(Some).map_err(from_cluster_error),
         Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
         Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => {
-            Err(refusal("a background thread of allhands has panicked; this is a bug in allhands"))
+            Err(cluster_error("a background thread of allhands has panicked; this is a bug in allhands"))
         }
     };
     Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
