@@ -35,8 +35,8 @@ use allhands_os::{machine, open_files};
 use allhands_store::scratch::Directory;
 use allhands_transfer::node;
 use allhands_worker::blobs::Blobs;
-use allhands_worker::fetch::{self, Plane};
-use allhands_worker::pool::{Launch, Stored, output};
+use allhands_worker::fetch::{self, DataPlane};
+use allhands_worker::pool::{Launch, DaemonLaunch, output};
 use allhands_worker::users::Users;
 use allhands_worker::{Config, Coordinators, WorkerStatus, platform};
 use anyhow::{Context, ensure};
@@ -117,7 +117,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
                 .context("cannot start the worker's service for arrays and large values")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
-            (Blobs::of_worker(store, fetcher), plane)
+            (Blobs::for_daemon(store, fetcher), plane)
         };
         let (status_sender, status_requests) = mpsc::channel(1);
         if let Some(address) = command.http {
@@ -144,7 +144,7 @@ fn config(
     command: &Worker,
     scratch: &Path,
     blobs: Blobs,
-    plane: Plane,
+    plane: DataPlane,
     status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
 ) -> anyhow::Result<Config> {
     let boot = BootId(random::bytes().context("cannot get random bytes from the system")?);
@@ -155,7 +155,7 @@ fn config(
         resources: resources(command),
         platform: platform::of_this_machine(),
     };
-    let mut stored = Stored {
+    let mut stored = DaemonLaunch {
         paths: PathMode::Relocated("it was started with --relocate".into()),
         programs: command.dir.join("programs"),
         helper: helper_executable(changes_user(command))?,
@@ -178,15 +178,15 @@ fn config(
     }
     let output = output::to_log()
         .context("cannot start the thread that logs the output of task processes")?;
-    let (launch, scratch) = (Launch::Stored(stored), scratch.join("x"));
+    let (launch, scratch) = (Launch::Daemon(stored), scratch.join("x"));
     Ok(Config {
         agent,
         launch,
         scratch,
         output,
         blobs,
-        plane: Some(plane),
-        alone_max: command.leave_after,
+        data_plane: Some(plane),
+        leaderless_timeout: command.leave_after,
         idle_timeout: command.idle_timeout,
         status_requests,
         slots: None,
@@ -208,12 +208,12 @@ const fn changes_user(command: &Worker) -> bool {
 
 fn users(command: &Worker) -> anyhow::Result<Users> {
     let Some(range) = command.user_ids.clone() else {
-        return Ok(Users::One(command.user.as_ref().map(uid_and_gid).transpose()?));
+        return Ok(Users::Single(command.user.as_ref().map(uid_and_gid).transpose()?));
     };
     let file = command.dir.join("users");
     let is_in_use =
         |id| uzers::get_user_by_uid(id).is_some() || uzers::get_group_by_gid(id).is_some();
-    Users::of_identities(range, file.clone(), is_in_use)
+    Users::per_identity(range, file.clone(), is_in_use)
         .with_context(|| format!("cannot read {}", file.display()))
 }
 

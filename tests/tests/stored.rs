@@ -14,9 +14,9 @@ use allhands_common::segment::{DONE, Segment, SegmentBuilder};
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::worker::WorkerBatch;
 use allhands_store::scratch::Directory;
-use allhands_worker::blobs::{Blobs, StorePlace};
+use allhands_worker::blobs::{Blobs, StoreConfig};
 use allhands_worker::helper;
-use allhands_worker::pool::{Launch, Pool, PoolConfig, Stored};
+use allhands_worker::pool::{Launch, Pool, PoolConfig, DaemonLaunch};
 
 /// An unprivileged user, where the test is root.
 const NOBODY: (u32, u32) = (65534, 65534);
@@ -55,15 +55,15 @@ async fn stored_programs_run_as_they_should() {
     std::fs::copy("/proc/self/exe", directory.path().join(id.to_string())).unwrap();
     let root = rustix::process::getuid().is_root();
     let user = root.then_some(NOBODY);
-    let launch = Launch::Stored(Stored {
+    let launch = Launch::Daemon(DaemonLaunch {
         programs: directory.path().to_owned(),
         helper,
-        users: allhands_worker::users::Users::One(user),
+        users: allhands_worker::users::Users::Single(user),
         paths: allhands_common::wire::measurement::PathMode::Same,
         variables: Vec::new(),
     });
     let (output, _printed) = tokio::sync::mpsc::channel(4);
-    let blobs = Blobs::embedded(StorePlace {
+    let blobs = Blobs::embedded(StoreConfig {
         dir: directory.path().join("blobs"),
         cluster: ClusterId::default(),
         quota_bytes: 1 << 20,
@@ -140,7 +140,7 @@ async fn stored_programs_run_as_they_should() {
     pool.stop(executor);
     pool.flush();
     while !matches!(events.recv().await, Some((_, ExecutorEvent::Died { .. }))) {}
-    pool.bury(executor);
+    pool.remove_dead(executor);
     assert!(pool.is_empty());
     while unfinished.exists() {
         tokio::task::yield_now().await;

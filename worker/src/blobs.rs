@@ -44,7 +44,7 @@ struct Inner {
     kept: Mutex<KeptBlobs>,
     files: Mutex<Files>,
     /// Signals that a writer waits for space which executors keep mapped.
-    crowded: watch::Sender<()>,
+    store_full: watch::Sender<()>,
 }
 
 /// Files of in-process clients that are used in place. Closed ones are removed when another is registered.
@@ -52,12 +52,12 @@ struct Inner {
 struct Files {
     open: BTreeMap<FileRef, Weak<FileInPlace>>,
     /// Files by their own name, and by the id of any blob that they are known to equal.
-    named: BTreeMap<BlobId, FileRef>,
+    by_blob_id: BTreeMap<BlobId, FileRef>,
 }
 
 /// Bytes that an executor may map.
 #[derive(Debug)]
-pub(crate) struct Lent {
+pub(crate) struct LentRange {
     /// Offset of the first byte within the blob or file.
     pub(crate) start: u64,
     pub(crate) file: FileRange,
@@ -70,12 +70,12 @@ pub(crate) struct Lent {
 enum LazyStore {
     Open(Store),
     /// To be opened when it is first needed.
-    Later(StorePlace, Mutex<Option<Store>>),
+    Unopened(StoreConfig, Mutex<Option<Store>>),
 }
 
 /// The location and quota of a store that is not opened yet.
 #[derive(Debug, Clone)]
-pub struct StorePlace {
+pub struct StoreConfig {
     /// Created if it is missing.
     pub dir: PathBuf,
     pub cluster: ClusterId,
@@ -83,7 +83,7 @@ pub struct StorePlace {
     pub quota_bytes: u64,
 }
 
-impl StorePlace {
+impl StoreConfig {
     /// A store in the temporary directory `dir`, with a quota derived from the free space there.
     ///
     /// # Errors
@@ -96,19 +96,19 @@ impl StorePlace {
 
 impl Blobs {
     /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes unheld blobs at once.
-    pub fn embedded(place: StorePlace) -> Self {
-        Self::with(LazyStore::Later(place, Mutex::default()), None)
+    pub fn embedded(place: StoreConfig) -> Self {
+        Self::with_store(LazyStore::Unopened(place, Mutex::default()), None)
     }
 
     /// For a worker daemon. `fetcher` brings missing blobs into `store`.
-    pub fn of_worker(store: Store, fetcher: Fetcher) -> Self {
-        Self::with(LazyStore::Open(store), Some(fetcher))
+    pub fn for_daemon(store: Store, fetcher: Fetcher) -> Self {
+        Self::with_store(LazyStore::Open(store), Some(fetcher))
     }
 
-    fn with(store_slot: LazyStore, fetcher: Option<Fetcher>) -> Self {
+    fn with_store(store_slot: LazyStore, fetcher: Option<Fetcher>) -> Self {
         let (results, kept, files) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let crowded = watch::Sender::default();
-        let blobs = Self(Arc::new(Inner { store_slot, fetcher, results, kept, files, crowded }));
+        let store_full = watch::Sender::default();
+        let blobs = Self(Arc::new(Inner { store_slot, fetcher, results, kept, files, store_full }));
         if let LazyStore::Open(store) = &blobs.0.store_slot {
             blobs.install_hooks(store);
         }
@@ -117,15 +117,15 @@ impl Blobs {
 
     /// Hooks into the store: executors are notified when it is full, and writers wait if space will be freed soon.
     fn install_hooks(&self, store: &Store) {
-        let crowded = self.0.crowded.clone();
-        store.set_full_callback(move || crowded.send_replace(()));
+        let store_full = self.0.store_full.clone();
+        store.set_full_callback(move || store_full.send_replace(()));
         let blobs = Arc::downgrade(&self.0);
         store.set_wait_callback(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_free_space()));
     }
 
     /// Changes whenever executors should drop their cached memory maps.
-    pub(crate) fn crowded(&self) -> watch::Receiver<()> {
-        self.0.crowded.subscribe()
+    pub(crate) fn store_full(&self) -> watch::Receiver<()> {
+        self.0.store_full.subscribe()
     }
 
     /// The chunk store, which is opened on first use.
@@ -135,7 +135,7 @@ impl Blobs {
     pub fn store(&self) -> Result<Store, OpenStoreError> {
         let (place, opened) = match &self.0.store_slot {
             LazyStore::Open(store) => return Ok(store.clone()),
-            LazyStore::Later(place, opened) => (place, opened),
+            LazyStore::Unopened(place, opened) => (place, opened),
         };
         let mut opened = opened.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(store) = &*opened {
@@ -151,7 +151,7 @@ impl Blobs {
     pub(crate) fn dir(&self) -> &Path {
         match &self.0.store_slot {
             LazyStore::Open(store) => store.dir(),
-            LazyStore::Later(place, _) => &place.dir,
+            LazyStore::Unopened(place, _) => &place.dir,
         }
     }
 
@@ -160,12 +160,12 @@ impl Blobs {
         let (identity, mut files) = (file.identity(), self.files());
         if !files.open.contains_key(&identity) {
             files.open.retain(|_, held| held.strong_count() > 0);
-            let Files { open, named } = &mut *files;
-            named.retain(|_, file| open.contains_key(file));
+            let Files { open, by_blob_id } = &mut *files;
+            by_blob_id.retain(|_, file| open.contains_key(file));
         }
         files.open.insert(identity, Arc::downgrade(file));
         let names = blob.into_iter().chain([identity.pseudo_blob().id]);
-        files.named.extend(names.map(|name| (name, identity)));
+        files.by_blob_id.extend(names.map(|name| (name, identity)));
     }
 
     /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned hold until they are lent.
@@ -195,7 +195,7 @@ impl Blobs {
 
     /// Lends the bytes `range` of `content` for an executor to map, widened to their window if that is available at once.
     /// Blocks on the disk: chunks found at startup are hashed before they are first lent.
-    pub(crate) fn lend(&self, content: Content, range: Range<u64>) -> Result<Lent, Cause> {
+    pub(crate) fn lend(&self, content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
         match content {
             Content::Blob { id, .. } => self.lend_blob(id, range),
             Content::File(file) => self.lend_file(file, range),
@@ -210,7 +210,7 @@ impl Blobs {
         self.0.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lend_blob(&self, id: BlobId, range: Range<u64>) -> Result<Lent, Cause> {
+    fn lend_blob(&self, id: BlobId, range: Range<u64>) -> Result<LentRange, Cause> {
         let unlent = |error: &dyn std::error::Error| Cause::Unlent { message: chain(error) };
         let store = self.store().map_err(|error| unlent(&error))?;
         let lost = |what: &str| Cause::BlobLost {
@@ -221,17 +221,17 @@ impl Blobs {
         let blob = match store.get_part(&id) {
             Some(blob) => blob,
             // A file in place that is also sent to other machines is requested by its blob id.
-            None => match self.named(&id) {
+            None => match self.file_with_id(&id) {
                 Some(file) => return self.lend_file(file, range),
                 None => return Err(lost("is not stored on this worker")),
             },
         };
         let lend = |range: Range<u64>| {
             let start = range.start;
-            blob.file_range(range).map(|file| Lent { start, file, in_place: None })
+            blob.file_range(range).map(|file| LentRange { start, file, in_place: None })
         };
         let _in_use = blob.protect(range.clone());
-        let window = window::bytes_in(store.quota_bytes());
+        let window = window::size_for_quota(store.quota_bytes());
         let wide = window::around(&range, blob.manifest().bytes(), window);
         // The rest of the window may be evicted at any moment. Lend it only if it is verified, so that no task waits for that.
         if blob.has_verified(wide.clone())
@@ -257,14 +257,14 @@ impl Blobs {
     }
 
     /// The file in place that is registered under this id.
-    fn named(&self, id: &BlobId) -> Option<FileRef> {
-        self.files().named.get(id).copied()
+    fn file_with_id(&self, id: &BlobId) -> Option<FileRef> {
+        self.files().by_blob_id.get(id).copied()
     }
 
     /// The file in place that is registered under this id, if it is still open.
     fn open_file(&self, name: &BlobId) -> Option<Arc<FileInPlace>> {
         let files = self.files();
-        files.open.get(files.named.get(name)?).and_then(Weak::upgrade)
+        files.open.get(files.by_blob_id.get(name)?).and_then(Weak::upgrade)
     }
 
     /// Whether the whole blob is here, in the store or as a file in place.
@@ -272,7 +272,7 @@ impl Blobs {
         self.open_file(id).is_some() || self.store().is_ok_and(|store| store.has_all(id))
     }
 
-    fn lend_file(&self, file: FileRef, range: Range<u64>) -> Result<Lent, Cause> {
+    fn lend_file(&self, file: FileRef, range: Range<u64>) -> Result<LentRange, Cause> {
         let found = self.files().open.get(&file).and_then(Weak::upgrade);
         let found = found.ok_or_else(|| Cause::BlobLost {
             message: format!(
@@ -285,7 +285,7 @@ impl Blobs {
         let range = window::around(&range, file.bytes, window::BYTES_MAX);
         let start = range.start;
         let lent = found.file_range(range);
-        let lent = lent.map(|lent| Lent { start, file: lent, in_place: Some(file) });
+        let lent = lent.map(|lent| LentRange { start, file: lent, in_place: Some(file) });
         lent.map_err(|error| match error {
             InPlaceError::Changed { path } => {
                 Cause::SourceChanged { path: path.display().to_string() }
@@ -295,7 +295,7 @@ impl Blobs {
     }
 
     /// The path of a lent file in place, if it is still open and has been modified.
-    pub(crate) fn changed(&self, file: &FileRef) -> Option<PathBuf> {
+    pub(crate) fn path_if_changed(&self, file: &FileRef) -> Option<PathBuf> {
         let found = self.files().open.get(file).and_then(Weak::upgrade)?;
         found.check().is_err().then(|| found.path().to_owned())
     }

@@ -43,7 +43,7 @@ enum LinkEvent {
 pub(crate) struct DirectLinks {
     events: mpsc::Receiver<LinkEvent>,
     /// The number and the send queue of each client's newest link. The agent bounds what is queued.
-    current: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
+    clients: BTreeMap<JobClient, (u64, mpsc::UnboundedSender<WorkerToClient>)>,
     peers: BTreeMap<PeerLink, mpsc::UnboundedSender<WorkerToClient>>,
     /// The send queue of the link to each replica; `None` while it is being dialled.
     replicas: BTreeMap<WorkerId, Option<mpsc::UnboundedSender<ClientToWorker>>>,
@@ -77,41 +77,41 @@ impl DirectLinks {
                 links.spawn(serve(applicant, number, tell.clone()));
             }
         });
-        let (current, peers, replicas) = Default::default();
-        Self { events, current, peers, replicas, dialler, runtime: Handle::current(), tasks }
+        let (clients, peers, replicas) = Default::default();
+        Self { events, clients, peers, replicas, dialler, runtime: Handle::current(), tasks }
     }
 
     /// The next event for the agent. Cancel-safe.
-    pub(crate) async fn next(&mut self, outlet: &Links) -> Option<AgentEvent> {
+    pub(crate) async fn next(&mut self, forwarder: &Links) -> Option<AgentEvent> {
         loop {
             let event = self.events.recv().await?;
-            if let Some(event) = self.take(event, outlet) {
+            if let Some(event) = self.handle_event(event, forwarder) {
                 return Some(event);
             }
         }
     }
 
     /// Likewise, if one waits.
-    pub(crate) fn try_next(&mut self, outlet: &Links) -> Option<AgentEvent> {
+    pub(crate) fn try_next(&mut self, forwarder: &Links) -> Option<AgentEvent> {
         loop {
             let event = self.events.try_recv().ok()?;
-            if let Some(event) = self.take(event, outlet) {
+            if let Some(event) = self.handle_event(event, forwarder) {
                 return Some(event);
             }
         }
     }
 
-    fn take(&mut self, event: LinkEvent, outlet: &Links) -> Option<AgentEvent> {
+    fn handle_event(&mut self, event: LinkEvent, forwarder: &Links) -> Option<AgentEvent> {
         match event {
             LinkEvent::Client(client, number, event) => {
-                self.of_client(client, number, event, outlet)
+                self.handle_client_event(client, number, event, forwarder)
             }
-            LinkEvent::Peer(link, event) => self.of_peer(link, event),
+            LinkEvent::Peer(link, event) => self.handle_peer_event(link, event),
             LinkEvent::Replica(worker, event) => self.handle_replica_event(worker, event),
         }
     }
 
-    fn of_peer(
+    fn handle_peer_event(
         &mut self,
         link: PeerLink,
         event: Event<WorkerToClient, ClientToWorker>,
@@ -148,23 +148,23 @@ impl DirectLinks {
         Some(AgentEvent::Replica(worker, event))
     }
 
-    fn of_client(
+    fn handle_client_event(
         &mut self,
         client: JobClient,
         number: u64,
         event: Event<WorkerToClient, ClientToWorker>,
-        outlet: &Links,
+        forwarder: &Links,
     ) -> Option<AgentEvent> {
-        let is_current = self.current.get(&client).is_some_and(|(its, _)| *its == number);
+        let is_current = self.clients.get(&client).is_some_and(|(its, _)| *its == number);
         let event = match event {
             Event::Up { out, .. } => {
-                outlet.set(&client, Some(out.clone()));
-                self.current.insert(client.clone(), (number, out));
+                forwarder.set(&client, Some(out.clone()));
+                self.clients.insert(client.clone(), (number, out));
                 ClientEvent::Up
             }
             _ if !is_current => return None,
             Event::Received(ClientToWorker::Printed { stream }) => {
-                outlet.printed(&client, stream);
+                forwarder.printed(&client, stream);
                 return None;
             }
             Event::Received(message) => ClientEvent::Received(message),
@@ -174,8 +174,8 @@ impl DirectLinks {
                     cause = chain(&down),
                     "a direct connection from a client program ended"
                 );
-                self.current.remove(&client);
-                outlet.set(&client, None);
+                self.clients.remove(&client);
+                forwarder.set(&client, None);
                 ClientEvent::Down
             }
         };
@@ -206,7 +206,7 @@ impl DirectLinks {
     }
 
     pub(crate) fn send(&self, client: &JobClient, message: WorkerToClient) {
-        if let Some((_, out)) = self.current.get(client) {
+        if let Some((_, out)) = self.clients.get(client) {
             // A closed link is reported by its own event.
             _ = out.send(message);
         }

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// More than a file system stores in a file's inode.
-const PROBE: [u8; 4096] = [0; 4096];
+const PROBE_DATA: [u8; 4096] = [0; 4096];
 
 /// Probes the directory of `store` and `scratch`, and reports each change until the receiver is dropped.
 pub(crate) fn watch(store: Store, scratch: PathBuf) -> mpsc::Receiver<Option<DiskFault>> {
@@ -85,7 +85,7 @@ impl Reporter {
 fn write(path: &Path, evicts: impl Fn() -> bool) -> io::Result<()> {
     loop {
         let written = File::create(path).and_then(|mut file| {
-            file.write_all(&PROBE)?;
+            file.write_all(&PROBE_DATA)?;
             file.sync_data()
         });
         _ = fs::remove_file(path);

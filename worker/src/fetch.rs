@@ -47,7 +47,7 @@ use tokio::task::JoinSet;
 pub use error::FetchError;
 pub(crate) use program::ProgramFetch;
 use reporter::BlobReporter;
-use holder_requests::Wants;
+use holder_requests::HolderRequests;
 
 use crate::direct::DirectLinks;
 
@@ -56,7 +56,7 @@ const MESSAGES_MAX: usize = 256;
 
 /// What a worker needs to send and receive chunks.
 #[derive(Debug)]
-pub struct Bulk {
+pub struct TransferConfig {
     /// Best bound with [`Endpoint::bind_bulk`].
     pub endpoint: Endpoint,
     /// Where others may dial it: at most [`ADDRESSES_MAX`] are announced.
@@ -76,13 +76,13 @@ pub struct Fetcher {
     neighbours: Option<Neighbours>,
     store: Store,
     programs: Arc<ProgramOverlay>,
-    wants: Wants,
+    requests: HolderRequests,
     reporter: BlobReporter,
 }
 
 /// The worker loop's end of the [`Fetcher`]: it carries messages to and from the leader.
 #[derive(Debug)]
-pub struct Plane {
+pub struct DataPlane {
     fetcher: Fetcher,
     endpoint: Endpoint,
     /// The runtime that transfers chunks.
@@ -96,8 +96,8 @@ pub struct Plane {
 }
 
 /// Starts serving the store on the current tokio runtime, which should be [a dedicated one](allhands_transfer::node::runtime).
-pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
-    let Bulk { endpoint, mut addresses, store, programs, scratch } = bulk;
+pub fn start(bulk: TransferConfig) -> (Fetcher, DataPlane) {
+    let TransferConfig { endpoint, mut addresses, store, programs, scratch } = bulk;
     addresses.truncate(ADDRESSES_MAX);
     let place = blake3::hash(endpoint.identity().own().name.as_bytes());
     let seed = place.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
@@ -107,7 +107,7 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let (transfer, reports) =
         Transfer::start(endpoint.clone(), Arc::clone(&programs) as _, options);
     let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
-    let (wants, reporter) = (Wants::new(to_leader.clone()), BlobReporter::default());
+    let (requests, reporter) = (HolderRequests::new(to_leader.clone()), BlobReporter::default());
     let cluster = endpoint.identity().own().cluster;
     let neighbours = scratch.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
@@ -126,7 +126,7 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
         neighbours,
         store: store.clone(),
         programs,
-        wants,
+        requests,
         reporter: reporter.clone(),
     };
     let mut tasks = JoinSet::new();
@@ -135,7 +135,7 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let (runtime, dialled) = (Handle::current(), Arc::default());
     (
         fetcher.clone(),
-        Plane { fetcher, endpoint, runtime, dialled, addresses, messages, _tasks: tasks },
+        DataPlane { fetcher, endpoint, runtime, dialled, addresses, messages, _tasks: tasks },
     )
 }
 
@@ -153,7 +153,7 @@ impl Fetcher {
     ) -> Result<BlobGuard, FetchError> {
         let fetch =
             Fetch { blob, length, bytes: Some(range.clone()), holders: Vec::new(), timeout: FETCH_TIMEOUT };
-        if self.is_here(&fetch).await {
+        if self.is_in_store(&fetch).await {
             match self.transfer.fetch(fetch.clone()).await {
                 Ok(fetched) => return Ok(fetched.hold),
                 // The local copy is damaged.
@@ -168,9 +168,9 @@ impl Fetcher {
             self.reporter.report_now(blob);
             return Ok(BlobGuard::new(in_use));
         }
-        let mut want = self.wants.want(reference, &self.reporter).await?;
+        let mut want = self.requests.add_waiter(reference, &self.reporter).await?;
         self.programs.wait_until_not_assembling(blob).await;
-        let changed = want.changed();
+        let changed = want.wait_for_source_change();
         tokio::select! {
             biased;
             fetched = obtain(&self.transfer, &fetch, &mut want) => fetched,
@@ -179,7 +179,7 @@ impl Fetcher {
     }
 
     /// Whether all wanted chunks seem to be in the store.
-    async fn is_here(&self, fetch: &Fetch) -> bool {
+    async fn is_in_store(&self, fetch: &Fetch) -> bool {
         let (store, blob) = (self.store.clone(), fetch.blob);
         let chunks = chunks_of(fetch.bytes.clone().unwrap_or(0..fetch.length));
         let here = tokio::task::spawn_blocking(move || {
@@ -205,7 +205,7 @@ impl Fetcher {
     /// Queues a message to the leader.
     pub(crate) async fn send(&self, message: FromWorker) {
         // This fails only if the worker's loop has ended.
-        _ = self.wants.send(message).await;
+        _ = self.requests.send(message).await;
     }
 
     /// What this node has sent and received.
@@ -214,7 +214,7 @@ impl Fetcher {
     }
 }
 
-impl Plane {
+impl DataPlane {
     pub(crate) fn fetcher(&self) -> Fetcher {
         self.fetcher.clone()
     }
@@ -230,7 +230,7 @@ impl Plane {
 
     /// The queue that [`next`](Self::next) reads.
     pub(crate) fn to_leader(&self) -> mpsc::Sender<FromWorker> {
-        self.fetcher.wants.to_leader.clone()
+        self.fetcher.requests.to_leader.clone()
     }
 
     /// Starts accepting direct links on the bulk endpoint.
@@ -252,9 +252,9 @@ impl Plane {
     }
 
     /// Messages for a leader that has accepted the registration: changes of the store since then, and all open requests.
-    pub(crate) fn registered(&self) -> Vec<FromWorker> {
-        let mut messages = self.fetcher.reporter.registered();
-        messages.extend(self.fetcher.wants.all_again());
+    pub(crate) fn messages_after_registration(&self) -> Vec<FromWorker> {
+        let mut messages = self.fetcher.reporter.changes_since_registration();
+        messages.extend(self.fetcher.requests.resend_all());
         messages
     }
 
@@ -295,12 +295,12 @@ impl Plane {
 
     /// Passes on the leader's response about a blob's holders.
     pub(crate) fn handle_holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
-        self.fetcher.wants.handle_holders(blob, holders);
+        self.fetcher.requests.handle_holders(blob, holders);
     }
 
     /// Passes on the leader's response that a blob's source file has changed.
     pub(crate) fn source_changed(&self, blob: BlobId, path: String) {
-        self.fetcher.wants.source_changed(blob, path);
+        self.fetcher.requests.source_changed(blob, path);
     }
 }
 

@@ -23,7 +23,7 @@ use rustix::process::{
 pub const SUBCOMMAND: &str = "__executor";
 
 /// Exit code of a helper that could not start its program.
-pub(crate) const FAILED: i32 = 72;
+pub(crate) const EXIT_HELPER_FAILED: i32 = 72;
 
 /// The helper's arguments, its name included.
 pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
@@ -46,7 +46,7 @@ pub fn executor_helper(args: impl IntoIterator<Item = OsString>) -> ! {
         Some(Ok(())) | None => become_program(args),
     };
     eprintln!("allhands: {error}");
-    std::process::exit(FAILED)
+    std::process::exit(EXIT_HELPER_FAILED)
 }
 
 fn become_program(mut args: impl Iterator<Item = OsString>) -> String {

@@ -9,11 +9,11 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a worker stays after its last blob has gone. The worker that took the blob may have begun to drain meanwhile, and
 /// then the leader gives it back.
-const SETTLE: Duration = Duration::from_secs(1);
+const HANDOVER_GRACE: Duration = Duration::from_secs(1);
 
 /// What ties a worker to its cluster at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tie {
+pub(crate) enum StayReason {
     NoLeader,
     Tasks,
     /// Blobs that it was told to keep, or results that nobody has fetched.
@@ -23,7 +23,7 @@ pub(crate) enum Tie {
 
 /// What a worker should do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wish {
+pub(crate) enum IdleDecision {
     Stay,
     /// Ask the leader to move its blobs.
     HandOver,
@@ -31,22 +31,22 @@ pub(crate) enum Wish {
 }
 
 #[derive(Debug)]
-pub(crate) struct Idle {
+pub(crate) struct IdleTracker {
     timeout: Duration,
     /// How long it waits for a leader.
-    alone_max: Duration,
+    leaderless_timeout: Duration,
     /// When it last had a leader, had tasks, and had any tie.
-    led: Instant,
-    busy: Instant,
-    tied: Instant,
+    had_leader_at: Instant,
+    busy_at: Instant,
+    had_reason_to_stay_at: Instant,
     checked_at: Instant,
-    wish: Wish,
+    decision: IdleDecision,
 }
 
-impl Idle {
-    pub(crate) fn new(timeout: Duration, alone_max: Duration, now: Instant) -> Self {
-        let (alone_max, wish) = (alone_max.max(timeout), Wish::Stay);
-        Self { timeout, alone_max, led: now, busy: now, tied: now, checked_at: now, wish }
+impl IdleTracker {
+    pub(crate) fn new(timeout: Duration, leaderless_timeout: Duration, now: Instant) -> Self {
+        let (leaderless_timeout, decision) = (leaderless_timeout.max(timeout), IdleDecision::Stay);
+        Self { timeout, leaderless_timeout, had_leader_at: now, busy_at: now, had_reason_to_stay_at: now, checked_at: now, decision }
     }
 
     pub(crate) fn next_check_at(&self) -> Instant {
@@ -54,24 +54,24 @@ impl Idle {
     }
 
     /// Returns the wish if it has changed.
-    pub(crate) fn check(&mut self, tie: Tie, now: Instant) -> Option<Wish> {
+    pub(crate) fn check(&mut self, reason: StayReason, now: Instant) -> Option<IdleDecision> {
         self.checked_at = now;
-        match tie {
-            Tie::NoLeader => (self.busy, self.tied) = (now, now),
-            Tie::Tasks => (self.led, self.busy, self.tied) = (now, now, now),
-            Tie::Data => (self.led, self.tied) = (now, now),
-            Tie::Nothing => self.led = now,
+        match reason {
+            StayReason::NoLeader => (self.busy_at, self.had_reason_to_stay_at) = (now, now),
+            StayReason::Tasks => (self.had_leader_at, self.busy_at, self.had_reason_to_stay_at) = (now, now, now),
+            StayReason::Data => (self.had_leader_at, self.had_reason_to_stay_at) = (now, now),
+            StayReason::Nothing => self.had_leader_at = now,
         }
-        let wish = if now - self.led >= self.alone_max {
-            Wish::Leave
-        } else if now - self.busy < self.timeout {
-            Wish::Stay
-        } else if now - self.tied < SETTLE {
-            Wish::HandOver
+        let decision = if now - self.had_leader_at >= self.leaderless_timeout {
+            IdleDecision::Leave
+        } else if now - self.busy_at < self.timeout {
+            IdleDecision::Stay
+        } else if now - self.had_reason_to_stay_at < HANDOVER_GRACE {
+            IdleDecision::HandOver
         } else {
-            Wish::Leave
+            IdleDecision::Leave
         };
-        (std::mem::replace(&mut self.wish, wish) != wish).then_some(wish)
+        (std::mem::replace(&mut self.decision, decision) != decision).then_some(decision)
     }
 }
 
@@ -80,37 +80,37 @@ mod tests {
     use super::*;
 
     /// The changes of the wish, with a timeout of 10 s and 60 s without a leader.
-    fn wishes(checks: &[(u64, Tie)]) -> Vec<(u64, Wish)> {
+    fn decisions(checks: &[(u64, StayReason)]) -> Vec<(u64, IdleDecision)> {
         let (start, seconds) = (Instant::now(), Duration::from_secs);
-        let mut idle = Idle::new(seconds(10), seconds(60), start);
-        let check = |(at, tie): &(u64, Tie)| Some((*at, idle.check(*tie, start + seconds(*at))?));
+        let mut idle = IdleTracker::new(seconds(10), seconds(60), start);
+        let check = |(at, reason): &(u64, StayReason)| Some((*at, idle.check(*reason, start + seconds(*at))?));
         checks.iter().filter_map(check).collect()
     }
 
     #[test]
     fn idle_timeout_counts_from_the_last_task() {
-        let looks = [(5, Tie::Tasks), (14, Tie::Nothing), (15, Tie::Nothing)];
-        assert_eq!(wishes(&looks), [(15, Wish::Leave)]);
+        let looks = [(5, StayReason::Tasks), (14, StayReason::Nothing), (15, StayReason::Nothing)];
+        assert_eq!(decisions(&looks), [(15, IdleDecision::Leave)]);
     }
 
     #[test]
     fn worker_past_its_idle_timeout_accepts_tasks_until_its_blobs_are_copied_elsewhere() {
         let looks = [
-            (10, Tie::Data),
-            (900, Tie::Data),
-            (901, Tie::Tasks),
-            (911, Tie::Data),
-            (912, Tie::Nothing),
+            (10, StayReason::Data),
+            (900, StayReason::Data),
+            (901, StayReason::Tasks),
+            (911, StayReason::Data),
+            (912, StayReason::Nothing),
         ];
         let expected =
-            [(10, Wish::HandOver), (901, Wish::Stay), (911, Wish::HandOver), (912, Wish::Leave)];
-        assert_eq!(wishes(&looks), expected);
+            [(10, IdleDecision::HandOver), (901, IdleDecision::Stay), (911, IdleDecision::HandOver), (912, IdleDecision::Leave)];
+        assert_eq!(decisions(&looks), expected);
     }
 
     #[test]
     fn idle_worker_waits_out_an_election_but_exits_if_the_cluster_is_gone() {
         let looks =
-            [(59, Tie::NoLeader), (60, Tie::Nothing), (119, Tie::NoLeader), (120, Tie::NoLeader)];
-        assert_eq!(wishes(&looks), [(120, Wish::Leave)]);
+            [(59, StayReason::NoLeader), (60, StayReason::Nothing), (119, StayReason::NoLeader), (120, StayReason::NoLeader)];
+        assert_eq!(decisions(&looks), [(120, IdleDecision::Leave)]);
     }
 }

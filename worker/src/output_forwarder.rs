@@ -15,54 +15,54 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
 /// How often a program without a link is asked to dial.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const DIAL_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a program that is connected may take to dial. It may have to try several addresses, and then the relay.
-const DIAL_MAX: Duration = Duration::from_secs(30);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a program may be away, unless its job is detached. The job usually ends sooner, with the program's lease.
-const AWAY_MAX: Duration = Duration::from_secs(600);
+const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// So many links may end while they carry one piece. Then the other side probably cannot read it.
-const LINKS_MAX: u32 = 4;
+const SEND_TRIES_MAX: u32 = 4;
 
 /// The way from a worker's executors to their programs' standard output and error.
 #[derive(Debug)]
-pub(crate) enum Outlet {
+pub(crate) enum OutputForwarder {
     /// The program is this process.
-    Own(Printer),
+    InProcess(Printer),
     Links(Links),
 }
 
 #[derive(Debug)]
 pub(crate) struct Links {
     to_leader: mpsc::Sender<FromWorker>,
-    ways: RefCell<BTreeMap<JobClient, Way>>,
+    programs: RefCell<BTreeMap<JobClient, ProgramLink>>,
     changed: Notify,
 }
 
 /// The link to one program, or the wait for it.
 #[derive(Debug, Default)]
-struct Way {
+struct ProgramLink {
     link: Option<mpsc::UnboundedSender<WorkerToClient>>,
     /// Streams that wait for the acknowledgement of a piece.
     waiting: BTreeMap<u64, oneshot::Sender<()>>,
-    asked: Option<Instant>,
+    dial_requested_at: Option<Instant>,
     /// When the leader last said that the program is not connected.
-    away: Option<Instant>,
+    disconnected_at: Option<Instant>,
     /// Whether nothing waits for the link any more, although it is still asked for.
     is_given_up: bool,
 }
 
-impl Outlet {
-    pub(crate) fn of_worker(to_leader: mpsc::Sender<FromWorker>) -> Self {
-        Self::Links(Links { to_leader, ways: RefCell::default(), changed: Notify::new() })
+impl OutputForwarder {
+    pub(crate) fn for_daemon(to_leader: mpsc::Sender<FromWorker>) -> Self {
+        Self::Links(Links { to_leader, programs: RefCell::default(), changed: Notify::new() })
     }
 
     /// `None` in an embedded cluster.
     pub(crate) const fn links(&self) -> Option<&Links> {
         match self {
-            Self::Own(_) => None,
+            Self::InProcess(_) => None,
             Self::Links(links) => Some(links),
         }
     }
@@ -70,7 +70,7 @@ impl Outlet {
     /// Has the program of a job print `piece`. Returns `false` if it cannot be reached.
     pub(crate) async fn print(&self, to: &JobClient, is_detached: bool, piece: &PrintedOutput) -> bool {
         match self {
-            Self::Own(printer) => {
+            Self::InProcess(printer) => {
                 let PrintedOutput { stream, is_stderr, is_last, ref bytes, .. } = *piece;
                 let (done, is_done) = oneshot::channel();
                 let piece = Piece { stream, is_error: is_stderr, is_last, bytes: bytes.bytes.to_vec() };
@@ -78,7 +78,7 @@ impl Outlet {
                 is_done.await.is_ok()
             }
             Self::Links(links) => {
-                for _ in 0..LINKS_MAX {
+                for _ in 0..SEND_TRIES_MAX {
                     let Some(ack) = links.send(to, is_detached, piece).await else { break };
                     if ack.await.is_ok() {
                         return true;
@@ -99,25 +99,25 @@ impl Links {
         piece: &PrintedOutput,
     ) -> Option<oneshot::Receiver<()>> {
         let begun = Instant::now();
-        self.ways.borrow_mut().entry(to.clone()).or_default();
+        self.programs.borrow_mut().entry(to.clone()).or_default();
         loop {
             let (asks, is_given_up) = {
-                let mut ways = self.ways.borrow_mut();
+                let mut programs = self.programs.borrow_mut();
                 // Its job has ended meanwhile.
-                let way = ways.get_mut(to)?;
-                if let Some(out) = &way.link {
+                let program = programs.get_mut(to)?;
+                if let Some(out) = &program.link {
                     let (tell, ack) = oneshot::channel();
-                    way.waiting.insert(piece.stream, tell);
+                    program.waiting.insert(piece.stream, tell);
                     // A closed link is reported by its own event.
                     _ = out.send(WorkerToClient::Printed(piece.clone()));
                     return Some(ack);
                 }
-                way.is_given_up |= is_detached && way.away.is_some()
-                    || way.away.map_or(begun, |away| away.max(begun)).elapsed() > DIAL_MAX
-                    || begun.elapsed() > AWAY_MAX;
-                let asks = way.asked.is_none_or(|asked| asked.elapsed() >= ASK_EVERY);
-                way.asked = if asks { Some(Instant::now()) } else { way.asked };
-                (asks, way.is_given_up)
+                program.is_given_up |= is_detached && program.disconnected_at.is_some()
+                    || program.disconnected_at.map_or(begun, |away| away.max(begun)).elapsed() > DIAL_TIMEOUT
+                    || begun.elapsed() > DISCONNECTED_TIMEOUT;
+                let asks = program.dial_requested_at.is_none_or(|asked| asked.elapsed() >= DIAL_REQUEST_INTERVAL);
+                program.dial_requested_at = if asks { Some(Instant::now()) } else { program.dial_requested_at };
+                (asks, program.is_given_up)
             };
             let changed = self.changed.notified();
             if asks {
@@ -127,36 +127,36 @@ impl Links {
             if is_given_up {
                 return None;
             }
-            _ = timeout(ASK_EVERY, changed).await;
+            _ = timeout(DIAL_REQUEST_INTERVAL, changed).await;
         }
     }
 
     /// Notes the new link of a program, or that it has none any more.
     pub(crate) fn set(&self, of: &JobClient, link: Option<mpsc::UnboundedSender<WorkerToClient>>) {
-        self.ways.borrow_mut().insert(of.clone(), Way { link, ..Way::default() });
+        self.programs.borrow_mut().insert(of.clone(), ProgramLink { link, ..ProgramLink::default() });
         self.changed.notify_waiters();
     }
 
     /// Notes that a program has printed the last piece of `stream`.
     pub(crate) fn printed(&self, by: &JobClient, stream: u64) {
         let waiting =
-            self.ways.borrow_mut().get_mut(by).and_then(|way| way.waiting.remove(&stream));
+            self.programs.borrow_mut().get_mut(by).and_then(|program| program.waiting.remove(&stream));
         waiting.into_iter().for_each(|tell| _ = tell.send(()));
     }
 
     /// Notes that the program of `job` is not connected to the leader.
-    pub(crate) fn is_away(&self, job: JobId) {
-        let mut ways = self.ways.borrow_mut();
-        let theirs = ways.iter_mut().filter(|(client, _)| client.job == job);
-        theirs.for_each(|(_, way)| way.away = Some(Instant::now()));
+    pub(crate) fn mark_disconnected(&self, job: JobId) {
+        let mut programs = self.programs.borrow_mut();
+        let theirs = programs.iter_mut().filter(|(client, _)| client.job == job);
+        theirs.for_each(|(_, program)| program.disconnected_at = Some(Instant::now()));
         self.changed.notify_waiters();
     }
 
     /// Stops waiting for the programs of all other jobs.
-    pub(crate) fn keep_jobs(&self, jobs: &[JobId]) {
-        self.ways
+    pub(crate) fn retain_jobs(&self, jobs: &[JobId]) {
+        self.programs
             .borrow_mut()
-            .retain(|client, way| way.link.is_some() || jobs.contains(&client.job));
+            .retain(|client, program| program.link.is_some() || jobs.contains(&client.job));
         self.changed.notify_waiters();
     }
 }

@@ -49,9 +49,9 @@ use allhands_common::wire::executor::ToExecutor;
 use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
-use crate::output_forwarder::Outlet;
+use crate::output_forwarder::OutputForwarder;
 use crate::trees::Trees;
-pub use command::{Environment, ExecutorCommand, Launch, Stored};
+pub use command::{Environment, ExecutorCommand, Launch, DaemonLaunch};
 use handle::ExecutorHandle;
 use spawner::Spawner;
 use template::Templates;
@@ -79,7 +79,7 @@ pub struct PoolConfig {
     /// The directory for sockets and scratch directories. Keep it short: a socket's path has at most 107 bytes.
     pub directory: PathBuf,
     /// Receives what executors print, unless their program prints it.
-    pub output: mpsc::Sender<output::Written>,
+    pub output: mpsc::Sender<output::OutputLines>,
     /// What executors may borrow.
     pub blobs: Blobs,
 }
@@ -95,7 +95,7 @@ pub struct Pool {
     /// `None` where executors have the program's own files.
     pub(crate) trees: Option<Rc<Trees>>,
     /// `None` if the pool knows of no programs.
-    pub(crate) outlet: Option<Rc<Outlet>>,
+    pub(crate) forwarder: Option<Rc<OutputForwarder>>,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
@@ -113,7 +113,7 @@ impl Pool {
         let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
         let (config, templates) = (Rc::new(config), Templates::default());
         let pool =
-            Self { config, spawner, handles, jobs, templates, trees: None, outlet: None, events };
+            Self { config, spawner, handles, jobs, templates, trees: None, forwarder: None, events };
         Ok((pool, receiver))
     }
 
@@ -121,8 +121,8 @@ impl Pool {
     pub fn spawn(&mut self, spawn: Spawn) {
         let executor = spawn.executor;
         let has_history = match &self.config.launch {
-            Launch::Stored(_) => true,
-            Launch::Own(own) => own.has_history,
+            Launch::Daemon(_) => true,
+            Launch::Embedded(own) => own.has_history,
         };
         let handle = match ExecutorHandle::new(&spawn, has_history) {
             Ok(handle) => Rc::new(handle),
@@ -145,8 +145,8 @@ impl Pool {
             echoes: RefCell::default(),
             spawner: self.spawner.clone(),
             trees: self.trees.clone(),
-            outlet: self.outlet.clone(),
-            kin: self.templates.of(&spawn),
+            forwarder: self.forwarder.clone(),
+            template: self.templates.of(&spawn),
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
@@ -155,8 +155,8 @@ impl Pool {
     }
 
     /// Removes the temporary files of all other jobs, when their executors have ended.
-    pub fn keep_jobs(&mut self, jobs: &[JobId]) {
-        self.jobs.keep(jobs);
+    pub fn retain_jobs(&mut self, jobs: &[JobId]) {
+        self.jobs.retain(jobs);
     }
 
     /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding. A load for a dead
@@ -173,14 +173,14 @@ impl Pool {
     }
 
     /// Takes back unstarted tasks from the end of a load. Returns `Taken` with their range, which may be empty.
-    pub fn take(
+    pub fn take_back(
         &mut self,
         executor: ExecutorId,
         attempt: AttemptId,
         share: Share,
     ) -> ExecutorEvent {
         let handle = self.handles.get(&executor);
-        let range = handle.and_then(|handle| handle.take(attempt, share)).unwrap_or_default();
+        let range = handle.and_then(|handle| handle.take_back(attempt, share)).unwrap_or_default();
         ExecutorEvent::Taken { attempt, range }
     }
 
@@ -222,23 +222,23 @@ impl Pool {
     }
 
     /// Gives an executor an outcome that its tasks wait for, with the next [`Pool::flush`].
-    pub fn give(&mut self, executor: ExecutorId, given: OutcomeReply) {
+    pub fn deliver_outcome(&mut self, executor: ExecutorId, given: OutcomeReply) {
         self.send(executor, ToExecutor::AwaitedOutcome(given));
     }
 
     /// Tells an executor that a polled outcome does not exist yet, with the next [`Pool::flush`].
-    pub fn not_yet(&mut self, executor: ExecutorId, awaited: Awaited) {
+    pub fn notify_not_ready(&mut self, executor: ExecutorId, awaited: Awaited) {
         self.send(executor, ToExecutor::NotReady { awaited });
     }
 
     /// Tells an executor that this many more of its tasks' calls are committed, with the next [`Pool::flush`].
-    pub fn opened(&mut self, executor: ExecutorId, batches: u32) {
+    pub fn notify_calls_committed(&mut self, executor: ExecutorId, batches: u32) {
         self.send(executor, ToExecutor::BatchesCommitted { batches });
     }
 
     /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next [`Pool::flush`].
     pub fn cancel(&mut self, executor: ExecutorId, attempt: AttemptId) {
-        let begun = self.handles.get(&executor).map(|handle| handle.begun_of(attempt));
+        let begun = self.handles.get(&executor).map(|handle| handle.started_tasks(attempt));
         for task in begun.unwrap_or_default() {
             self.send(executor, ToExecutor::Cancel { task });
         }
@@ -258,7 +258,7 @@ impl Pool {
     }
 
     /// Stops the idle executors and kills the others; a `Died` of each follows.
-    pub fn end(&mut self) {
+    pub fn shut_down(&mut self) {
         for handle in self.handles.values() {
             match handle.is_idle() {
                 true => handle.stop(STOP_GRACE),
@@ -269,7 +269,7 @@ impl Pool {
     }
 
     /// The executors that have a process, for a sample.
-    pub(crate) fn subjects(&self) -> Vec<meter::Subject> {
+    pub(crate) fn sample_targets(&self) -> Vec<meter::SampleTarget> {
         let subjects = self.handles.values().filter_map(|handle| {
             let (executor, (running, _)) = (handle.executor, postmortem::running(handle));
             let sample = ExecutorSample { executor, memory_bytes: 0, cpu_us: 0, running };
@@ -289,7 +289,7 @@ impl Pool {
     }
 
     /// Removes a dead executor. Must be called for each `Died`.
-    pub fn bury(&mut self, executor: ExecutorId) {
+    pub fn remove_dead(&mut self, executor: ExecutorId) {
         self.handles.remove(&executor);
     }
 }

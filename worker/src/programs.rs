@@ -18,9 +18,9 @@ use tokio::task::JoinSet;
 
 use crate::fetch::Fetcher;
 use download::Download;
-pub(crate) use download::Heard;
+pub(crate) use download::LeaderMessage;
 pub(crate) use reachability::Holders;
-use reachability::Reach;
+use reachability::Reachability;
 
 /// The programs of a worker.
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub(crate) struct Programs {
     /// What this machine can run.
     platform: Platform,
     fetcher: Option<Fetcher>,
-    reach: Reach,
+    reachability: Reachability,
     /// The channel to each download. It stays short, since the leader sends at most two messages for a request.
-    downloads: BTreeMap<ProgramId, UnboundedSender<Heard>>,
+    downloads: BTreeMap<ProgramId, UnboundedSender<LeaderMessage>>,
     /// The channel from the downloads. Each has one open request at a time.
     steps: (UnboundedSender<Step>, UnboundedReceiver<Step>),
     /// Aborted on drop.
@@ -62,9 +62,9 @@ impl Programs {
         if let Some(directory) = &directory {
             std::fs::create_dir_all(directory)?;
         }
-        let (reach, downloads) = (Reach::default(), BTreeMap::new());
+        let (reachability, downloads) = (Reachability::default(), BTreeMap::new());
         let (steps, tasks) = (unbounded_channel(), JoinSet::new());
-        Ok(Self { directory, platform, fetcher, reach, downloads, steps, tasks })
+        Ok(Self { directory, platform, fetcher, reachability, downloads, steps, tasks })
     }
 
     /// Starts fetching `program`, unless it is in the store.
@@ -83,12 +83,12 @@ impl Programs {
         if std::fs::metadata(program::path(&directory, id)).is_ok_and(|file| file.len() == bytes) {
             return Step::Ready(id);
         }
-        let (tell, heard) = unbounded_channel();
-        self.downloads.insert(id, tell);
-        let (steps, reach) = (self.steps.0.clone(), self.reach.clone());
+        let (sender, from_leader) = unbounded_channel();
+        self.downloads.insert(id, sender);
+        let (steps, reachability) = (self.steps.0.clone(), self.reachability.clone());
         let fetcher = self.fetcher.clone();
         let download =
-            Download { id, bytes, directory, fetcher, reach, steps: steps.clone(), heard };
+            Download { id, bytes, directory, fetcher, reachability, steps: steps.clone(), from_leader };
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(async move {
             // This fails only if the worker's loop has ended.
@@ -114,16 +114,16 @@ impl Programs {
     }
 
     /// Passes a message of the leader to a download.
-    pub(crate) fn hear(&self, id: ProgramId, heard: Heard) {
+    pub(crate) fn deliver(&self, id: ProgramId, message: LeaderMessage) {
         if let Some(download) = self.downloads.get(&id) {
             // It may just have ended.
-            _ = download.send(heard);
+            _ = download.send(message);
         }
     }
 
     /// Makes the downloads repeat their open requests, which an earlier leader may have dropped.
-    pub(crate) fn ask_again(&self) {
-        self.downloads.keys().for_each(|id| self.hear(*id, Heard::NewLeader));
+    pub(crate) fn resend_requests(&self) {
+        self.downloads.keys().for_each(|id| self.deliver(*id, LeaderMessage::NewLeader));
     }
 }
 

@@ -30,7 +30,7 @@ use link::LinkEvent;
 const EVENTS_MAX: usize = 256;
 
 /// How long links may take to close gracefully.
-const END_MAX: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the coordinators are.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ pub(crate) struct Session {
     tracker: LeaderTracker,
     /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that it was given: heartbeats,
     /// and one report for each outcome that it still keeps.
-    outs: BTreeMap<Peer, UnboundedSender<FromWorker>>,
+    send_queues: BTreeMap<Peer, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
     remotes: Option<Remotes>,
@@ -71,15 +71,15 @@ pub(crate) struct Session {
 struct Remotes {
     roster: Roster,
     endpoint: Endpoint,
-    news: mpsc::Sender<LinkEvent>,
+    event_sender: mpsc::Sender<LinkEvent>,
     /// The links' tasks, by link number.
     link_tasks: Vec<AbortHandle>,
 }
 
 impl Remotes {
-    fn keep(&mut self, number: usize, place: HostPort, tasks: &mut JoinSet<()>) {
-        let (endpoint, news) = (self.endpoint.clone(), self.news.clone());
-        self.link_tasks.push(tasks.spawn(link::keep(Peer(number), endpoint, place, news)));
+    fn spawn_link(&mut self, number: usize, place: HostPort, tasks: &mut JoinSet<()>) {
+        let (endpoint, news) = (self.endpoint.clone(), self.event_sender.clone());
+        self.link_tasks.push(tasks.spawn(link::maintain(Peer(number), endpoint, place, news)));
     }
 }
 
@@ -97,25 +97,25 @@ pub(crate) enum SessionEvent {
 impl Session {
     /// Starts the links.
     pub(crate) fn start(coordinators: Coordinators) -> Self {
-        let (news, events) = mpsc::channel(EVENTS_MAX);
+        let (event_sender, events) = mpsc::channel(EVENTS_MAX);
         let mut tasks = JoinSet::new();
         let remotes = match coordinators {
             Coordinators::Embedded(own) => {
-                tasks.spawn(link::serve(Peer(0), own, news));
+                tasks.spawn(link::serve(Peer(0), own, event_sender));
                 None
             }
             Coordinators::Remote { endpoint, places } => {
                 let roster = Roster::new(&places);
-                let mut remotes = Remotes { roster, endpoint, news, link_tasks: Vec::new() };
+                let mut remotes = Remotes { roster, endpoint, event_sender, link_tasks: Vec::new() };
                 for (number, place) in places.into_iter().enumerate() {
-                    remotes.keep(number, place, &mut tasks);
+                    remotes.spawn_link(number, place, &mut tasks);
                 }
                 Some(remotes)
             }
         };
         Self {
             tracker: LeaderTracker::default(),
-            outs: BTreeMap::new(),
+            send_queues: BTreeMap::new(),
             events,
             remotes,
             refusals: BTreeMap::new(),
@@ -146,7 +146,7 @@ impl Session {
     /// Sends `message` to the leader. Without a leader it is dropped: everything important is resent to the next one, with the
     /// registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
-        let out = self.tracker.current().and_then(|peer| self.outs.get(&peer));
+        let out = self.tracker.current().and_then(|peer| self.send_queues.get(&peer));
         if out.is_some_and(|out| out.send(message).is_err()) {
             tracing::debug!("the connection to the leading coordinator is closing");
         }
@@ -159,11 +159,11 @@ impl Session {
 
     /// Closes the links gracefully, so that queued messages still arrive.
     pub(crate) async fn end(self) {
-        let Self { outs, events, remotes, mut tasks, .. } = self;
-        drop((outs, events));
+        let Self { send_queues, events, remotes, mut tasks, .. } = self;
+        drop((send_queues, events));
         // The messages of a channel are with the peer already.
         if remotes.is_some() {
-            _ = timeout(END_MAX, async { while tasks.join_next().await.is_some() {} }).await;
+            _ = timeout(CLOSE_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
         }
     }
 
@@ -184,12 +184,12 @@ impl Session {
                     return self.end_link(peer).map(SessionEvent::Leader);
                 }
                 self.refusals.remove(&peer);
-                self.outs.insert(peer, out);
-                let change = self.tracker.up(peer, coordinator);
+                self.send_queues.insert(peer, out);
+                let change = self.tracker.link_up(peer, coordinator);
                 double.and_then(|double| self.end_link(Peer(double))).or(change)
             }
             Event::Down(down) => {
-                self.outs.remove(&peer);
+                self.send_queues.remove(&peer);
                 if down.retry_can_help() {
                     self.refusals.remove(&peer);
                 } else {
@@ -199,10 +199,10 @@ impl Session {
                 if self.refusals.len() == links {
                     return Some(SessionEvent::Refused(self.refusals.values().cloned().collect()));
                 }
-                self.tracker.down(peer)
+                self.tracker.link_down(peer)
             }
-            Event::Received(ToWorker::Leader { term, leader }) => self.tracker.leader(term, leader),
-            Event::Received(ToWorker::Members(members)) => self.learn(&members),
+            Event::Received(ToWorker::Leader { term, leader }) => self.tracker.set_leader(term, leader),
+            Event::Received(ToWorker::Members(members)) => self.update_members(&members),
             Event::Received(message) => {
                 return (self.tracker.current() == Some(peer))
                     .then_some(SessionEvent::Received(message));
@@ -214,11 +214,11 @@ impl Session {
 
 impl Session {
     /// Dials new coordinators, and drops the links to removed ones.
-    fn learn(&mut self, members: &Members) -> Option<LeaderChange> {
+    fn update_members(&mut self, members: &Members) -> Option<LeaderChange> {
         let remotes = self.remotes.as_mut()?;
         let RosterChanges { added, removed } = remotes.roster.apply_members(members);
         for (number, place) in added {
-            remotes.keep(number, place, &mut self.tasks);
+            remotes.spawn_link(number, place, &mut self.tasks);
         }
         removed.into_iter().filter_map(|number| self.end_link(Peer(number))).last()
     }
@@ -228,9 +228,9 @@ impl Session {
         {
             task.abort();
         }
-        self.outs.remove(&peer);
+        self.send_queues.remove(&peer);
         self.refusals.remove(&peer);
-        self.tracker.down(peer)
+        self.tracker.link_down(peer)
     }
 }
 

@@ -28,13 +28,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::blobs::Blobs;
 use crate::direct::DirectLinks;
 use crate::disk;
-use crate::fetch::Plane;
-use crate::idle::{Idle, Tie, Wish};
-use crate::output_forwarder::Outlet;
+use crate::fetch::DataPlane;
+use crate::idle::{IdleTracker, StayReason, IdleDecision};
+use crate::output_forwarder::OutputForwarder;
 use crate::pool::meter::Meter;
-use crate::pool::output::Written;
+use crate::pool::output::OutputLines;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
-use crate::programs::{Heard, Holders, Programs, Step};
+use crate::programs::{LeaderMessage, Holders, Programs, Step};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::status::WorkerStatus;
 use crate::trees::Trees;
@@ -43,30 +43,30 @@ use crate::trees::Trees;
 const EVENTS_PER_STEP_MAX: usize = 256;
 
 /// How long shutdown waits for executors to exit. They are killed after their grace.
-pub const END_MAX: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
+pub const SHUTDOWN_TIMEOUT: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
 
 /// Open files per executor: its cell, two sockets, two output pipes, a file for stacks and a pidfd. `FILES_OF_REST` covers links, blobs and the
 /// surrounding program.
-const FILES_OF_EXECUTOR: u64 = 7;
-const FILES_OF_REST: u64 = 400;
+const OPEN_FILES_PER_EXECUTOR: u64 = 7;
+const OPEN_FILES_BASE: u64 = 400;
 
 #[derive(Debug)]
 pub struct Config {
     /// The worker's identity and capacity.
     pub agent: AgentConfig,
-    /// How programs are started. [`Launch::Stored`] names the program store.
+    /// How programs are started. [`Launch::Daemon`] names the program store.
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
     /// Receives what executors print, unless their program prints it. That of an embedded cluster always does.
-    pub output: mpsc::Sender<Written>,
+    pub output: mpsc::Sender<OutputLines>,
     /// The data that tasks map.
     pub blobs: Blobs,
     /// The connection to the fetcher; see [`fetch::start`](crate::fetch::start). `None` in an embedded cluster,
     /// where all blobs are local.
-    pub plane: Option<Plane>,
+    pub data_plane: Option<DataPlane>,
     /// How long a draining worker without a leader waits for one to take its outcomes.
-    pub alone_max: Duration,
+    pub leaderless_timeout: Duration,
     /// After so long without a task it leaves by itself.
     pub idle_timeout: Option<Duration>,
     /// Requests for the worker's status.
@@ -129,49 +129,49 @@ pub async fn run(
         scratch,
         output,
         blobs,
-        plane,
-        alone_max,
+        data_plane,
+        leaderless_timeout,
         idle_timeout,
         status_requests,
         slots,
     } = config;
     pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| RunError::System(error.into()))?;
     allow_files_for(agent.resources.cpus);
-    let trees = match (&launch, &plane) {
-        (Launch::Stored(stored), Some(plane)) => {
+    let trees = match (&launch, &data_plane) {
+        (Launch::Daemon(stored), Some(data_plane)) => {
             let directory = stored.programs.with_file_name("trees");
             let trees = Trees::open(
                 &directory,
-                plane.fetcher(),
+                data_plane.fetcher(),
                 stored.users.clone(),
                 stored.paths.clone(),
                 &agent,
             );
             Some(Rc::new(trees.map_err(RunError::Programs)?))
         }
-        (Launch::Own(_), _) | (_, None) => None,
+        (Launch::Embedded(_), _) | (_, None) => None,
     };
     let (store, paths) = match &launch {
-        Launch::Own(_) => (None, None),
-        Launch::Stored(stored) => (Some(stored.programs.clone()), Some(stored.paths.clone())),
+        Launch::Embedded(_) => (None, None),
+        Launch::Daemon(stored) => (Some(stored.programs.clone()), Some(stored.paths.clone())),
     };
-    let outlet = Rc::new(match &plane {
-        Some(plane) => Outlet::of_worker(plane.to_leader()),
-        None => Outlet::Own(Printer::start().map_err(RunError::Printer)?),
+    let forwarder = Rc::new(match &data_plane {
+        Some(data_plane) => OutputForwarder::for_daemon(data_plane.to_leader()),
+        None => OutputForwarder::InProcess(Printer::start().map_err(RunError::Printer)?),
     });
     let programs =
-        Programs::open(store, agent.platform.clone(), plane.as_ref().map(Plane::fetcher));
+        Programs::open(store, agent.platform.clone(), data_plane.as_ref().map(DataPlane::fetcher));
     let programs = programs.map_err(RunError::Programs)?;
-    let disk = plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
+    let disk = data_plane.as_ref().map(|it| disk::watch(it.fetcher().store().clone(), scratch.clone()));
     let worker: WorkerId = agent.worker;
     let (shared, meter) = (blobs.clone(), Meter::new(&launch));
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
     let (mut pool, executors) =
         Pool::new(pool).map_err(|source| RunError::Pool { directory: scratch, source })?;
-    (pool.trees, pool.outlet) = (trees.clone(), Some(Rc::clone(&outlet)));
+    (pool.trees, pool.forwarder) = (trees.clone(), Some(Rc::clone(&forwarder)));
     let shell = Shell {
         trees,
-        outlet,
+        forwarder,
         paths,
         agent: Agent::new(agent, Instant::default()),
         session: Session::start(coordinators),
@@ -180,30 +180,30 @@ pub async fn run(
         executors,
         programs,
         blobs,
-        direct_links: plane.as_ref().map(Plane::direct_links),
-        plane,
+        direct_links: data_plane.as_ref().map(DataPlane::direct_links),
+        data_plane,
         disk,
-        alone_max,
-        alone_until: None,
+        leaderless_timeout,
+        leaderless_deadline: None,
         idle: idle_timeout
-            .map(|timeout| Idle::new(timeout, alone_max, tokio::time::Instant::now())),
+            .map(|timeout| IdleTracker::new(timeout, leaderless_timeout, tokio::time::Instant::now())),
         status_requests,
         slots,
-        began: tokio::time::Instant::now(),
-        keep_until: None,
+        started_at: tokio::time::Instant::now(),
+        keep_list_expires_at: None,
         leave_by: None,
         sent_bytes: 0,
         joined: false,
         is_on_demand: idle_timeout.is_some(),
         is_dismissed: false,
-        drains: false,
+        is_draining: false,
         refusals: Vec::new(),
     };
     shell.run(shutdown).await
 }
 
 fn allow_files_for(slots: u32) {
-    let files = FILES_OF_EXECUTOR * u64::from(slots) + FILES_OF_REST;
+    let files = OPEN_FILES_PER_EXECUTOR * u64::from(slots) + OPEN_FILES_BASE;
     let files_max = open_files::raise_limit(files);
     if files_max < files {
         tracing::warn!(
@@ -230,23 +230,23 @@ struct Shell {
     trees: Option<Rc<Trees>>,
     /// Likewise.
     paths: Option<PathMode>,
-    outlet: Rc<Outlet>,
+    forwarder: Rc<OutputForwarder>,
     blobs: Blobs,
-    plane: Option<Plane>,
+    data_plane: Option<DataPlane>,
     /// `None` in an embedded cluster.
     direct_links: Option<DirectLinks>,
     /// Changes of the disk's health. `None` in an embedded cluster.
     disk: Option<mpsc::Receiver<Option<DiskFault>>>,
-    alone_max: Duration,
+    leaderless_timeout: Duration,
     /// When a draining worker without a leader gives up.
-    alone_until: Option<tokio::time::Instant>,
+    leaderless_deadline: Option<tokio::time::Instant>,
     /// `None` without an idle timeout, and once the worker drains.
-    idle: Option<Idle>,
+    idle: Option<IdleTracker>,
     status_requests: mpsc::Receiver<oneshot::Sender<WorkerStatus>>,
     slots: Option<watch::Receiver<u32>>,
-    began: tokio::time::Instant,
+    started_at: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
-    keep_until: Option<tokio::time::Instant>,
+    keep_list_expires_at: Option<tokio::time::Instant>,
     /// Until when a drained worker waits for others to fetch its blobs.
     leave_by: Option<tokio::time::Instant>,
     /// Bytes sent to other nodes, at the last check.
@@ -257,7 +257,7 @@ struct Shell {
     is_on_demand: bool,
     is_dismissed: bool,
     /// Whether the worker was asked to stop.
-    drains: bool,
+    is_draining: bool,
     /// The reasons, if all coordinators refuse the worker for good.
     refusals: Vec<String>,
 }
@@ -270,10 +270,10 @@ impl Shell {
                 break;
             }
             let deadline = self.agent.next_deadline();
-            let deadline = deadline.map(|at| self.began + Duration::from_micros(at.0));
-            let idle_check = self.idle.as_ref().map(Idle::next_check_at);
-            let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until, idle_check];
-            self.meter.advance(self.agent.wants_samples(), || self.pool.subjects());
+            let deadline = deadline.map(|at| self.started_at + Duration::from_micros(at.0));
+            let idle_check = self.idle.as_ref().map(IdleTracker::next_check_at);
+            let deadlines = [deadline, self.keep_list_expires_at, self.leave_by, self.leaderless_deadline, idle_check];
+            self.meter.advance(self.agent.wants_samples(), || self.pool.sample_targets());
             let deadline = deadlines.into_iter().flatten().chain(self.meter.due()).min();
             let event = tokio::select! {
                 Some((executor, event)) = self.executors.recv() => self.handle_executor_event(executor, event),
@@ -282,12 +282,12 @@ impl Shell {
                     None => break,
                 },
                 Some(sample) = self.meter.next() => Some(AgentEvent::Sampled(sample)),
-                step = self.programs.next() => self.step(step),
-                message = next_fetch_message(&mut self.plane) => {
-                    self.pass_on(message);
+                step = self.programs.next() => self.handle_program_step(step),
+                message = next_fetch_message(&mut self.data_plane) => {
+                    self.forward_fetcher_message(message);
                     None
                 }
-                Some(event) = next_link_event(&mut self.direct_links, &self.outlet) => Some(event),
+                Some(event) = next_link_event(&mut self.direct_links, &self.forwarder) => Some(event),
                 Some(fault) = async { self.disk.as_mut()?.recv().await } => Some(AgentEvent::Disk(fault)),
                 Some(slots) = next_slots(self.slots.as_mut()) => {
                     allow_files_for(slots);
@@ -298,13 +298,13 @@ impl Shell {
                     _ = responder.send(self.status());
                     None
                 }
-                () = &mut shutdown, if !self.drains => Some(self.drain()),
-                () = tokio::time::sleep_until(deadline.unwrap_or(self.began)), if deadline.is_some() => {
+                () = &mut shutdown, if !self.is_draining => Some(self.drain()),
+                () = tokio::time::sleep_until(deadline.unwrap_or(self.started_at)), if deadline.is_some() => {
                     Some(AgentEvent::Tick)
                 }
             };
-            if self.keep_until.is_some_and(|until| until <= tokio::time::Instant::now()) {
-                self.keep_until = None;
+            if self.keep_list_expires_at.is_some_and(|until| until <= tokio::time::Instant::now()) {
+                self.keep_list_expires_at = None;
                 self.blobs.end_round();
             }
             let mut events: Vec<AgentEvent> = event.into_iter().collect();
@@ -320,29 +320,29 @@ impl Shell {
     }
 
     fn drain(&mut self) -> AgentEvent {
-        (self.drains, self.idle) = (true, None);
+        (self.is_draining, self.idle) = (true, None);
         AgentEvent::Drain
     }
 
     fn check_idleness(&mut self) -> Option<AgentEvent> {
         let idle = self.idle.as_mut()?;
-        let tie = match self.session.has_leader() {
-            false => Tie::NoLeader,
-            true if !self.agent.is_idle() => Tie::Tasks,
-            true if self.blobs.is_awaited() => Tie::Data,
-            true => Tie::Nothing,
+        let reason = match self.session.has_leader() {
+            false => StayReason::NoLeader,
+            true if !self.agent.is_idle() => StayReason::Tasks,
+            true if self.blobs.has_blobs_to_serve() => StayReason::Data,
+            true => StayReason::Nothing,
         };
-        Some(match idle.check(tie, tokio::time::Instant::now())? {
-            Wish::Stay => AgentEvent::Leaving(false),
-            Wish::HandOver => {
+        Some(match idle.check(reason, tokio::time::Instant::now())? {
+            IdleDecision::Stay => AgentEvent::Leaving(false),
+            IdleDecision::HandOver => {
                 tracing::info!(
                     "the worker is idle, but will not exit until the arrays and results that it \
                      stores are copied elsewhere or no longer needed"
                 );
                 AgentEvent::Leaving(true)
             }
-            Wish::Leave => {
-                let why = if tie == Tie::NoLeader { "cannot find a leader" } else { "is idle" };
+            IdleDecision::Leave => {
+                let why = if reason == StayReason::NoLeader { "cannot find a leader" } else { "is idle" };
                 tracing::info!("the worker is leaving because it {why}");
                 self.drain()
             }
@@ -352,15 +352,15 @@ impl Shell {
     /// Whether a draining worker has waited long enough for a leader to take its outcomes.
     fn has_given_up_on_leader(&mut self) -> bool {
         let now = tokio::time::Instant::now();
-        let until = self.alone_until.or_else(|| now.checked_add(self.alone_max));
-        self.alone_until = until.filter(|_| self.drains && !self.session.has_leader());
-        let is_over = self.alone_until.is_some_and(|until| until <= now);
+        let until = self.leaderless_deadline.or_else(|| now.checked_add(self.leaderless_timeout));
+        self.leaderless_deadline = until.filter(|_| self.is_draining && !self.session.has_leader());
+        let is_over = self.leaderless_deadline.is_some_and(|until| until <= now);
         if is_over {
             let (unacknowledged, open) = self.agent.left();
             tracing::warn!(
                 "exiting: no leader was found in {} s (undelivered results: {unacknowledged}, unfinished \
                  tasks: {open}); tasks that can be retried will run elsewhere",
-                self.alone_max.as_secs()
+                self.leaderless_timeout.as_secs()
             );
         }
         is_over
@@ -370,14 +370,14 @@ impl Shell {
         WorkerStatus {
             has_joined: self.joined,
             has_leader: self.session.has_leader(),
-            drains: self.drains,
+            is_draining: self.is_draining,
             executors: self.pool.len(),
         }
     }
 
     /// Adds the events that are already waiting, so that one step handles them all.
     fn gather(&mut self, events: &mut Vec<AgentEvent>) {
-        let next = || self.direct_links.as_mut()?.try_next(self.outlet.links()?);
+        let next = || self.direct_links.as_mut()?.try_next(self.forwarder.links()?);
         events.extend(std::iter::from_fn(next).take(EVENTS_PER_STEP_MAX));
         for _ in 0..EVENTS_PER_STEP_MAX {
             let event = match self.executors.try_recv() {
@@ -395,13 +395,13 @@ impl Shell {
     fn handle(&mut self, mut events: Vec<AgentEvent>) -> ControlFlow<()> {
         let mut actions = Vec::new();
         while !events.is_empty() {
-            let now = Instant(u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX));
+            let now = Instant(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX));
             self.agent.handle(now, events.drain(..), &mut actions);
             for action in actions.drain(..) {
                 if matches!(action, AgentAction::Exit) && self.may_leave() {
                     return ControlFlow::Break(());
                 }
-                events.extend(self.act(action));
+                events.extend(self.execute_action(action));
             }
         }
         self.pool.flush();
@@ -410,12 +410,12 @@ impl Shell {
 
     /// Whether a drained worker may exit: its blobs are no longer needed, there is no leader, or it has waited long enough.
     fn may_leave(&mut self) -> bool {
-        if !self.blobs.is_awaited() || !self.session.has_leader() {
+        if !self.blobs.has_blobs_to_serve() || !self.session.has_leader() {
             return true;
         }
         let now = tokio::time::Instant::now();
         let timeout = Duration::from_millis(DRAIN_TRANSFER_TIMEOUT_MS);
-        let sent = self.plane.as_ref().map_or(0, Plane::sent_bytes);
+        let sent = self.data_plane.as_ref().map_or(0, DataPlane::sent_bytes);
         if self.leave_by.is_none() {
             tracing::info!(
                 "the worker has finished its tasks; waiting until other nodes have copies of its \
@@ -435,7 +435,7 @@ impl Shell {
     }
 
     /// Carries out one action. Returns the event that results at once, if any.
-    fn act(&mut self, action: AgentAction) -> Option<AgentEvent> {
+    fn execute_action(&mut self, action: AgentAction) -> Option<AgentEvent> {
         match action {
             AgentAction::Send(message) => self.send(message),
             AgentAction::Direct { client, message } => {
@@ -454,7 +454,7 @@ impl Shell {
             }
             AgentAction::FetchProgram(program) => {
                 let step = self.programs.fetch(program);
-                return self.step(step);
+                return self.handle_program_step(step);
             }
             AgentAction::Spawn(spawn) => {
                 self.meter.expect_change();
@@ -464,23 +464,23 @@ impl Shell {
             AgentAction::Take { executor, attempt, share } => {
                 return Some(AgentEvent::Executor(
                     executor,
-                    self.pool.take(executor, attempt, share),
+                    self.pool.take_back(executor, attempt, share),
                 ));
             }
             AgentAction::Kill { executor } => self.pool.kill(executor),
             AgentAction::Stop { executor } => self.pool.stop(executor),
-            AgentAction::Give { executor, given } => self.pool.give(executor, given),
-            AgentAction::NotYet { executor, of } => self.pool.not_yet(executor, of),
-            AgentAction::Opened { executor, batches } => self.pool.opened(executor, batches),
+            AgentAction::Give { executor, given } => self.pool.deliver_outcome(executor, given),
+            AgentAction::NotYet { executor, of } => self.pool.notify_not_ready(executor, of),
+            AgentAction::Opened { executor, batches } => self.pool.notify_calls_committed(executor, batches),
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
-            AgentAction::ReleaseBlobs { attempt, range } => self.blobs.settled(attempt, range),
+            AgentAction::ReleaseBlobs { attempt, range } => self.blobs.release_unreferenced(attempt, range),
             AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),
             AgentAction::Warn(text) => {
                 tracing::warn!("{text}");
                 // A program that has asked for more slots learns that memory does not allow them.
                 if self.slots.as_ref().is_some_and(|slots| *slots.borrow() > 0) {
-                    static TOLD: Once = Once::new();
-                    TOLD.call_once(|| _ = writeln!(io::stderr(), "allhands: {text}"));
+                    static WARNED: Once = Once::new();
+                    WARNED.call_once(|| _ = writeln!(io::stderr(), "allhands: {text}"));
                 }
             }
             AgentAction::Exit => {}
@@ -490,27 +490,27 @@ impl Shell {
 
     fn send(&self, mut message: FromWorker) {
         if let FromWorker::Register(registration) = &mut message
-            && let Some(plane) = &self.plane
+            && let Some(data_plane) = &self.data_plane
         {
             let results = self.pool.batches().into_iter().take(WORKER_RESULTS_MAX).collect();
-            *registration.store_info = StoreInfo { results, ..plane.store_info() };
+            *registration.store_info = StoreInfo { results, ..data_plane.store_info() };
         }
         self.session.send(message);
     }
 
     /// Sends a message of the fetcher to the leader.
-    fn pass_on(&self, message: FromWorker) {
+    fn forward_fetcher_message(&self, message: FromWorker) {
         let lost = match &message {
-            FromWorker::HaveBlobs { removed, .. } => self.blobs.gone(removed),
+            FromWorker::HaveBlobs { removed, .. } => self.blobs.handle_evicted(removed),
             _ => Vec::new(),
         };
         self.session.send(message);
         lost.into_iter().for_each(|lost| self.session.send(lost));
     }
 
-    fn hear_of_tree(&self, job: JobId, message: FromProgram) {
+    fn handle_tree_message(&self, job: JobId, message: FromProgram) {
         if let Some(trees) = &self.trees {
-            trees.hear(job, message);
+            trees.handle_message(job, message);
         }
     }
 
@@ -520,7 +520,7 @@ impl Shell {
         event: ExecutorEvent,
     ) -> Option<AgentEvent> {
         if let ExecutorEvent::Died { .. } = &event {
-            self.pool.bury(executor);
+            self.pool.remove_dead(executor);
         }
         Some(AgentEvent::Executor(executor, event))
     }
@@ -533,36 +533,36 @@ impl Shell {
                 None
             }
             SessionEvent::Received(ToWorker::ProgramPiece { program, piece, bytes }) => {
-                self.programs.hear(program, Heard::Piece(piece, bytes.bytes));
+                self.programs.deliver(program, LeaderMessage::Piece(piece, bytes.bytes));
                 None
             }
             SessionEvent::Received(ToWorker::ProgramHolders { program, worker, relay }) => {
-                self.programs.hear(program, Heard::Holders(Holders { worker, relay }));
+                self.programs.deliver(program, LeaderMessage::Holders(Holders { worker, relay }));
                 None
             }
             SessionEvent::Received(ToWorker::ProgramUnknown { program }) => {
-                self.programs.hear(program, Heard::Unknown);
+                self.programs.deliver(program, LeaderMessage::Unknown);
                 None
             }
             SessionEvent::Received(ToWorker::Tree(job, received)) => {
-                self.hear_of_tree(job, received);
+                self.handle_tree_message(job, received);
                 None
             }
             SessionEvent::Received(ToWorker::Holders { blob, holders }) => {
-                if let Some(plane) = &self.plane {
-                    plane.handle_holders(blob, holders);
+                if let Some(data_plane) = &self.data_plane {
+                    data_plane.handle_holders(blob, holders);
                 }
                 None
             }
             SessionEvent::Received(ToWorker::SourceChanged { blob, path }) => {
-                if let Some(plane) = &self.plane {
-                    plane.source_changed(blob, path);
+                if let Some(data_plane) = &self.data_plane {
+                    data_plane.source_changed(blob, path);
                 }
                 None
             }
             SessionEvent::Received(ToWorker::Revoked(names)) => {
-                if let Some(plane) = &self.plane {
-                    plane.distrust(names);
+                if let Some(data_plane) = &self.data_plane {
+                    data_plane.distrust(names);
                 }
                 None
             }
@@ -572,8 +572,8 @@ impl Shell {
                 Some(self.drain())
             }
             SessionEvent::Received(ToWorker::BlobWanted { by }) => {
-                if let Some(plane) = &self.plane {
-                    plane.dial(by);
+                if let Some(data_plane) = &self.data_plane {
+                    data_plane.dial(by);
                 }
                 None
             }
@@ -583,20 +583,20 @@ impl Shell {
                         if !std::mem::replace(&mut self.joined, true) {
                             tracing::info!("joined the cluster");
                         }
-                        self.ask_again();
+                        self.resend_requests();
                         self.blobs.begin_round();
                         let grace = Duration::from_millis(PIN_GRACE_MS);
-                        self.keep_until = Some(tokio::time::Instant::now() + grace);
+                        self.keep_list_expires_at = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
                         orders.iter().for_each(|order| self.apply_order(order));
                     }
                     ToWorker::Jobs(jobs) => {
-                        self.pool.keep_jobs(jobs);
-                        self.outlet.links().into_iter().for_each(|links| links.keep_jobs(jobs));
+                        self.pool.retain_jobs(jobs);
+                        self.forwarder.links().into_iter().for_each(|links| links.retain_jobs(jobs));
                     }
                     ToWorker::NoLink { job } => {
-                        self.outlet.links().into_iter().for_each(|links| links.is_away(*job));
+                        self.forwarder.links().into_iter().for_each(|links| links.mark_disconnected(*job));
                     }
                     // Only a leader that knows measurements sends this, once.
                     ToWorker::AllowDirect => {
@@ -644,8 +644,8 @@ impl Shell {
             Order::Forget { batch } => self.pool.forget(*batch),
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
             Order::Release { blobs } => self.blobs.release(blobs),
-            Order::Fetched { batch, tasks } => self.blobs.fetched(*batch, tasks),
-            Order::Committed { attempt, range } => self.blobs.settled(*attempt, *range),
+            Order::Fetched { batch, tasks } => self.blobs.release_tasks(*batch, tasks),
+            Order::Committed { attempt, range } => self.blobs.release_unreferenced(*attempt, *range),
             Order::Batch(_) => self.meter.expect_change(),
             Order::Run(_)
             | Order::Retract { .. }
@@ -658,13 +658,13 @@ impl Shell {
     }
 
     /// Repeats the requests that an earlier leader has not answered.
-    fn ask_again(&self) {
-        self.programs.ask_again();
-        let wanted = self.plane.as_ref().map(Plane::registered);
+    fn resend_requests(&self) {
+        self.programs.resend_requests();
+        let wanted = self.data_plane.as_ref().map(DataPlane::messages_after_registration);
         wanted.into_iter().flatten().for_each(|message| self.session.send(message));
     }
 
-    fn step(&self, step: Step) -> Option<AgentEvent> {
+    fn handle_program_step(&self, step: Step) -> Option<AgentEvent> {
         match step {
             Step::Nothing => None,
             Step::Want(program, piece) => {
@@ -681,30 +681,30 @@ impl Shell {
 
     /// Ends all executors, and waits until they are gone.
     async fn end(mut self) {
-        self.pool.end();
+        self.pool.shut_down();
         let gone = async {
             while !self.pool.is_empty() {
                 if let Some((executor, ExecutorEvent::Died { .. })) = self.executors.recv().await {
-                    self.pool.bury(executor);
+                    self.pool.remove_dead(executor);
                 }
             }
         };
-        if tokio::time::timeout(END_MAX, gone).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, gone).await.is_err() {
             tracing::warn!("executor processes are still running after they were killed");
         }
         // Close the transfer endpoint first, so that peers notice while the links are closing.
-        drop((self.direct_links.take(), self.plane.take()));
+        drop((self.direct_links.take(), self.data_plane.take()));
         self.session.end().await;
     }
 }
 
-async fn next_link_event(links: &mut Option<DirectLinks>, outlet: &Outlet) -> Option<AgentEvent> {
-    links.as_mut()?.next(outlet.links()?).await
+async fn next_link_event(links: &mut Option<DirectLinks>, forwarder: &OutputForwarder) -> Option<AgentEvent> {
+    links.as_mut()?.next(forwarder.links()?).await
 }
 
-async fn next_fetch_message(plane: &mut Option<Plane>) -> FromWorker {
-    match plane {
-        Some(plane) => plane.next().await,
+async fn next_fetch_message(data_plane: &mut Option<DataPlane>) -> FromWorker {
+    match data_plane {
+        Some(data_plane) => data_plane.next().await,
         None => std::future::pending().await,
     }
 }

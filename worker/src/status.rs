@@ -10,7 +10,7 @@ pub struct WorkerStatus {
     /// Whether there is a leader that it can talk to.
     pub has_leader: bool,
     /// Whether the worker was asked to stop.
-    pub drains: bool,
+    pub is_draining: bool,
     /// How many executors it has.
     pub executors: usize,
 }
@@ -18,7 +18,7 @@ pub struct WorkerStatus {
 impl fmt::Display for WorkerStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let does = match self {
-            Self { drains: true, .. } => "drains",
+            Self { is_draining: true, .. } => "drains",
             Self { has_leader: false, .. } => "looking for the leader",
             Self { .. } => "takes tasks",
         };

@@ -52,7 +52,7 @@ const RESPONSES_MAX: usize = 64;
 
 /// How long a tree that does not fit is not tried again for its job. To find that out may take longer than the leader
 /// remembers a refusal, and a task would then go from worker to worker for ever.
-const UNFIT_FOR: Duration = Duration::from_secs(300);
+const UNUSABLE_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// The trees of a worker.
 #[derive(Debug)]
@@ -66,19 +66,19 @@ pub(crate) struct Trees {
     glibc: Option<Version>,
     responses: broadcast::Sender<(JobId, FromProgram)>,
     /// Executors wait here for the one that provides their tree.
-    leases: RefCell<BTreeMap<Key, Weak<Mutex<Option<Place>>>>>,
-    unfit: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
+    leases: RefCell<BTreeMap<Key, Weak<Mutex<Option<TreeLocation>>>>>,
+    unusable: RefCell<BTreeMap<(JobId, TreeId), (Instant, String)>>,
 }
 
 /// Keeps a tree on the shelf.
-type Lease = Rc<Mutex<Option<Place>>>;
+type Lease = Rc<Mutex<Option<TreeLocation>>>;
 
 /// Where a tree is: in this copy, or else in place.
-type Place = Option<Copied>;
+type TreeLocation = Option<TreeCopy>;
 
 /// This worker's copy of a tree.
 #[derive(Debug, Clone)]
-pub(crate) struct Copied {
+pub(crate) struct TreeCopy {
     pub(crate) item: Arc<Item>,
     pub(crate) listing: Arc<Listing>,
     pub(crate) style: PathStyle,
@@ -86,17 +86,17 @@ pub(crate) struct Copied {
 
 /// What an executor has of its program's files.
 #[derive(Debug, Default)]
-pub(crate) struct Provided {
+pub(crate) struct ProvidedFiles {
     /// `None` if the program is of an earlier release, and knows no workspaces.
-    pub(crate) directory: Option<Directory>,
+    pub(crate) directory: Option<ProgramDirectory>,
     /// The trees that are not used in place, each with its variable.
-    pub(crate) copies: Vec<(&'static str, Copied)>,
+    pub(crate) copies: Vec<(&'static str, TreeCopy)>,
     _leases: Vec<Lease>,
 }
 
 /// The program's working directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Directory {
+pub(crate) struct ProgramDirectory {
     pub(crate) path: PathBuf,
     /// Whether this worker sees the very same.
     pub(crate) is_shared: bool,
@@ -107,19 +107,19 @@ pub(crate) struct Directory {
 enum TreeError {
     /// Trying again cannot help. A Python program may still run with this machine's own Python.
     #[error("{0}")]
-    Unfit(String),
+    Unusable(String),
     #[error("{0}")]
     Failed(String),
     /// The program cannot send it. That says nothing about this worker, or about other trees.
     #[error("{0}")]
-    Unsent(String),
+    SendFailed(String),
 }
 
 impl From<io::Error> for TreeError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Self::Unfit(format!("{error}: free some disk space on the worker"))
+                Self::Unusable(format!("{error}: free some disk space on the worker"))
             }
             _ => Self::Failed(error.to_string()),
         }
@@ -149,18 +149,18 @@ impl Trees {
             glibc,
             responses,
             leases,
-            unfit: RefCell::default(),
+            unusable: RefCell::default(),
         })
     }
 
     /// Handles a message from the program of `job`.
-    pub(crate) fn hear(&self, job: JobId, message: FromProgram) {
+    pub(crate) fn handle_message(&self, job: JobId, message: FromProgram) {
         let FromProgram::Probe { stamp } = message else {
             // Nobody may be waiting any more.
             _ = self.responses.send((job, message));
             return;
         };
-        let (fetcher, user) = (self.fetcher.clone(), self.users.any());
+        let (fetcher, user) = (self.fetcher.clone(), self.users.least_privileged());
         tokio::spawn(async move {
             let Some(tree) = stamp::tree_id(&stamp) else { return };
             let is_shared = blocking(move || stamp::is_shared(&stamp, user)).await;
@@ -173,9 +173,9 @@ impl Trees {
     ///
     /// # Errors
     /// Why the executor cannot start.
-    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<Provided, Cause> {
+    pub(crate) async fn provide(&self, spawn: &mut Spawn) -> Result<ProvidedFiles, Cause> {
         let mut provided =
-            Provided { directory: self.directory(spawn).await, ..Provided::default() };
+            ProvidedFiles { directory: self.directory(spawn).await, ..ProvidedFiles::default() };
         let options::Trees { python, files, libraries } = spawn.options.trees.clone();
         let all = [
             (python, PYTHON_TREE, "Python environment"),
@@ -193,8 +193,8 @@ impl Trees {
             // With outputs, an equal local copy will not do: what tasks write there would not reach the program.
             let may_be_equal = variable != FILES_TREE || spawn.options.outputs.is_none();
             let lease = self.lease(digest(&(&spawn.owner, tree, style, may_be_equal)));
-            let find = self.place(spawn, listing, stamp, style, may_be_equal);
-            let place = self.once(&lease, (spawn.first_job, tree), find).await;
+            let find = self.locate(spawn, listing, stamp, style, may_be_equal);
+            let place = self.locate_once(&lease, (spawn.first_job, tree), find).await;
             provided._leases.push(lease);
             let (program, worker) = (&spawn.program.name, &self.worker);
             let say =
@@ -205,45 +205,45 @@ impl Trees {
                     spawn.options.env.extend(variables(variable, place.as_ref(), in_place));
                     provided.copies.extend(place.map(|copied| (variable, copied)));
                 }
-                Err(TreeError::Unfit(cause)) if variable != FILES_TREE => {
+                Err(TreeError::Unusable(cause)) if variable != FILES_TREE => {
                     spawn.options.env.push((error_variable(variable), say(cause)));
                 }
-                Err(TreeError::Unsent(cause)) => return Err(Cause::Unlent { message: say(cause) }),
+                Err(TreeError::SendFailed(cause)) => return Err(Cause::Unlent { message: say(cause) }),
                 Err(error) => return Err(Cause::Program { message: say(error.to_string()) }),
             }
         }
         Ok(provided)
     }
 
-    async fn directory(&self, spawn: &Spawn) -> Option<Directory> {
+    async fn directory(&self, spawn: &Spawn) -> Option<ProgramDirectory> {
         let variable = |name| spawn.options.variable(name);
         let in_hex = || hex::decode_paths(variable(DIRECTORY_HEX)?).pop();
         let path = variable(DIRECTORY).map(PathBuf::from).or_else(in_hex)?;
         let (stamp, user) =
             (variable(DIRECTORY_STAMP)?.to_owned(), self.users.of(&spawn.owner).ok()?);
         let check =
-            move || Directory { is_shared: stamp::is_path_shared(&stamp, &path, user), path };
+            move || ProgramDirectory { is_shared: stamp::is_path_shared(&stamp, &path, user), path };
         Some(blocking(check).await)
     }
 
     /// The place in `lease`, which `find` gives unless another executor has been first.
-    async fn once(
+    async fn locate_once(
         &self,
         lease: &Lease,
         of_job: (JobId, TreeId),
-        find: impl Future<Output = Result<Place, TreeError>>,
-    ) -> Result<Place, TreeError> {
+        find: impl Future<Output = Result<TreeLocation, TreeError>>,
+    ) -> Result<TreeLocation, TreeError> {
         let mut leased_place = lease.lock().await;
         if let Some(place) = &*leased_place {
             return Ok(place.clone());
         }
-        self.unfit.borrow_mut().retain(|_, (since, _)| since.elapsed() < UNFIT_FOR);
-        if let Some((_, cause)) = self.unfit.borrow().get(&of_job) {
-            return Err(TreeError::Unfit(cause.clone()));
+        self.unusable.borrow_mut().retain(|_, (since, _)| since.elapsed() < UNUSABLE_RETRY_DELAY);
+        if let Some((_, cause)) = self.unusable.borrow().get(&of_job) {
+            return Err(TreeError::Unusable(cause.clone()));
         }
         let found = find.await;
-        if let Err(TreeError::Unfit(cause)) = &found {
-            self.unfit.borrow_mut().insert(of_job, (Instant::now(), cause.clone()));
+        if let Err(TreeError::Unusable(cause)) = &found {
+            self.unusable.borrow_mut().insert(of_job, (Instant::now(), cause.clone()));
         }
         Ok(leased_place.insert(found?).clone())
     }
@@ -256,14 +256,14 @@ impl Trees {
         lease
     }
 
-    async fn place(
+    async fn locate(
         &self,
         spawn: &Spawn,
         kept: Option<BlobRef>,
         stamp: String,
         style: PathStyle,
         may_be_equal: bool,
-    ) -> Result<Place, TreeError> {
+    ) -> Result<TreeLocation, TreeError> {
         let (user, tree) = (self.users.of(&spawn.owner)?, stamp::tree_id(&stamp).unwrap_or_default());
         if blocking(move || stamp::is_shared(&stamp, user)).await {
             return Ok(None);
@@ -289,7 +289,7 @@ impl Trees {
                     .await?
             }
         };
-        Ok(Some(Copied { item, listing, style }))
+        Ok(Some(TreeCopy { item, listing, style }))
     }
 
     /// Whether this machine has files of the same paths, lengths and times, as from the same image.
@@ -317,16 +317,16 @@ impl Trees {
                 }
                 None => "build it on a system that is as old as the worker's",
             };
-            return Err(TreeError::Unfit(format!(
+            return Err(TreeError::Unusable(format!(
                 "{file} needs glibc {needed}, and the worker has {has}: {advice}"
             )));
         }
         // The longest pack is here twice while it is unpacked.
-        let longest = listing.packs.iter().map(|pack| pack.bytes).max().unwrap_or(0);
-        let (needed, quota) = (listing.bytes().saturating_add(longest), self.store.quota_bytes());
+        let largest = listing.packs.iter().map(|pack| pack.bytes).max().unwrap_or(0);
+        let (needed, quota) = (listing.bytes().saturating_add(largest), self.store.quota_bytes());
         if needed > quota {
             let (needed, quota) = (needed.div_ceil(1_000_000), quota / 1_000_000);
-            return Err(TreeError::Unfit(format!(
+            return Err(TreeError::Unusable(format!(
                 "the files take {needed} MB, but the worker may store only {quota} MB: raise its \
                  --store-bytes, or send fewer files"
             )));
@@ -336,10 +336,10 @@ impl Trees {
 }
 
 /// The variables that tell an executor where a tree is. `in_place` is the library path if it has no copy.
-fn variables(tree: &str, copied: Option<&Copied>, in_place: String) -> [(String, String); 3] {
+fn variables(tree: &str, copied: Option<&TreeCopy>, in_place: String) -> [(String, String); 3] {
     let (root, copy, libraries) = match copied {
         None => (String::new(), String::new(), in_place),
-        Some(Copied { item, listing, style }) => {
+        Some(TreeCopy { item, listing, style }) => {
             let in_copy = |directory| under_root(&item.root(), directory).display().to_string();
             let copy = item.root().display().to_string();
             let root = if *style == PathStyle::Relocated { copy.clone() } else { String::new() };

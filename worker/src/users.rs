@@ -21,8 +21,8 @@ pub(crate) const NOBODY: User = (65_534, 65_534);
 #[derive(Debug, Clone)]
 pub enum Users {
     /// The same for all. `None` is the worker's own.
-    One(Option<User>),
-    OfIdentities(Arc<UserIds>),
+    Single(Option<User>),
+    PerIdentity(Arc<UserIds>),
 }
 
 /// The ids that identities have on this worker.
@@ -33,7 +33,7 @@ pub struct UserIds {
     file: PathBuf,
     /// Whether the machine has a user or a group with this id.
     is_in_use: fn(u32) -> bool,
-    given: Mutex<BTreeMap<String, u32>>,
+    assigned: Mutex<BTreeMap<String, u32>>,
 }
 
 impl Users {
@@ -41,7 +41,7 @@ impl Users {
     ///
     /// # Errors
     /// The file cannot be read, or is damaged.
-    pub fn of_identities(
+    pub fn per_identity(
         range: RangeInclusive<u32>,
         file: PathBuf,
         is_in_use: fn(u32) -> bool,
@@ -54,13 +54,13 @@ impl Users {
             let (id, name) = line.split_once(' ')?;
             Some((name.to_owned(), id.parse().ok()?))
         };
-        let given: Option<BTreeMap<String, u32>> = text.lines().map(entry).collect();
-        let mut given = given.ok_or_else(|| {
+        let assigned: Option<BTreeMap<String, u32>> = text.lines().map(entry).collect();
+        let mut assigned = assigned.ok_or_else(|| {
             io::Error::other("a line in the file of assigned user ids is not of the form `ID NAME`")
         })?;
-        given.retain(|_, id| range.contains(id));
-        let given = Mutex::new(given);
-        Ok(Self::OfIdentities(Arc::new(UserIds { range, file, is_in_use, given })))
+        assigned.retain(|_, id| range.contains(id));
+        let assigned = Mutex::new(assigned);
+        Ok(Self::PerIdentity(Arc::new(UserIds { range, file, is_in_use, assigned })))
     }
 
     /// The user of the tasks of `owner`. `None` is the worker's own. The first call for an identity blocks on the disk.
@@ -69,41 +69,41 @@ impl Users {
     /// No id is left, or the new one cannot be written down.
     pub(crate) fn of(&self, owner: &str) -> io::Result<Option<User>> {
         match self {
-            Self::One(user) => Ok(*user),
-            Self::OfIdentities(ids) => ids.of(owner).map(|id| Some((id, id))),
+            Self::Single(user) => Ok(*user),
+            Self::PerIdentity(ids) => ids.get_or_assign(owner).map(|id| Some((id, id))),
         }
     }
 
     /// A user who may read only what all tasks may.
-    pub(crate) const fn any(&self) -> Option<User> {
+    pub(crate) const fn least_privileged(&self) -> Option<User> {
         match self {
-            Self::One(user) => *user,
-            Self::OfIdentities(_) => Some(NOBODY),
+            Self::Single(user) => *user,
+            Self::PerIdentity(_) => Some(NOBODY),
         }
     }
 }
 
 impl UserIds {
-    fn of(&self, owner: &str) -> io::Result<u32> {
-        let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(id) = given.get(owner) {
+    fn get_or_assign(&self, owner: &str) -> io::Result<u32> {
+        let mut assigned = self.assigned.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(id) = assigned.get(owner) {
             return Ok(*id);
         }
         let (first, last) = (*self.range.start(), *self.range.end());
         let start =
             first + (u128::from_le_bytes(digest(&owner)) % u128::from(last - first + 1)) as u32;
-        let is_free = |id: &u32| !given.values().any(|other| other == id) && !(self.is_in_use)(*id);
+        let is_free = |id: &u32| !assigned.values().any(|other| other == id) && !(self.is_in_use)(*id);
         let id = (start..=last).chain(first..start).find(is_free).ok_or_else(|| {
             io::Error::other(format!(
                 "no Unix user id is free to run the tasks of {owner}: widen the worker's \
                  --user-ids range"
             ))
         })?;
-        let lines = given.iter().map(|(name, id)| (name.as_str(), *id)).chain([(owner, id)]);
+        let lines = assigned.iter().map(|(name, id)| (name.as_str(), *id)).chain([(owner, id)]);
         let lines: Vec<_> = lines.map(|(name, id)| format!("{id} {name}\n")).collect();
         RealDisk.replace(&self.file, lines.concat().as_bytes())?;
-        given.insert(owner.to_owned(), id);
-        drop(given);
+        assigned.insert(owner.to_owned(), id);
+        drop(assigned);
         Ok(id)
     }
 }
@@ -116,7 +116,7 @@ mod tests {
     fn each_client_identity_gets_a_unique_and_stable_unix_user_id() {
         let directory = tempfile::tempdir().unwrap();
         let open =
-            || Users::of_identities(7..=9, directory.path().join("users"), |id| id == 8).unwrap();
+            || Users::per_identity(7..=9, directory.path().join("users"), |id| id == 8).unwrap();
         let users = open();
         let [ann, bob] = ["ann", "bob"].map(|name| users.of(name).unwrap().unwrap());
         assert_eq!((ann.min(bob), ann.max(bob)), ((7, 7), (9, 9)));

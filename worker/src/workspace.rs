@@ -36,9 +36,9 @@ use allhands_store::scratch::Directory;
 use allhands_store::tree::stamp::User;
 use allhands_store::tree::{PathStyle, is_system_path, under_root};
 
-use crate::trees::{Copied, Provided, blocking};
+use crate::trees::{TreeCopy, ProvidedFiles, blocking};
 use layout::Layout;
-use requirements::{Want, Wants};
+use requirements::{Requirement, Requirements};
 
 /// A workspace. The default has no directory: its executor uses the machine as it is.
 #[derive(Debug, Default)]
@@ -52,9 +52,9 @@ struct Plan {
     /// Empty unless it is private. The first is the program's directory.
     private: Vec<PathBuf>,
     outputs: Vec<PathBuf>,
-    copies: Vec<Copied>,
+    copies: Vec<TreeCopy>,
     /// Directories of the worker that the executor needs.
-    own: [PathBuf; 2],
+    worker_directories: [PathBuf; 2],
     user: Option<User>,
     relocates: bool,
 }
@@ -64,10 +64,10 @@ impl Workspace {
     pub(crate) async fn make(
         workspace_dir: PathBuf,
         spawn: &Spawn,
-        Provided { directory, copies, .. }: &Provided,
+        ProvidedFiles { directory, copies, .. }: &ProvidedFiles,
         user: Option<User>,
         paths: &PathMode,
-        own: [PathBuf; 2],
+        worker_directories: [PathBuf; 2],
     ) -> io::Result<Self> {
         let Some(directory) = directory else { return Ok(Self::default()) };
         // Relative paths lead from the directory to the files, so both are copied or neither is.
@@ -88,7 +88,7 @@ impl Workspace {
                 .collect(),
             outputs: list(spawn.options.outputs.as_deref()),
             copies: copies.iter().map(|(_, copied)| copied.clone()).collect(),
-            own,
+            worker_directories,
             user,
             relocates: *paths != PathMode::Same,
         };
@@ -112,20 +112,20 @@ impl Workspace {
     }
 
     fn fill(&mut self, directory: PathBuf, plan: &Plan) -> io::Result<()> {
-        let Plan { private, outputs, copies, own, user, relocates } = plan;
-        prepare(&directory)?;
+        let Plan { private, outputs, copies, worker_directories, user, relocates } = plan;
+        create_parent(&directory)?;
         self.directory = Some(Directory::make(directory.clone())?);
-        let (root, mut wants) = (directory.join(WORKSPACE_ROOT), Wants::default());
+        let (root, mut requirements) = (directory.join(WORKSPACE_ROOT), Requirements::default());
         let laid_out = || copies.iter().filter(|copied| copied.style == PathStyle::Original);
-        laid_out().try_for_each(|copied| wants.add_tree(copied))?;
-        private.iter().try_for_each(|path| wants.add_private(path))?;
-        outputs.iter().try_for_each(|path| wants.add_output(path))?;
+        laid_out().try_for_each(|copied| requirements.add_tree(copied))?;
+        private.iter().try_for_each(|path| requirements.add_private(path))?;
+        outputs.iter().try_for_each(|path| requirements.add_output(path))?;
         if !relocates {
             // The store of blobs, the trees and this workspace are beside the programs.
-            let own = [own[0].parent().unwrap_or(&own[0]), &own[1]];
-            own.iter().try_for_each(|path| wants.add(&path.canonicalize()?, Want::Own))?;
+            let own = [worker_directories[0].parent().unwrap_or(&worker_directories[0]), &worker_directories[1]];
+            own.iter().try_for_each(|path| requirements.add(&path.canonicalize()?, Requirement::WorkerDirectory))?;
         }
-        let mut layout = Layout::new(&root, &wants, *user, *relocates);
+        let mut layout = Layout::new(&root, &requirements, *user, *relocates);
         if !relocates || !private.is_empty() {
             layout.lay_out()?;
         }
@@ -146,7 +146,7 @@ impl Workspace {
         if !private.is_empty() {
             write_paths(&directory.join(WORKSPACE_PRIVATE), lost_in.iter())?;
             write_paths(&directory.join(WORKSPACE_FOREIGN), foreign.iter())?;
-            write_paths(&directory.join(WORKSPACE_COPIES), wants.copies())?;
+            write_paths(&directory.join(WORKSPACE_COPIES), requirements.copies())?;
             self.set(WORKSPACE, std::slice::from_ref(&directory));
             self.set(&root_variable(FILES_TREE), relocates.then_some(root).as_slice());
         }
@@ -180,13 +180,13 @@ fn write_paths<'a>(file: &Path, paths: impl Iterator<Item = &'a PathBuf>) -> io:
 
 /// Describes a view in which all stays as it is.
 pub(crate) fn describe_plain_view(directory: &Path) -> io::Result<()> {
-    prepare(directory)?;
+    create_parent(directory)?;
     make_directories(directory)?;
     view::describe(directory, &[Bind { kind: Kind::Writable, from: "/".into(), to: "/".into() }])
 }
 
 /// Makes the directory above a workspace, which others may pass but not list.
-fn prepare(directory: &Path) -> io::Result<()> {
+fn create_parent(directory: &Path) -> io::Result<()> {
     let all = directory.parent().unwrap_or(directory);
     DirBuilder::new().recursive(true).mode(0o711).create(all)?;
     fs::set_permissions(all, Permissions::from_mode(0o711))
@@ -203,7 +203,7 @@ fn make_directories(path: &Path) -> io::Result<()> {
 }
 
 /// The directories of Python packages that this machine has at the same paths as an environment.
-fn covered_packages(copied: &Copied) -> impl Iterator<Item = PathBuf> + '_ {
+fn covered_packages(copied: &TreeCopy) -> impl Iterator<Item = PathBuf> + '_ {
     let roots = copied.listing.selection.roots.iter().map(|(path, _)| PathBuf::from(path));
     let is_environment = copied.listing.selection.library_path.is_some();
     roots.filter(move |path| {
@@ -213,9 +213,9 @@ fn covered_packages(copied: &Copied) -> impl Iterator<Item = PathBuf> + '_ {
 
 /// The library path of the commands that tasks start. They keep the system libraries of this machine, and get those that it
 /// lacks by links in the new directory `links`.
-fn command_libraries(copies: &[Copied], links: &Path) -> io::Result<Vec<PathBuf>> {
+fn command_libraries(copies: &[TreeCopy], links: &Path) -> io::Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
-    for Copied { item, listing, .. } in copies {
+    for TreeCopy { item, listing, .. } in copies {
         for directory in listing.libraries.iter().map(Path::new) {
             let copy = under_root(&item.root(), directory);
             if !is_system_path(directory) {

@@ -16,7 +16,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::host_port::HostPort;
 use allhands_common::wire::data::ADDRESSES_MAX;
 use allhands_store::blobs::Store;
-use allhands_worker::fetch::Bulk;
+use allhands_worker::fetch::TransferConfig;
 use anyhow::{Context, ensure};
 use rustix::fs::statvfs;
 use tokio::time::sleep;
@@ -36,7 +36,7 @@ pub(super) fn open(
     identity: &Identity,
     local_ip: IpAddr,
     scratch: &Path,
-) -> anyhow::Result<Bulk> {
+) -> anyhow::Result<TransferConfig> {
     let listen = command.data_listen.unwrap_or_else(|| SocketAddr::new(local_ip, 0));
     let endpoint = Endpoint::bind_bulk(identity.clone(), listen)?;
     let bound = endpoint.local_address()?;
@@ -52,7 +52,7 @@ pub(super) fn open(
     tracing::info!(target: LOG_TARGET, listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
     let scratch = (!command.apart).then(|| scratch.to_owned());
     let programs = Some(command.dir.join("programs"));
-    Ok(Bulk { endpoint, addresses, store, programs, scratch })
+    Ok(TransferConfig { endpoint, addresses, store, programs, scratch })
 }
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:

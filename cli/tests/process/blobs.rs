@@ -10,8 +10,8 @@ use allhands_common::net::{local, host_port};
 use allhands_common::resources::Resources;
 use allhands_store::blobs::Store;
 use allhands_worker::blobs::Blobs;
-use allhands_worker::fetch::{self, Bulk};
-use allhands_worker::pool::{Launch, Stored};
+use allhands_worker::fetch::{self, TransferConfig};
+use allhands_worker::pool::{Launch, DaemonLaunch};
 use allhands_worker::{Config, Coordinators, platform};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -91,9 +91,9 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
         let endpoint = Endpoint::bind_bulk(identity.clone(), ([127, 0, 0, 1], 0).into()).unwrap();
         let addresses = vec![endpoint.local_address().unwrap()];
         let bulk =
-            Bulk { endpoint, addresses, store: store.clone(), programs: None, scratch: None };
+            TransferConfig { endpoint, addresses, store: store.clone(), programs: None, scratch: None };
         let (fetcher, plane) = fetch::start(bulk);
-        let blobs = Blobs::of_worker(store.clone(), fetcher.clone());
+        let blobs = Blobs::for_daemon(store.clone(), fetcher.clone());
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
         let coordinators = Coordinators::Remote { endpoint, places };
         let work =
@@ -109,7 +109,7 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
     .unwrap()
 }
 
-fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
+fn config(dir: &Path, blobs: Blobs, plane: fetch::DataPlane) -> Config {
     Config {
         agent: AgentConfig {
             worker: WorkerId(77),
@@ -118,18 +118,18 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
             resources: Resources::cpus(1),
             platform: platform::of_this_machine(),
         },
-        launch: Launch::Stored(Stored {
+        launch: Launch::Daemon(DaemonLaunch {
             programs: dir.join("programs"),
             helper: PathBuf::from("/proc/self/exe"),
-            users: allhands_worker::users::Users::One(None),
+            users: allhands_worker::users::Users::Single(None),
             paths: allhands_common::wire::measurement::PathMode::Same,
             variables: Vec::new(),
         }),
         scratch: dir.join("scratch").join("x"),
         output: mpsc::channel(1).0,
         blobs,
-        plane: Some(plane),
-        alone_max: std::time::Duration::ZERO,
+        data_plane: Some(plane),
+        leaderless_timeout: std::time::Duration::ZERO,
         idle_timeout: None,
         status_requests: mpsc::channel(1).1,
         slots: None,

@@ -24,7 +24,7 @@ use allhands_server::{ServerHandle, cache};
 use allhands_store::blobs::{Blob, Store};
 use allhands_store::in_place::FileInPlace;
 use allhands_store::scratch::Directory;
-use allhands_worker::blobs::{Blobs, StorePlace};
+use allhands_worker::blobs::{Blobs, StoreConfig};
 use allhands_worker::pool::{Environment, ExecutorCommand, Launch};
 use allhands_worker::{Config, Coordinators, platform};
 use tokio::sync::{mpsc, watch};
@@ -37,7 +37,7 @@ use crate::program::SCRIPT;
 use history::History;
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
-const SHUTDOWN_TIMEOUT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
+const SHUTDOWN_TIMEOUT: Duration = allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_millis(300));
 
 /// The owner of this process's jobs and results. There is no certificate to name one.
 const OWNER: &str = "embedded";
@@ -113,7 +113,7 @@ pub(super) fn start(
     let segments = data.path().join("segments");
     let boot = random::bytes().map_err(failed)?;
     let store = data.path().join("blobs");
-    let store = StorePlace::temporary(store, config.cluster).map_err(failed)?;
+    let store = StoreConfig::temporary(store, config.cluster).map_err(failed)?;
     let blobs = Blobs::embedded(store);
     let of_worker = blobs.clone();
     let local_store = cache::LocalStore::new(move || of_worker.store().ok());
@@ -147,12 +147,12 @@ pub(super) fn start(
             resources: Resources::cpus(config.slots).memory(machine::memory_bytes()),
             platform: platform::of_this_machine(),
         },
-        launch: Launch::Own(command),
+        launch: Launch::Embedded(command),
         scratch: scratch.path().join("executors"),
         output: mpsc::channel(1).0,
         blobs: blobs.clone(),
-        plane: None,
-        alone_max: Duration::ZERO,
+        data_plane: None,
+        leaderless_timeout: Duration::ZERO,
         idle_timeout: None,
         status_requests: mpsc::channel(1).1,
         slots: Some(slots),

@@ -33,7 +33,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The same for an interpreter, whose executors run exit handlers.
 #[cfg(feature = "embedded")]
-const SCRIPT_SHUTDOWN_TIMEOUT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
+const SCRIPT_SHUTDOWN_TIMEOUT: Duration = allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(1));
 #[cfg(not(feature = "embedded"))]
 const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 

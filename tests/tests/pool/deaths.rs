@@ -63,7 +63,7 @@ fn death_by(test: &str, how: &str, check: impl FnOnce(Cause)) {
 
 /// Another executor takes the place of one that has died.
 async fn is_replaced(rig: &mut Rig, dead: ExecutorId) {
-    rig.pool.bury(dead);
+    rig.pool.remove_dead(dead);
     let next = rig.executor(2).await;
     rig.load(next, 6, &deadly(""));
     assert_eq!(rig.finish(6).await.len(), 5);
@@ -141,7 +141,7 @@ fn program_that_never_calls_init_is_refused() {
     let exe = "/bin/false".into();
     let command =
         ExecutorCommand { exe, args: Vec::new(), environment, has_history: false, cache: None };
-    with_launch(Launch::Own(command), async |rig| {
+    with_launch(Launch::Embedded(command), async |rig| {
         rig.spawn(ExecutorId(1), 1);
         let Death { running, cause, .. } = rig.death().await;
         assert!(running.is_empty());
@@ -165,7 +165,7 @@ fn error_names_a_missing_program() {
         has_history: false,
         cache: None,
     };
-    with_launch(Launch::Own(command), async |rig| {
+    with_launch(Launch::Embedded(command), async |rig| {
         rig.spawn(ExecutorId(1), 1);
         let text = rig.death().await.cause.to_string();
         assert!(text.contains("No such file") && !text.contains("cannot run"), "{text}");

@@ -30,7 +30,7 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
                     let Some(number) = working[1 - idle].filter(|_| working[idle].is_none()) else {
                         continue;
                     };
-                    let taken = rig.pool.take(executors[1 - idle], attempt(number), Share::Half);
+                    let taken = rig.pool.take_back(executors[1 - idle], attempt(number), Share::Half);
                     let ExecutorEvent::Taken { range: returned, .. } = taken else {
                         continue;
                     };
@@ -69,12 +69,12 @@ fn worker_can_withdraw_all_tasks_that_have_not_started() {
         rig.load(executor, 1, &calls([delayed(waits_for)(Some(gate.clone()))]));
         rig.load(executor, 2, &calls((0..1000).map(delayed(spin))));
         let taken = |range| ExecutorEvent::Taken { attempt: attempt(2), range };
-        let all = rig.pool.take(executor, attempt(2), Share::All);
+        let all = rig.pool.take_back(executor, attempt(2), Share::All);
         assert_eq!(all, taken(TaskRange::new(0, 1000)));
         std::fs::write(gate, "").unwrap();
         assert_eq!(rig.finish(1).await.len(), 1);
         assert!(rig.finish(2).await.is_empty());
-        let nothing = rig.pool.take(executor, attempt(2), Share::All);
+        let nothing = rig.pool.take_back(executor, attempt(2), Share::All);
         assert_eq!(nothing, taken(TaskRange::default()));
     });
 }

@@ -44,12 +44,12 @@ fn with_worker(
     };
     let config = Config {
         agent: agent.clone(),
-        launch: Launch::Own(ExecutorCommand::own(args)),
+        launch: Launch::Embedded(ExecutorCommand::own(args)),
         scratch: directory.path().to_owned(),
         output: tokio::sync::mpsc::channel(1).0,
         blobs: crate::support::blobs(directory.path()),
-        plane: None,
-        alone_max: std::time::Duration::ZERO,
+        data_plane: None,
+        leaderless_timeout: std::time::Duration::ZERO,
         idle_timeout: None,
         status_requests: tokio::sync::mpsc::channel(1).1,
         slots: None,

@@ -17,8 +17,8 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment, SegmentBuilder};
 use allhands_common::wire::worker::WorkerBatch;
 use allhands_store::scratch::Directory;
-use allhands_worker::blobs::{Blobs, StorePlace};
-use allhands_worker::pool::output::Written;
+use allhands_worker::blobs::{Blobs, StoreConfig};
+use allhands_worker::pool::output::OutputLines;
 use allhands_worker::pool::{ExecutorCommand, Launch, Pool, PoolConfig};
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -28,7 +28,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Rig {
     pub(crate) pool: Pool,
-    pub(crate) output: mpsc::Receiver<Written>,
+    pub(crate) output: mpsc::Receiver<OutputLines>,
     events: mpsc::Receiver<(ExecutorId, ExecutorEvent)>,
     _directory: Directory,
 }
@@ -58,7 +58,7 @@ pub(crate) fn with_pool(name: &str, test: impl AsyncFnOnce(&mut Rig)) {
     allhands::executor::enter_if_executor();
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
     let args = ["--exact", name].into_iter().chain(flags);
-    with_launch(Launch::Own(ExecutorCommand::own(args)), test);
+    with_launch(Launch::Embedded(ExecutorCommand::own(args)), test);
 }
 
 /// Runs `test` with a pool that starts executors as `launch` says.
@@ -82,7 +82,7 @@ pub(crate) fn with_launch(launch: Launch, test: impl AsyncFnOnce(&mut Rig)) {
 /// What the executors of a pool in `directory` may borrow.
 pub(crate) fn blobs(directory: &Path) -> Blobs {
     let (dir, cluster) = (directory.join("blobs"), ClusterId::default());
-    Blobs::embedded(StorePlace { dir, cluster, quota_bytes: 64 << 20 })
+    Blobs::embedded(StoreConfig { dir, cluster, quota_bytes: 64 << 20 })
 }
 
 impl Rig {

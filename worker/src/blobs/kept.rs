@@ -35,10 +35,10 @@ static FETCH_PERMITS: Semaphore = Semaphore::const_new(64);
 const PERMIT_HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// How often syncing a blob is tried while the process has too many open files.
-const SYNCS_MAX: u32 = 60;
+const SYNC_TRIES_MAX: u32 = 60;
 
 /// The pause between those tries.
-const SYNC_AGAIN: Duration = Duration::from_secs(10);
+const SYNC_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct KeptBlobs {
@@ -59,7 +59,7 @@ struct Entry {
 #[derive(Debug)]
 enum State {
     /// Stored and pinned.
-    Here,
+    Pinned,
     /// A file in place, held open.
     #[expect(dead_code, reason = "it stays open as long as this")]
     File(Arc<FileInPlace>),
@@ -99,12 +99,12 @@ impl Blobs {
                 continue;
             }
             if let Some(before) = kept.blobs.remove(&blob.id) {
-                self.end(&blob.id, before);
+                self.release_entry(&blob.id, before);
             }
             let state = match (is_pinned, &self.0.fetcher) {
                 (true, _) => {
-                    write_through(&store, blob.id, owner);
-                    State::Here
+                    sync_in_background(&store, blob.id, owner);
+                    State::Pinned
                 }
                 // An embedded cluster has no other machine to fetch from.
                 (false, None) => match self.open_file(&blob.id) {
@@ -166,18 +166,18 @@ impl Blobs {
             && let Ok(store) = self.store()
         {
             store.pin(&blob, entry.owner)?;
-            write_through(&store, blob, entry.owner);
-            entry.state = State::Here;
+            sync_in_background(&store, blob, entry.owner);
+            entry.state = State::Pinned;
         }
         Ok(())
     }
 
     /// Handles evicted blobs. Returns a message to the leader for each one that was kept.
-    pub(crate) fn gone(&self, blobs: &[BlobId]) -> Vec<FromWorker> {
+    pub(crate) fn handle_evicted(&self, blobs: &[BlobId]) -> Vec<FromWorker> {
         let Ok(store) = self.store() else { return Vec::new() };
         let mut kept = self.kept();
         let is_lost = |blob: &&BlobId| {
-            let was_here = |entry: &Entry| matches!(entry.state, State::Here);
+            let was_here = |entry: &Entry| matches!(entry.state, State::Pinned);
             kept.blobs.get(*blob).is_some_and(was_here) && !store.has_all(blob)
         };
         let lost: Vec<BlobId> = blobs.iter().filter(is_lost).copied().collect();
@@ -191,17 +191,17 @@ impl Blobs {
         let mut kept = self.kept();
         for blob in blobs {
             if let Some(entry) = kept.blobs.remove(blob) {
-                self.end(blob, entry);
+                self.release_entry(blob, entry);
             }
         }
     }
 
-    fn end(&self, blob: &BlobId, entry: Entry) {
+    fn release_entry(&self, blob: &BlobId, entry: Entry) {
         match (entry.state, self.store()) {
             (State::Fetching(task), _) => task.abort(),
-            (State::Here, Ok(store)) => _ = store.release(blob, entry.owner),
+            (State::Pinned, Ok(store)) => _ = store.release(blob, entry.owner),
             // A store that cannot be opened has no pins.
-            (State::Here, Err(_)) | (State::File(_), _) => {}
+            (State::Pinned, Err(_)) | (State::File(_), _) => {}
         }
     }
 
@@ -222,7 +222,7 @@ impl Blobs {
                  deleted"
             );
         }
-        gone.into_iter().for_each(|(blob, entry)| self.end(&blob, entry));
+        gone.into_iter().for_each(|(blob, entry)| self.release_entry(&blob, entry));
         // Also release job pins from before this process started, if the job has ended or keeps the blob elsewhere.
         let Ok(store) = self.store() else { return };
         for BlobInfo { id, owners, .. } in store.list() {
@@ -252,13 +252,13 @@ async fn with_permit<T>(fetching: impl Future<Output = T>) -> T {
 }
 
 /// Syncs a detached job's blob to disk in the background, so that it survives a crash of the machine.
-fn write_through(store: &Store, blob: BlobId, owner: Owner) {
+fn sync_in_background(store: &Store, blob: BlobId, owner: Owner) {
     if !matches!(owner, Owner::Job(_)) {
         return;
     }
     let store = store.clone();
     task::spawn(async move {
-        for _ in 0..SYNCS_MAX {
+        for _ in 0..SYNC_TRIES_MAX {
             let store = store.clone();
             let done = task::spawn_blocking(move || store.make_durable(&blob)).await;
             let Ok(Err(error)) = done else { return };
@@ -267,7 +267,7 @@ fn write_through(store: &Store, blob: BlobId, owner: Owner) {
                 return;
             }
             // There is no notification when descriptors become free.
-            sleep(SYNC_AGAIN).await;
+            sleep(SYNC_RETRY_DELAY).await;
         }
     });
 }
@@ -289,13 +289,13 @@ mod tests {
     use allhands_common::id::{ClusterId, JobId};
 
     use super::*;
-    use crate::blobs::StorePlace;
+    use crate::blobs::StoreConfig;
 
     #[test]
     fn worker_unpins_blobs_that_a_new_leader_does_not_ask_for() {
         let dir = tempfile::tempdir().unwrap();
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
-        let blobs = Blobs::embedded(StorePlace { dir: path, cluster, quota_bytes: 64 << 20 });
+        let blobs = Blobs::embedded(StoreConfig { dir: path, cluster, quota_bytes: 64 << 20 });
         let store = blobs.store().unwrap();
         let [a, b, c] = [b"a", b"b", b"c"].map(|text| store.put_bytes(text).unwrap());
         let reference = |blob: &Blob| BlobRef { id: blob.id(), bytes: 1 };
@@ -321,9 +321,9 @@ mod tests {
         assert_eq!(pinned(), sorted(vec![a_ref.id, b_ref.id, c_ref.id]), "it may still be said");
         blobs.end_round();
         assert_eq!(pinned(), sorted(vec![b_ref.id, c_ref.id]));
-        assert!(blobs.is_awaited());
+        assert!(blobs.has_blobs_to_serve());
         blobs.release(&[b_ref.id, c_ref.id, a_ref.id]);
-        assert!(pinned().is_empty() && !blobs.is_awaited());
+        assert!(pinned().is_empty() && !blobs.has_blobs_to_serve());
     }
 
     #[tokio::test]
@@ -333,7 +333,7 @@ mod tests {
         let (path, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
         let start = || {
             let dir = path.clone();
-            Blobs::embedded(StorePlace { dir, cluster, quota_bytes: 64 << 20 })
+            Blobs::embedded(StoreConfig { dir, cluster, quota_bytes: 64 << 20 })
         };
         let owners = |blobs: &Blobs| {
             let all = blobs.store().unwrap().list().into_iter();
@@ -373,7 +373,7 @@ mod tests {
     fn in_process_worker_keeps_a_needed_blob_after_its_handle_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let (store, cluster) = (dir.path().join("blobs"), ClusterId([7; 16]));
-        let blobs = Blobs::embedded(StorePlace { dir: store, cluster, quota_bytes: 64 << 20 });
+        let blobs = Blobs::embedded(StoreConfig { dir: store, cluster, quota_bytes: 64 << 20 });
         let path = dir.path().join("array");
         std::fs::write(&path, b"abcdef").unwrap();
         let file = Arc::new(FileInPlace::open(&path).unwrap());

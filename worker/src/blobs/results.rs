@@ -91,7 +91,7 @@ impl Results {
     }
 
     /// The keys of these tasks of a batch that have blobs here.
-    fn of(&self, batch: &BatchId, tasks: TaskRange) -> Vec<(AttemptId, u32)> {
+    fn keys_of(&self, batch: &BatchId, tasks: TaskRange) -> Vec<(AttemptId, u32)> {
         let first = |index| (index, AttemptId::default());
         let theirs = self.by_batch.get(batch).into_iter();
         let theirs = theirs.flat_map(|all| all.range(first(tasks.start)..first(tasks.end)));
@@ -106,7 +106,7 @@ impl Blobs {
         // Without seals the executor could change the bytes after they are hashed. One that runs as this user could also
         // change any file of the store.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
-        let is_like_a_blob = is_like_a_blob(&file, bytes);
+        let is_like_a_blob = matches_store_files(&file, bytes);
         if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
             return Err(bad(
                 "the executor handed the result to the worker in a file that is still writable; \
@@ -115,12 +115,12 @@ impl Blobs {
         }
         let range = FileRange { file, offset: 0, bytes };
         let map = range.map().map_err(|error| bad(&chain(&error)))?;
-        let store = self.store().map_err(|error| full(&error))?;
+        let store = self.store().map_err(|error| store_failure(&error))?;
         let stored = match is_like_a_blob {
             true => store.put_file(range.file.as_fd(), &map),
             false => store.put_bytes(&map),
         };
-        Ok(self.hold_new(of, stored.map_err(|error| full(&error))?))
+        Ok(self.hold_new(of, stored.map_err(|error| store_failure(&error))?))
     }
 
     /// Like [`Self::keep`], for a result that only the program reads. In an embedded cluster it never travels, and needs no hash.
@@ -130,7 +130,7 @@ impl Blobs {
         file: OwnedFd,
         bytes: u64,
     ) -> Result<BlobRef, Cause> {
-        let stays = self.0.fetcher.is_none() && is_like_a_blob(&file, bytes);
+        let stays = self.0.fetcher.is_none() && matches_store_files(&file, bytes);
         match stays.then(|| self.store().ok()?.put_unhashed(file.as_fd(), bytes)).flatten() {
             Some(blob) => Ok(self.hold_new(of, blob)),
             None => self.keep(of, file, bytes),
@@ -140,9 +140,9 @@ impl Blobs {
     /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array
     /// stays as long as a [long result](Self::keep) does.
     pub(crate) fn stream(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
-        let store = self.store().map_err(|error| full(&error))?;
+        let store = self.store().map_err(|error| store_failure(&error))?;
         let streamed = store.put_single_threaded(PiecesReader::new(File::from(pipe)));
-        Ok(self.hold_new(of, streamed.map_err(|error| full(&error))?))
+        Ok(self.hold_new(of, streamed.map_err(|error| store_failure(&error))?))
     }
 
     fn hold_new(&self, of: Producer, blob: Blob) -> BlobRef {
@@ -156,7 +156,7 @@ impl Blobs {
 
     /// Marks the tasks of `outcomes` as ended, starting at `first`, and holds the blobs that the outcomes refer to. Other tasks
     /// may have produced those blobs, and their batches may be forgotten first.
-    pub(crate) fn concluded(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
+    pub(crate) fn mark_ended(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
         let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
         self.results().by_task.range_mut(tasks).for_each(|(_, held)| held.ended = true);
         for row in outcomes.ranges_with_names().flat_map(|rows| rows.start..rows.end) {
@@ -165,13 +165,13 @@ impl Blobs {
             let of = Producer { attempt, task: TaskId { index: first.index + row, ..first } };
             for content in contents_of(tag, &strings[..arity]) {
                 if let Content::Blob { id, .. } = content {
-                    self.name(of, &id);
+                    self.mark_referenced(of, &id);
                 }
             }
         }
     }
 
-    fn name(&self, of: Producer, id: &BlobId) {
+    fn mark_referenced(&self, of: Producer, id: &BlobId) {
         let mut results = self.results();
         let held = results.by_task.get_mut(&(of.attempt, of.task.index));
         let own = held.and_then(|held| held.blobs.iter_mut().find(|(blob, _)| blob.id() == *id));
@@ -184,7 +184,7 @@ impl Blobs {
 
     /// Releases these tasks' blobs, except those that their outcomes refer to. Called once the outcomes are decided, or there
     /// are none, and the leader has said what to keep for the tasks' calls.
-    pub(crate) fn settled(&self, attempt: AttemptId, tasks: TaskRange) {
+    pub(crate) fn release_unreferenced(&self, attempt: AttemptId, tasks: TaskRange) {
         let mut results = self.results();
         let theirs = results.by_task.range((attempt, tasks.start)..(attempt, tasks.end));
         let theirs: Vec<_> = theirs.map(|(key, _)| *key).collect();
@@ -205,7 +205,7 @@ impl Blobs {
     /// equal bytes keep their own holds.
     pub fn claim(&self, batch: BatchId, task: u32, id: &BlobId) -> Option<Blob> {
         let mut results = self.results();
-        let theirs = results.of(&batch, TaskRange::new(task, task.saturating_add(1)));
+        let theirs = results.keys_of(&batch, TaskRange::new(task, task.saturating_add(1)));
         let has_it = |key: &(AttemptId, u32)| {
             let held = results.by_task.get(key);
             held.is_some_and(|held| held.blobs.iter().any(|(blob, _)| blob.id() == *id))
@@ -217,9 +217,9 @@ impl Blobs {
     }
 
     /// Releases all blobs of these tasks of `batch`.
-    pub(crate) fn fetched(&self, batch: BatchId, tasks: &[TaskRange]) {
+    pub(crate) fn release_tasks(&self, batch: BatchId, tasks: &[TaskRange]) {
         let mut results = self.results();
-        let theirs: Vec<_> = tasks.iter().flat_map(|tasks| results.of(&batch, *tasks)).collect();
+        let theirs: Vec<_> = tasks.iter().flat_map(|tasks| results.keys_of(&batch, *tasks)).collect();
         let gone: Vec<_> =
             theirs.into_iter().flat_map(|key| results.take(key, |_| false)).collect();
         drop(results);
@@ -228,7 +228,7 @@ impl Blobs {
 
     /// Releases all blobs of `batch`, including those that arrive later.
     pub(crate) fn forget(&self, batch: BatchId) {
-        self.fetched(batch, &[TaskRange::new(0, u32::MAX)]);
+        self.release_tasks(batch, &[TaskRange::new(0, u32::MAX)]);
         let mut results = self.results();
         results.forgotten.truncate(FORGOTTEN_MAX - 1);
         results.forgotten.push_front(batch);
@@ -240,20 +240,20 @@ impl Blobs {
     }
 
     /// Whether the worker holds results or kept blobs that others may still fetch.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(crate) fn has_blobs_to_serve(&self) -> bool {
         !self.results().by_task.is_empty() || self.has_kept()
     }
 }
 
 /// Whether a file of `bytes` bytes has the owner and the mode of the store's own.
-fn is_like_a_blob(file: &OwnedFd, bytes: u64) -> bool {
+fn matches_store_files(file: &OwnedFd, bytes: u64) -> bool {
     fstat(file).is_ok_and(|stat| {
         let is_own = stat.st_uid == geteuid().as_raw();
         is_own && stat.st_mode & 0o222 == 0 && u64::try_from(stat.st_size) == Ok(bytes)
     })
 }
 
-fn full(error: &dyn std::error::Error) -> Cause {
+fn store_failure(error: &dyn std::error::Error) -> Cause {
     Cause::Unlent {
         message: format!("the worker cannot store the task's result: {}", chain(error)),
     }

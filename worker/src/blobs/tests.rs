@@ -6,7 +6,7 @@ use std::io::Write as _;
 use super::*;
 
 fn blobs(dir: &tempfile::TempDir) -> Blobs {
-    let place = StorePlace {
+    let place = StoreConfig {
         dir: dir.path().join("blobs"),
         cluster: ClusterId([7; 16]),
         quota_bytes: 1 << 30,

@@ -12,11 +12,11 @@ use allhands_common::blob::CHUNK_BYTES;
 pub(super) const BYTES_MAX: u64 = 1 << 30;
 
 /// The least number of windows that fit in a store: usually more than the tasks that use one.
-const OF_STORE: u64 = 64;
+const WINDOWS_PER_STORE_MIN: u64 = 64;
 
 /// The window length for a store with this quota.
-pub(super) fn bytes_in(quota_bytes: u64) -> u64 {
-    let fair = (quota_bytes / OF_STORE).clamp(u64::from(CHUNK_BYTES), BYTES_MAX);
+pub(super) fn size_for_quota(quota_bytes: u64) -> u64 {
+    let fair = (quota_bytes / WINDOWS_PER_STORE_MIN).clamp(u64::from(CHUNK_BYTES), BYTES_MAX);
     1 << fair.ilog2()
 }
 
@@ -55,8 +55,8 @@ mod tests {
 
     #[test]
     fn blobs_are_memory_mapped_in_pieces_much_smaller_than_the_store_quota() {
-        assert_eq!(bytes_in(1 << 40), GIB);
-        assert_eq!(bytes_in(10 * GIB), GIB / 8);
-        assert_eq!(bytes_in(0), 1 << 20, "not less than a chunk");
+        assert_eq!(size_for_quota(1 << 40), GIB);
+        assert_eq!(size_for_quota(10 * GIB), GIB / 8);
+        assert_eq!(size_for_quota(0), 1 << 20, "not less than a chunk");
     }
 }

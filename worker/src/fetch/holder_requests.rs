@@ -17,7 +17,7 @@ use super::reporter::BlobReporter;
 
 /// This worker's open requests about holders.
 #[derive(Debug, Clone)]
-pub(super) struct Wants {
+pub(super) struct HolderRequests {
     open: Arc<Mutex<BTreeMap<BlobId, OpenRequest>>>,
     pub(super) to_leader: mpsc::Sender<FromWorker>,
 }
@@ -35,15 +35,15 @@ struct OpenRequest {
 
 /// One waiter for a blob.
 #[derive(Debug)]
-pub(super) struct Want {
+pub(super) struct BlobWaiter {
     blob: BlobRef,
-    wants: Wants,
+    requests: HolderRequests,
     reporter: BlobReporter,
     responses: HolderUpdates,
     changed: watch::Receiver<Option<String>>,
 }
 
-impl Wants {
+impl HolderRequests {
     pub(super) fn new(to_leader: mpsc::Sender<FromWorker>) -> Self {
         Self { open: Arc::default(), to_leader }
     }
@@ -53,19 +53,19 @@ impl Wants {
     }
 
     /// Adds a waiter for a blob. The first waiter asks the leader for its holders.
-    pub(super) async fn want(
+    pub(super) async fn add_waiter(
         &self,
         blob: BlobRef,
         reporter: &BlobReporter,
-    ) -> Result<Want, FetchError> {
+    ) -> Result<BlobWaiter, FetchError> {
         let (mut want, first) = {
             let mut open = self.open();
             let new = || OpenRequest { bytes: blob.bytes, ..OpenRequest::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
             entry.waiting += 1;
             let (responses, changed) = (entry.inquiry.subscribe(), entry.changed.subscribe());
-            let (wants, reporter) = (self.clone(), reporter.clone());
-            let want = Want { blob, wants, reporter, responses, changed };
+            let (requests, reporter) = (self.clone(), reporter.clone());
+            let want = BlobWaiter { blob, requests, reporter, responses, changed };
             (want, entry.waiting == 1)
         };
         if first {
@@ -88,7 +88,7 @@ impl Wants {
     }
 
     /// All open requests, for a new leader.
-    pub(super) fn all_again(&self) -> Vec<FromWorker> {
+    pub(super) fn resend_all(&self) -> Vec<FromWorker> {
         let again = |(blob, open): (&BlobId, &OpenRequest)| {
             open.inquiry.on_leader_changed();
             let blob = BlobRef { id: *blob, bytes: open.bytes };
@@ -111,9 +111,9 @@ impl Wants {
     }
 }
 
-impl Want {
+impl BlobWaiter {
     /// Resolves when the blob's source file is known to have changed. That ends the fetch at any stage.
-    pub(super) fn changed(&self) -> impl Future<Output = FetchError> + use<> {
+    pub(super) fn wait_for_source_change(&self) -> impl Future<Output = FetchError> + use<> {
         let (blob, mut changed) = (self.blob.id, self.changed.clone());
         async move {
             let path = changed.wait_for(Option::is_some).await.ok().and_then(|path| path.clone());
@@ -126,13 +126,13 @@ impl Want {
     }
 }
 
-impl HolderLookup for Want {
+impl HolderLookup for BlobWaiter {
     type Error = FetchError;
 
     async fn request_holders(&mut self, use_relay: bool) -> Result<(), FetchError> {
         let message = FromWorker::WantBlob { blob: self.blob, use_relay };
         let stopped = |_| FetchError::Stopped { blob: self.blob.id };
-        self.wants.to_leader.send(message).await.map_err(stopped)
+        self.requests.to_leader.send(message).await.map_err(stopped)
     }
 
     fn responses(&mut self) -> &mut HolderUpdates {
@@ -149,9 +149,9 @@ impl HolderLookup for Want {
     }
 }
 
-impl Drop for Want {
+impl Drop for BlobWaiter {
     fn drop(&mut self) {
-        let mut open = self.wants.open();
+        let mut open = self.requests.open();
         if let Some(entry) = open.get_mut(&self.blob.id) {
             entry.waiting -= 1;
             if entry.waiting == 0 {

@@ -26,13 +26,13 @@ impl Fetcher {
         // Register before checking for a data fetch of the same blob. That fetch does the same, so at least one of the two yields.
         let _arrival = self.programs.receive(Arc::clone(assembly));
         let transfer = self.transfer.clone();
-        (!self.wants.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })
+        (!self.requests.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })
     }
 }
 
 impl ProgramFetch {
     /// Fetches the missing chunks from `holder`, which may still be fetching them itself.
-    pub(crate) async fn trail(&self, holder: Holder) -> Result<(), FetchError> {
+    pub(crate) async fn fetch_from(&self, holder: Holder) -> Result<(), FetchError> {
         let (blob, length, holders) = (self.blob.id, self.blob.bytes, vec![(holder, true)]);
         let fetch = Fetch { blob, length, bytes: None, holders, timeout: FETCH_TIMEOUT };
         self.transfer.fetch_pipelined(fetch).await.map(drop)

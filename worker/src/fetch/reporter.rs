@@ -14,7 +14,7 @@ use allhands_store::blobs::{BlobInfo, Store};
 use tokio::sync::{Notify, mpsc};
 
 /// The pause between scans. Scanning 8,192 blobs takes a few milliseconds.
-const PAUSE: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct BlobReporter(Arc<Shared>);
@@ -32,7 +32,7 @@ struct State {
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
     /// Blobs to report in the next scan, even if unchanged.
-    asked: BTreeSet<BlobId>,
+    forced: BTreeSet<BlobId>,
 }
 
 impl BlobReporter {
@@ -48,14 +48,14 @@ impl BlobReporter {
     }
 
     /// The changes since the accepted registration was built. A coordinator that did not lead yet has missed their reports.
-    pub(super) fn registered(&self) -> Vec<FromWorker> {
+    pub(super) fn changes_since_registration(&self) -> Vec<FromWorker> {
         let state = self.state();
         changes(&state.registered, &state.reported, &BTreeSet::new())
     }
 
     /// Reports at once whether a blob is here.
     pub(super) fn report_now(&self, blob: BlobId) {
-        self.state().asked.insert(blob);
+        self.state().forced.insert(blob);
         self.0.wake.notify_one();
     }
 
@@ -73,7 +73,7 @@ impl BlobReporter {
                 }
             }
             // A notification during the scan is remembered, and ends this wait at once.
-            _ = tokio::time::timeout(PAUSE, self.0.wake.notified()).await;
+            _ = tokio::time::timeout(SCAN_INTERVAL, self.0.wake.notified()).await;
         }
     }
 
@@ -86,10 +86,10 @@ impl BlobReporter {
         let listed: Vec<(BlobRef, bool)> =
             listed.iter().map(|blob| (reference(blob), is_whole(blob))).collect();
         let mut state = self.state();
-        let asked = std::mem::take(&mut state.asked);
+        let forced = std::mem::take(&mut state.forced);
         let reported = std::mem::replace(&mut state.reported, listed.clone());
         drop(state);
-        changes(&reported, &listed, &asked)
+        changes(&reported, &listed, &forced)
     }
 }
 
@@ -97,16 +97,16 @@ impl BlobReporter {
 fn changes(
     reported: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],
-    asked: &BTreeSet<BlobId>,
+    forced: &BTreeSet<BlobId>,
 ) -> Vec<FromWorker> {
     let reported: BTreeMap<BlobRef, bool> = reported.iter().copied().collect();
     let there: BTreeMap<BlobRef, bool> = listed.iter().copied().collect();
     let come = there
         .iter()
-        .filter(|(blob, whole)| reported.get(blob) != Some(whole) || asked.contains(&blob.id));
+        .filter(|(blob, whole)| reported.get(blob) != Some(whole) || forced.contains(&blob.id));
     let come: Vec<(BlobRef, bool)> = come.map(|(blob, whole)| (*blob, *whole)).collect();
     let there: BTreeSet<BlobId> = there.keys().map(|blob| blob.id).collect();
-    let gone = reported.keys().map(|blob| &blob.id).chain(asked);
+    let gone = reported.keys().map(|blob| &blob.id).chain(forced);
     let gone: BTreeSet<BlobId> = gone.filter(|blob| !there.contains(blob)).copied().collect();
     let gone: Vec<BlobId> = gone.into_iter().collect();
     let gone = gone.chunks(BLOB_UPDATES_MAX).map(|some| (Vec::new(), some.to_vec()));
@@ -188,13 +188,13 @@ mod tests {
         let reporter = BlobReporter::default();
         reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]);
         reporter.register();
-        assert_eq!(reporter.registered(), []);
+        assert_eq!(reporter.changes_since_registration(), []);
         reporter.compare(vec![info(2, 2, 2), info(3, 2, 3)]);
         let messages = [have(&[], &[id(1)]), have(&[(id(3), true)], &[])];
-        assert_eq!(reporter.registered(), messages);
-        assert_eq!(reporter.registered(), messages, "by whichever leader takes it");
+        assert_eq!(reporter.changes_since_registration(), messages);
+        assert_eq!(reporter.changes_since_registration(), messages, "by whichever leader takes it");
         reporter.register();
-        assert_eq!(reporter.registered(), []);
+        assert_eq!(reporter.changes_since_registration(), []);
     }
 
     #[test]

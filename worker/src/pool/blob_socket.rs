@@ -32,7 +32,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::handle::{ExecutorHandle, StartedTask};
-use crate::blobs::{Blobs, Lent, Producer};
+use crate::blobs::{Blobs, LentRange, Producer};
 
 /// Requests in progress: one per lane, since each lane waits for its response.
 const REQUESTS_MAX: usize = LANES_MAX as usize;
@@ -41,7 +41,7 @@ const REQUESTS_MAX: usize = LANES_MAX as usize;
 const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 
 /// Shorter waits for data are not recorded in the history.
-const FETCH_NOTED: Duration = Duration::from_millis(10);
+const RECORDED_FETCH_MIN: Duration = Duration::from_millis(10);
 
 type Events = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
@@ -52,7 +52,7 @@ pub(super) struct LentFiles(RefCell<BTreeSet<FileRef>>);
 impl LentFiles {
     /// The path of one such file that has been modified, if any.
     pub(super) fn changed(&self, blobs: &Blobs) -> Option<PathBuf> {
-        self.0.borrow().iter().find_map(|file| blobs.changed(file))
+        self.0.borrow().iter().find_map(|file| blobs.path_if_changed(file))
     }
 }
 
@@ -70,14 +70,14 @@ pub(super) async fn serve(
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
     let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
     let (mut requests, mut streams) = (JoinSet::new(), JoinSet::new());
-    let mut crowded = blobs.crowded();
+    let mut store_full = blobs.store_full();
     loop {
         let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
             fd_passing::receive(socket, BLOB_REQUEST_BYTES_MAX)
         });
         let received = tokio::select! {
             received = receiving => received,
-            Ok(()) = crowded.changed() => {
+            Ok(()) = store_full.changed() => {
                 // If the send fails, the previous notice is still unread, which is enough.
                 _ = fd_passing::try_send(&blob_socket, RELEASE_MAPPED_BLOBS, &[]);
                 continue;
@@ -154,7 +154,7 @@ pub(super) async fn serve(
                 }
             };
             if let Reply::Lent { in_place: Some(file), .. } = &response {
-                handle.lent.0.borrow_mut().insert(*file);
+                handle.lent_files.0.borrow_mut().insert(*file);
             }
             // Sending fails only if the executor is gone.
             _ = send_reply(&reply, &response, file.as_ref());
@@ -175,7 +175,7 @@ async fn lend(
         Ok(held) => held,
         Err(cause) => return (Reply::Refused(cause), None),
     };
-    if asked.elapsed() >= FETCH_NOTED
+    if asked.elapsed() >= RECORDED_FETCH_MIN
         && let Some(load) = handle.loads.borrow().first()
     {
         let us = asked.elapsed().as_micros() as u64;
@@ -185,7 +185,7 @@ async fn lend(
     }
     let lent = spawn_blocking(move || (blobs.lend(content, range), held)).await;
     match lent {
-        Ok((Ok(Lent { start, file: FileRange { file, offset, bytes }, in_place }), _)) => {
+        Ok((Ok(LentRange { start, file: FileRange { file, offset, bytes }, in_place }), _)) => {
             let end = start + bytes;
             (Reply::Lent { start, end, offset, in_place }, Some(file))
         }
@@ -226,11 +226,11 @@ async fn reply_when_stored<E: Display>(
 
 /// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's limited blocking pool.
 async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     // Sending fails only if the executor is gone.
-    let job = move || drop(tell.send(job()));
+    let job = move || drop(sender.send(job()));
     thread::Builder::new().name("allhands-array".into()).spawn(job)?;
-    told.await.map_err(io::Error::other)
+    receiver.await.map_err(io::Error::other)
 }
 
 fn too_many_streams() -> Cause {

@@ -38,7 +38,7 @@ const THREAD_VARIABLES: [&str; 10] = [
 ];
 
 /// How long a program may take from its start to `init()`.
-const START_MAX: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The variable by which a program asks for more seconds: a script may have to install its dependencies first.
 const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
@@ -46,11 +46,11 @@ const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 /// How long this executor may take to reach `init()`.
 pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
     let seconds = spawn.options.variable(START_VARIABLE).and_then(|it| it.parse::<u16>().ok());
-    seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))
+    seconds.map_or(START_TIMEOUT, |seconds| Duration::from_secs(seconds.into()))
 }
 
 /// The value of [`SOCKET_VARIABLE`] for the executor that is to connect to `socket`.
-fn announced(socket: &Path) -> OsString {
+fn socket_variable_value(socket: &Path) -> OsString {
     let mut announced = OsString::from(format!("{}:", std::process::id()));
     announced.push(socket);
     announced
@@ -60,9 +60,9 @@ fn announced(socket: &Path) -> OsString {
 #[derive(Debug, Clone)]
 pub enum Launch {
     /// Embedded cluster: always this command, which runs the client's own program.
-    Own(ExecutorCommand),
+    Embedded(ExecutorCommand),
     /// A worker daemon: from its program store, through its helper.
-    Stored(Stored),
+    Daemon(DaemonLaunch),
 }
 
 /// A program, its arguments and its environment.
@@ -111,7 +111,7 @@ impl Environment {
 
 /// How a worker daemon starts programs from its store.
 #[derive(Debug, Clone)]
-pub struct Stored {
+pub struct DaemonLaunch {
     /// The program store's directory, as an absolute path.
     pub programs: PathBuf,
     /// The executable whose hidden subcommand is [`helper::executor_helper`].
@@ -135,7 +135,7 @@ impl PoolConfig {
     ) -> Command {
         let mut is_restored = false;
         let mut command = match &self.launch {
-            Launch::Own(own) => {
+            Launch::Embedded(own) => {
                 let mut command = Command::new(&own.exe);
                 command.args(&own.args);
                 if own.exe == Path::new(OWN_EXECUTABLE) {
@@ -152,7 +152,7 @@ impl PoolConfig {
                 command.envs(own.cache.iter().map(|cache| (spool::CACHE_VARIABLE, cache)));
                 command
             }
-            Launch::Stored(stored) => stored.command(spawn, tmpdir),
+            Launch::Daemon(stored) => stored.command(spawn, tmpdir),
         };
         open_files::pass_original_limit(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
@@ -160,21 +160,21 @@ impl PoolConfig {
             // The user's setting for the whole program takes precedence.
             let is_set = match &self.launch {
                 _ if is_restored => command.get_envs().any(|(name, _)| name == variable),
-                Launch::Own(own) => own.environment.has(variable),
-                Launch::Stored(_) => false,
+                Launch::Embedded(own) => own.environment.has(variable),
+                Launch::Daemon(_) => false,
             };
             if !is_set {
                 command.env(variable, &cpus);
             }
         }
         command
-            .envs(gpus::narrowed(&spawn.gpus))
+            .envs(gpus::restricting_variables(&spawn.gpus))
             // Only the worker may notify systemd.
             .env_remove("NOTIFY_SOCKET")
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
             .envs(Variables::from(spawn.options.clone()))
             .envs(workspace.variables().iter().cloned())
-            .env(SOCKET_VARIABLE, announced(socket))
+            .env(SOCKET_VARIABLE, socket_variable_value(socket))
             .env(STORE_VARIABLE, self.blobs.dir())
             .process_group(0)
             .stdin(Stdio::null())
@@ -184,8 +184,8 @@ impl PoolConfig {
     }
 
     /// Gives an executor's output pipes to its user, who could not open `/dev/stderr` otherwise.
-    pub(super) fn hand_over(&self, spawn: &Spawn, pipes: &[OwnedFd]) {
-        if let Launch::Stored(stored) = &self.launch
+    pub(super) fn chown_pipes(&self, spawn: &Spawn, pipes: &[OwnedFd]) {
+        if let Launch::Daemon(stored) = &self.launch
             && let Ok(Some((user, group))) = stored.users.of(&spawn.owner)
         {
             pipes.iter().for_each(|pipe| _ = fchown(pipe, Some(user), Some(group)));
@@ -193,7 +193,7 @@ impl PoolConfig {
     }
 }
 
-impl Stored {
+impl DaemonLaunch {
     /// The directory of the executors' workspaces.
     pub fn workspaces(&self) -> PathBuf {
         self.programs.with_file_name("work")
@@ -206,7 +206,7 @@ impl Stored {
             workspace::describe_plain_view(&directory)?;
             let mut command = Command::new(&self.helper);
             command.arg(helper::SUBCOMMAND).env_clear().env(VIEW, &directory).current_dir("/");
-            if let Some((user, group)) = self.users.any() {
+            if let Some((user, group)) = self.users.least_privileged() {
                 command.uid(user).gid(group);
             }
             command.output()
@@ -230,8 +230,8 @@ impl Stored {
         // What a task writes must not end up beside the worker.
         command.current_dir(tmpdir.unwrap_or_else(|| "/".as_ref()));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
-        command.envs(gpus::of_worker()).envs(self.variables.iter().cloned());
-        if let Users::OfIdentities(_) = self.users {
+        command.envs(gpus::worker_variables()).envs(self.variables.iter().cloned());
+        if let Users::PerIdentity(_) = self.users {
             // Libraries ask for these first, and fail if the machine does not know the user either.
             command.envs([("USER", &**owner), ("LOGNAME", owner)]);
             command.env("HOME", tmpdir.unwrap_or_else(|| "/".as_ref()));

@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::handle::{ExecutorHandle, StartedTask};
 use super::output::{Stream, Tail};
-use crate::output_forwarder::Outlet;
+use crate::output_forwarder::OutputForwarder;
 
 /// Lines that become notes, per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;
@@ -38,19 +38,19 @@ const PIPE_BYTES: [usize; 2] = [64 << 10, 1 << 20];
 #[derive(Clone)]
 pub(super) struct Route {
     /// `None`: only by notes.
-    outlet: Option<Rc<Outlet>>,
+    forwarder: Option<Rc<OutputForwarder>>,
     owner: String,
     is_detached: bool,
 }
 
 impl Route {
     /// `None` if the program does not want what its tasks print.
-    pub(super) fn of(spawn: &Spawn, outlet: Option<&Rc<Outlet>>) -> Option<Self> {
-        let is_own = outlet.is_some_and(|outlet| outlet.links().is_none());
+    pub(super) fn of(spawn: &Spawn, forwarder: Option<&Rc<OutputForwarder>>) -> Option<Self> {
+        let is_own = forwarder.is_some_and(|forwarder| forwarder.links().is_none());
         let session = spawn.options.variable(SESSION);
         let is_wanted = spawn.options.variable(ECHO_VARIABLE).is_some_and(|it| !matches!(it, "" | "0"));
         (is_own || is_wanted).then(|| Self {
-            outlet: outlet.filter(|_| is_own || session.is_some()).cloned(),
+            forwarder: forwarder.filter(|_| is_own || session.is_some()).cloned(),
             owner: spawn.owner.clone(),
             is_detached: session.is_some_and(|session| session.ends_with(DETACHED_SUFFIX)),
         })
@@ -63,7 +63,7 @@ pub(super) struct Echo {
     handle: Rc<ExecutorHandle>,
     route: Route,
     /// Whether bytes have left the pipe that are not printed yet.
-    is_behind: Cell<bool>,
+    has_unprinted: Cell<bool>,
     flushes: mpsc::Sender<oneshot::Sender<()>>,
 }
 
@@ -80,11 +80,11 @@ pub(super) struct Listener {
 struct Lines {
     stream: Stream,
     /// The start of an incomplete line.
-    rest: Vec<u8>,
+    partial_line: Vec<u8>,
     /// The start of the current second, and the notes in it.
     budget: (Instant, u32),
     /// Dropped lines that have not been reported yet.
-    left_out: usize,
+    dropped_lines: usize,
 }
 
 impl Echo {
@@ -105,9 +105,9 @@ impl Echo {
             is_last: false,
             bytes: Bytes::new().into(),
         };
-        let lines = Lines { stream, rest: Vec::new(), budget: (Instant::now(), 0), left_out: 0 };
+        let lines = Lines { stream, partial_line: Vec::new(), budget: (Instant::now(), 0), dropped_lines: 0 };
         let (flushes, asked) = mpsc::channel(1);
-        let echo = Self { pipe, handle, route, is_behind: Cell::new(false), flushes };
+        let echo = Self { pipe, handle, route, has_unprinted: Cell::new(false), flushes };
         Ok((echo, Listener { flushes: asked, tail, piece, lines }))
     }
 
@@ -123,23 +123,23 @@ impl Echo {
                     None
                 }
             };
-            let was_resting = flush.is_some() && self.is_resting();
+            let was_resting = flush.is_some() && self.is_executor_idle();
             let (bytes, has_ended) = self.read();
             listener.tail.iter().for_each(|tail| tail.borrow_mut().push(&bytes));
-            let is_last = has_ended || was_resting && self.is_resting();
-            if !bytes.is_empty() || is_last && self.is_behind.get() || flush.is_some() {
-                tell(self.pass_on(&mut listener, bytes.into(), is_last, flush.is_some()).await)
+            let is_last = has_ended || was_resting && self.is_executor_idle();
+            if !bytes.is_empty() || is_last && self.has_unprinted.get() || flush.is_some() {
+                tell(self.forward(&mut listener, bytes.into(), is_last, flush.is_some()).await)
                     .await;
             }
             if has_ended {
-                return self.is_behind.set(false);
+                return self.has_unprinted.set(false);
             }
         }
     }
 
     /// Waits until the lines that were printed so far have arrived. So they precede their task's outcome, and the program's end.
     pub(super) async fn flush(&self) {
-        if self.is_behind.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
+        if self.has_unprinted.get() || ioctl_fionread(&self.pipe).is_ok_and(|bytes| bytes > 0) {
             let (done, is_done) = oneshot::channel();
             // The listener signals completion by dropping `done`, also when the stream has ended.
             _ = self.flushes.send(done).await;
@@ -147,7 +147,7 @@ impl Echo {
         }
     }
 
-    fn is_resting(&self) -> bool {
+    fn is_executor_idle(&self) -> bool {
         self.handle.cell.running(self.handle.lanes).next().is_none()
     }
 
@@ -164,32 +164,32 @@ impl Echo {
     }
 
     /// Has `bytes` printed, and returns their notes.
-    async fn pass_on(
+    async fn forward(
         &self,
         Listener { piece, lines, .. }: &mut Listener,
         bytes: Bytes,
         is_last: bool,
         is_flush: bool,
     ) -> Vec<Note> {
-        let Route { outlet, owner, is_detached } = &self.route;
-        let is_open = bytes.last().map_or_else(|| self.is_behind.get(), |byte| *byte != b'\n');
+        let Route { forwarder, owner, is_detached } = &self.route;
+        let is_open = bytes.last().map_or_else(|| self.has_unprinted.get(), |byte| *byte != b'\n');
         let is_news = !bytes.is_empty() || is_last && is_open;
         let task = self.handle.current_task();
-        self.is_behind.set(true);
-        let has_arrived = match outlet {
-            Some(outlet) if is_news => {
+        self.has_unprinted.set(true);
+        let has_arrived = match forwarder {
+            Some(forwarder) if is_news => {
                 (piece.number, piece.is_last) = (piece.number + 1, is_last);
                 let piece = PrintedOutput { bytes: bytes.clone().into(), ..piece.clone() };
                 let client = JobClient { job: self.handle.job.get(), owner: owner.clone() };
-                outlet.print(&client, *is_detached, &piece).await
+                forwarder.print(&client, *is_detached, &piece).await
             }
             Some(_) | None => false,
         };
-        let notes = match outlet.as_ref().is_some_and(|outlet| outlet.links().is_none()) {
+        let notes = match forwarder.as_ref().is_some_and(|forwarder| forwarder.links().is_none()) {
             true => Vec::new(),
             false => lines.notes(&bytes, is_last, task, has_arrived, is_flush),
         };
-        self.is_behind.set(is_open && !is_last || lines.left_out > 0);
+        self.has_unprinted.set(is_open && !is_last || lines.dropped_lines > 0);
         notes
     }
 }
@@ -208,28 +208,28 @@ impl Lines {
         if self.budget.0.elapsed() >= Duration::from_secs(1) {
             self.budget = (Instant::now(), 0);
         }
-        let is_open = bytes.last().map_or(!self.rest.is_empty(), |byte| *byte != b'\n');
+        let is_open = bytes.last().map_or(!self.partial_line.is_empty(), |byte| *byte != b'\n');
         let end = (is_last && is_open).then_some(&b"\n"[..]);
         for part in bytes.split_inclusive(|byte| *byte == b'\n').chain(end) {
-            let room = LINE_BYTES_MAX.saturating_sub(self.rest.len());
+            let room = LINE_BYTES_MAX.saturating_sub(self.partial_line.len());
             let line = part.strip_suffix(b"\n");
             let text = line.unwrap_or(part);
-            self.rest.extend_from_slice(&text[..text.len().min(room)]);
+            self.partial_line.extend_from_slice(&text[..text.len().min(room)]);
             if line.is_none() {
                 continue;
             }
             let is_told = self.budget.1 < LINES_PER_SECOND_MAX && texts.len() < NOTES_MAX - 1;
             if is_told {
                 self.budget.1 += 1;
-                texts.push(String::from_utf8_lossy(&self.rest).into_owned());
+                texts.push(String::from_utf8_lossy(&self.partial_line).into_owned());
             }
-            left_out += usize::from(!is_told || self.rest.len() == LINE_BYTES_MAX);
-            self.rest.clear();
+            left_out += usize::from(!is_told || self.partial_line.len() == LINE_BYTES_MAX);
+            self.partial_line.clear();
         }
         // Only what the program has missed is reported, and only along with lines, so that the reports do not become a flood.
-        self.left_out += if is_copy { 0 } else { left_out };
-        let missing = (self.left_out > 0 && (is_flush || is_last || !texts.is_empty())).then(|| {
-            let lines = std::mem::take(&mut self.left_out);
+        self.dropped_lines += if is_copy { 0 } else { left_out };
+        let missing = (self.dropped_lines > 0 && (is_flush || is_last || !texts.is_empty())).then(|| {
+            let lines = std::mem::take(&mut self.dropped_lines);
             format!(
                 "allhands: {lines} printed lines were left out or cut, because the worker has no \
                  direct link with the program"

@@ -10,7 +10,7 @@ use allhands_os::proc;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// Kills all descendants of the executor that had `socket`.
-pub(super) fn end(socket: &Path) {
+pub(super) fn kill_descendants(socket: &Path) {
     // Between the two is the id of its parent: the worker, or a template.
     let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
     let (name, path) = (name.concat(), path.concat());

@@ -11,20 +11,20 @@ const HIP: &str = "HIP_VISIBLE_DEVICES";
 const ROCR: &str = "ROCR_VISIBLE_DEVICES";
 
 /// The variables that hide GPUs, or decide what an index means.
-const SELECTING: [&str; 6] =
+const SELECTION_VARIABLES: [&str; 6] =
     [CUDA, HIP, ROCR, "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"];
 
 /// Those of them that this worker has.
-pub(super) fn of_worker() -> impl Iterator<Item = (&'static str, OsString)> {
-    SELECTING.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
+pub(super) fn worker_variables() -> impl Iterator<Item = (&'static str, OsString)> {
+    SELECTION_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)))
 }
 
 /// The variables that narrow the worker's GPUs to those with these indices. There are none without an index.
-pub(super) fn narrowed(gpus: &[u32]) -> Vec<(&'static str, String)> {
-    narrowed_with(gpus, |name| std::env::var(name).ok(), device_count)
+pub(super) fn restricting_variables(gpus: &[u32]) -> Vec<(&'static str, String)> {
+    restricting_variables_with(gpus, |name| std::env::var(name).ok(), device_count)
 }
 
-fn narrowed_with(
+fn restricting_variables_with(
     gpus: &[u32],
     variable: impl Fn(&str) -> Option<String>,
     device_count: impl FnOnce() -> usize,
@@ -32,7 +32,7 @@ fn narrowed_with(
     if gpus.is_empty() {
         return Vec::new();
     }
-    let [cuda, hip, rocr] = [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(listed));
+    let [cuda, hip, rocr] = [CUDA, HIP, ROCR].map(|name| variable(name).as_deref().map(parse_device_list));
     let cuda = cuda.or_else(|| hip.clone()).unwrap_or_else(|| {
         let count = rocr.map_or_else(device_count, |rocr| rocr.len());
         // If no device is known, the worker's offer is taken at its word.
@@ -41,19 +41,19 @@ fn narrowed_with(
         (0..count).map(|index| index.to_string()).collect()
     });
     let lists = [(CUDA, Some(cuda)), (HIP, hip)].into_iter();
-    lists.filter_map(|(name, there)| Some((name, chosen(gpus, &there?)))).collect()
+    lists.filter_map(|(name, available)| Some((name, select_devices(gpus, &available?)))).collect()
 }
 
 /// The GPUs that a variable names. An invalid entry hides all from there on.
-fn listed(value: &str) -> Vec<String> {
+fn parse_device_list(value: &str) -> Vec<String> {
     let names = value.split(',').map(str::trim);
     names.take_while(|name| !name.is_empty() && !name.starts_with('-')).map(Into::into).collect()
 }
 
 /// A worker that offers more GPUs than are `there` means shares of them, which go round.
-fn chosen(gpus: &[u32], there: &[String]) -> String {
-    let is_chosen = |at: &usize| gpus.iter().any(|gpu| *gpu as usize % there.len() == *at);
-    (0..there.len()).filter(is_chosen).map(|at| &*there[at]).collect::<Vec<_>>().join(",")
+fn select_devices(gpus: &[u32], available: &[String]) -> String {
+    let is_chosen = |at: &usize| gpus.iter().any(|gpu| *gpu as usize % available.len() == *at);
+    (0..available.len()).filter(is_chosen).map(|at| &*available[at]).collect::<Vec<_>>().join(",")
 }
 
 /// How many of NVIDIA's GPUs the machine has.
@@ -73,7 +73,7 @@ mod tests {
     /// The values for an executor with `gpus`, on a worker that has the variables `set` and so many `devices`.
     fn values(gpus: &[u32], set: &[(&str, &str)], devices: usize) -> Vec<String> {
         let variable = |name: &str| Some(set.iter().find(|one| one.0 == name)?.1.to_owned());
-        narrowed_with(gpus, variable, || devices).into_iter().map(|(_, value)| value).collect()
+        restricting_variables_with(gpus, variable, || devices).into_iter().map(|(_, value)| value).collect()
     }
 
     #[test]

@@ -32,14 +32,14 @@ pub(super) struct ExecutorHandle {
     /// The process id while the executor lives. It is also the id of its process group.
     pub(super) process: Cell<Option<Pid>>,
     /// When it is killed if it has not exited.
-    pub(super) stop_by: Cell<Option<Instant>>,
+    pub(super) exit_deadline: Cell<Option<Instant>>,
     /// Wakes the supervisor to recompute its deadlines.
     pub(super) changed: Notify,
     pub(super) kill_reason: RefCell<Option<KillReason>>,
-    pub(super) loads: RefCell<Vec<Outstanding>>,
+    pub(super) loads: RefCell<Vec<OutstandingLoad>>,
     /// Unfinished tasks that have blocked at least once. They are in no load.
-    pub(super) begun: RefCell<BTreeMap<StartedTaskRef, StartedTask>>,
-    pub(super) lent: LentFiles,
+    pub(super) once_blocked: RefCell<BTreeMap<StartedTaskRef, StartedTask>>,
+    pub(super) lent_files: LentFiles,
     /// Where it writes stacks, one at a time.
     pub(super) stack_file: Mutex<Option<File>>,
     /// Whether its cluster has a history.
@@ -51,14 +51,14 @@ pub(super) struct ExecutorHandle {
 
 /// A load that has not finished.
 #[derive(Debug)]
-pub(super) struct Outstanding {
+pub(super) struct OutstandingLoad {
     pub(super) sequence: u32,
     pub(super) attempt: AttemptId,
     pub(super) batch: BatchId,
     pub(super) range: TaskRange,
     pub(super) timeout_ms: Option<u64>,
     /// How many of its tasks the executor may take, as last reported to the agent.
-    pub(super) window: Cell<u32>,
+    pub(super) task_limit: Cell<u32>,
     /// Tasks whose outcome has arrived, or that have blocked.
     pub(super) ended: RangeSet,
 }
@@ -98,12 +98,12 @@ impl ExecutorHandle {
             lanes,
             outbox: Outbox::default(),
             process: Cell::default(),
-            stop_by: Cell::default(),
+            exit_deadline: Cell::default(),
             changed: Notify::new(),
             kill_reason: RefCell::default(),
             loads: RefCell::default(),
-            begun: RefCell::default(),
-            lent: LentFiles::default(),
+            once_blocked: RefCell::default(),
+            lent_files: LentFiles::default(),
             stack_file: Mutex::default(),
             has_history,
             sequence: Cell::default(),
@@ -143,9 +143,9 @@ impl ExecutorHandle {
         self.sequence.set(sequence);
         self.cell.arm(sequence, range.len());
         let ended = RangeSet::new();
-        let window = Cell::new(range.len());
+        let task_limit = Cell::new(range.len());
         let outstanding =
-            Outstanding { sequence, attempt, batch, range, timeout_ms, window, ended };
+            OutstandingLoad { sequence, attempt, batch, range, timeout_ms, task_limit, ended };
         self.loads.borrow_mut().push(outstanding);
         let timed = timeout_ms.is_some();
         let segments = segments.into_iter().map(Bulk::from).collect();
@@ -171,7 +171,7 @@ impl ExecutorHandle {
         let loads = self.loads.borrow();
         debug_assert!(loads.len() < self.cell.slots(), "too many loads for {}", self.executor);
         let slot = |sequence: u32| sequence as usize % self.cell.slots();
-        let begun = self.begun.borrow();
+        let begun = self.once_blocked.borrow();
         let taken = |sequence: u32| {
             let tasks = StartedTaskRef { sequence, position: 0 }..=StartedTaskRef { sequence, position: u32::MAX };
             begun.range(tasks).next().is_some()
@@ -187,7 +187,7 @@ impl ExecutorHandle {
     }
 
     /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes first: it would start last.
-    pub(super) fn take(&self, attempt: AttemptId, share: Share) -> Option<TaskRange> {
+    pub(super) fn take_back(&self, attempt: AttemptId, share: Share) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
         let mut taken = theirs.map(|load| {
@@ -197,7 +197,7 @@ impl ExecutorHandle {
             });
             // If the executor closed the load itself, it reports the returned tasks itself.
             if from < to {
-                load.window.set(from);
+                load.task_limit.set(from);
             }
             TaskRange::new(load.range.start + from, load.range.start + to)
         });
@@ -217,13 +217,13 @@ impl ExecutorHandle {
     /// Whether it has run tasks, and has none left.
     pub(super) fn is_idle(&self) -> bool {
         let was_used = self.sequence.get() > 0;
-        was_used && self.loads.borrow().is_empty() && self.begun.borrow().is_empty()
+        was_used && self.loads.borrow().is_empty() && self.once_blocked.borrow().is_empty()
     }
 
     /// Asks the executor to exit. It is killed after `grace`.
     pub(super) fn stop(&self, grace: Duration) {
-        if self.stop_by.get().is_none() {
-            self.stop_by.set(Some(Instant::now() + grace));
+        if self.exit_deadline.get().is_none() {
+            self.exit_deadline.set(Some(Instant::now() + grace));
             self.send(&mut ToExecutor::Stop);
             self.changed.notify_one();
         }
@@ -233,14 +233,14 @@ impl ExecutorHandle {
     /// running afterwards had started before.
     pub(super) fn kill(&self, kill_reason: KillReason) {
         if !self.is_killed() {
-            self.condemn(kill_reason);
+            self.mark_killed(kill_reason);
             self.kill_group();
             self.changed.notify_one();
         }
     }
 
     /// Like [`Self::kill`], but the caller kills the group.
-    pub(super) fn condemn(&self, kill_reason: KillReason) {
+    pub(super) fn mark_killed(&self, kill_reason: KillReason) {
         self.kill_reason.replace(Some(kill_reason));
         for load in self.loads.borrow().iter() {
             self.cell.lower_limit(load.sequence, |next, _| next);
@@ -260,7 +260,7 @@ impl ExecutorHandle {
 
     /// Looks up a started task that has not ended.
     pub(super) fn find(&self, task: StartedTaskRef) -> Option<StartedTask> {
-        if let Some(running) = self.begun.borrow().get(&task) {
+        if let Some(running) = self.once_blocked.borrow().get(&task) {
             return Some(*running);
         }
         let loads = self.loads.borrow();
@@ -292,12 +292,12 @@ impl ExecutorHandle {
     }
 
     /// The started, unfinished tasks of an attempt.
-    pub(super) fn begun_of(&self, attempt: AttemptId) -> Vec<StartedTaskRef> {
+    pub(super) fn started_tasks(&self, attempt: AttemptId) -> Vec<StartedTaskRef> {
         let running = self
             .cell
             .running(self.lanes)
             .map(|running| StartedTaskRef { sequence: running.sequence, position: running.index });
-        let mut all: Vec<StartedTaskRef> = self.begun.borrow().keys().copied().collect();
+        let mut all: Vec<StartedTaskRef> = self.once_blocked.borrow().keys().copied().collect();
         all.extend(running);
         all.retain(|task| self.find(*task).is_some_and(|entry| entry.attempt == attempt));
         all.sort_unstable();

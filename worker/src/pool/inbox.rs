@@ -21,11 +21,11 @@ pub(super) struct Inbox {
 
 /// The result of one non-blocking read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Read {
+pub(super) enum ReadStatus {
     /// Bytes may have arrived: read again.
-    Some,
+    Progress,
     /// The read would block.
-    NothingNow,
+    WouldBlock,
     /// The stream is closed or broken.
     End,
 }
@@ -49,14 +49,14 @@ impl Inbox {
     }
 
     /// Reads once, without waiting.
-    pub(super) fn read(&mut self, stream: &OwnedReadHalf) -> Read {
+    pub(super) fn read(&mut self, stream: &OwnedReadHalf) -> ReadStatus {
         self.make_room();
         match stream.try_read_buf(&mut self.buffer) {
-            Ok(0) => Read::End,
-            Ok(_) => Read::Some,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Read::NothingNow,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => Read::Some,
-            Err(_) => Read::End,
+            Ok(0) => ReadStatus::End,
+            Ok(_) => ReadStatus::Progress,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => ReadStatus::WouldBlock,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => ReadStatus::Progress,
+            Err(_) => ReadStatus::End,
         }
     }
 

@@ -16,8 +16,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
 use super::Launch;
-use cpu_bound::Computing;
-use descendants::{Descendants, SEARCH_EVERY};
+use cpu_bound::CpuBoundDetector;
+use descendants::{Descendants, SEARCH_INTERVAL};
 
 /// Bounds of the pause between two samples. It is short when the executors could soon fill the memory.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -36,10 +36,10 @@ const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const GROWTH_BYTES_PER_MS: u64 = 4 << 20;
 
 /// Sampling takes at most one part in this many of a core, however many processes there are.
-const COST_SHARE: u32 = 20;
+const PAUSE_TO_COST_RATIO: u32 = 20;
 
 /// An executor whose figures are to be filled in, and its process.
-pub(crate) type Subject = (ExecutorSample, Pid);
+pub(crate) type SampleTarget = (ExecutorSample, Pid);
 
 /// Decides when samples are taken.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub(crate) struct Meter {
 impl Meter {
     pub(crate) const fn new(launch: &Launch) -> Self {
         Self {
-            is_daemon: matches!(launch, Launch::Stored(_)),
+            is_daemon: matches!(launch, Launch::Daemon(_)),
             reader: None,
             reading: None,
             due: None,
@@ -75,19 +75,19 @@ impl Meter {
     }
 
     /// Begins a sample if one is due, or plans one if it `is_wanted`.
-    pub(crate) fn advance(&mut self, is_wanted: bool, subjects: impl FnOnce() -> Vec<Subject>) {
+    pub(crate) fn advance(&mut self, is_wanted: bool, targets: impl FnOnce() -> Vec<SampleTarget>) {
         match self.due {
             Some(due) if due <= Instant::now() => {
-                let (reader, subjects, is_daemon) =
-                    (self.reader.take(), subjects(), self.is_daemon);
+                let (reader, targets, is_daemon) =
+                    (self.reader.take(), targets(), self.is_daemon);
                 self.due = None;
                 self.reading = Some(spawn_blocking(move || {
                     let mut reader = reader.unwrap_or_else(Reader::new);
-                    let sample = reader.read(&subjects);
+                    let sample = reader.read(&targets);
                     if is_daemon {
-                        let computing = reader.computing.find(Instant::now(), &sample.executors);
+                        let computing = reader.cpu_bound.find(Instant::now(), &sample.executors);
                         let theirs =
-                            subjects.iter().filter(|(one, _)| computing.contains(&one.executor));
+                            targets.iter().filter(|(one, _)| computing.contains(&one.executor));
                         theirs.for_each(|(_, id)| priority::lower_group(*id));
                     }
                     (reader, sample)
@@ -115,13 +115,13 @@ impl Meter {
 struct Reader {
     gauge: MemoryGauge,
     descendants: Descendants,
-    computing: Computing,
+    cpu_bound: CpuBoundDetector,
     pause: Duration,
     /// What the executors held at the last sample, and for how many samples that has not changed.
     held_bytes: u64,
     steady_samples: u32,
     /// Whether new processes could fill the memory before the next regular search.
-    is_tight: bool,
+    is_memory_tight: bool,
 }
 
 impl Reader {
@@ -129,21 +129,21 @@ impl Reader {
         Self {
             gauge: MemoryGauge::new(),
             descendants: Descendants::new(),
-            computing: Computing::default(),
+            cpu_bound: CpuBoundDetector::default(),
             pause: PAUSE_MIN,
             held_bytes: 0,
             steady_samples: 0,
-            is_tight: false,
+            is_memory_tight: false,
         }
     }
 
-    fn read(&mut self, subjects: &[Subject]) -> Sample {
+    fn read(&mut self, targets: &[SampleTarget]) -> Sample {
         let began = thread_time();
-        if !subjects.is_empty() && (self.is_tight || self.descendants.is_search_due()) {
+        if !targets.is_empty() && (self.is_memory_tight || self.descendants.is_search_due()) {
             self.descendants
-                .search(&subjects.iter().map(|(_, id)| id.as_raw_pid()).collect::<Vec<_>>());
+                .search(&targets.iter().map(|(_, id)| id.as_raw_pid()).collect::<Vec<_>>());
         }
-        let executors = subjects.iter().cloned().map(|(mut sample, id)| {
+        let executors = targets.iter().cloned().map(|(mut sample, id)| {
             let descendants = self.descendants.of(id.as_raw_pid());
             for process in descendants.iter().copied().chain([id.as_raw_pid()]) {
                 let own_share = (!descendants.is_empty()).then(|| proportional_bytes(process)).flatten();
@@ -155,11 +155,11 @@ impl Reader {
         let executors: Vec<ExecutorSample> = executors.collect();
         let room = self.gauge.read();
         let until_full = room.free_bytes / GROWTH_BYTES_PER_MS / executors.len().max(1) as u64;
-        self.is_tight = Duration::from_millis(until_full) < SEARCH_EVERY;
+        self.is_memory_tight = Duration::from_millis(until_full) < SEARCH_INTERVAL;
         let cost = thread_time().saturating_sub(began);
         let longest = self.longest_pause(executors.iter().map(|one| one.memory_bytes).sum());
         self.pause = Duration::from_millis(until_full).clamp(PAUSE_MIN, longest);
-        self.pause = self.pause.max(cost * COST_SHARE);
+        self.pause = self.pause.max(cost * PAUSE_TO_COST_RATIO);
         let (total_bytes, free_bytes, may_swap) =
             (room.total_bytes, room.free_bytes, room.may_swap);
         Sample { total_bytes, free_bytes, may_swap, executors }

@@ -11,13 +11,13 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::Notify;
 
 /// Buffers per vectored write.
-const PIECES_MAX: usize = 32;
+const IO_SLICES_MAX: usize = 32;
 
 /// Bulk data up to this size is copied behind the frame's head, which is cheaper than a separate buffer.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Room for a load of a few short calls. The encoder would grow an empty buffer in five steps.
-const SHORT_FRAME_BYTES: usize = 256;
+const SMALL_FRAME_BYTES: usize = 256;
 
 /// The queue of frames. Bounded by what an executor may hold: its loads, and the common parts of their batches.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ pub(super) struct Outbox {
     /// The newest frames, which share one buffer and follow `waiting`.
     tail: RefCell<Vec<u8>>,
     stream: OnceCell<OwnedWriteHalf>,
-    more: Notify,
+    has_backlog: Notify,
 }
 
 impl Outbox {
@@ -37,7 +37,7 @@ impl Outbox {
     pub(super) fn push(&self, message: &mut ToExecutor) -> Result<(), EncodeError> {
         let (mut tail, mut bulk) = (self.tail.borrow_mut(), Vec::new());
         let whole = tail.len();
-        tail.reserve(SHORT_FRAME_BYTES);
+        tail.reserve(SMALL_FRAME_BYTES);
         if let Err(error) = write_frame(message, &mut tail, &mut bulk) {
             tail.truncate(whole);
             return Err(error);
@@ -67,7 +67,7 @@ impl Outbox {
         if let Some(stream) = self.stream.get()
             && !self.write(stream)
         {
-            self.more.notify_one();
+            self.has_backlog.notify_one();
         }
     }
 
@@ -81,11 +81,11 @@ impl Outbox {
         loop {
             let Some(stream) = self.stream.get().filter(|_| !self.waiting.borrow().is_empty())
             else {
-                self.more.notified().await;
+                self.has_backlog.notified().await;
                 continue;
             };
             if stream.writable().await.is_err() || self.write(stream) {
-                self.more.notified().await;
+                self.has_backlog.notified().await;
             }
         }
     }
@@ -94,8 +94,8 @@ impl Outbox {
     fn write(&self, stream: &OwnedWriteHalf) -> bool {
         let mut waiting = self.waiting.borrow_mut();
         while !waiting.is_empty() {
-            let mut pieces = [IoSlice::new(&[]); PIECES_MAX];
-            let count = waiting.len().min(PIECES_MAX);
+            let mut pieces = [IoSlice::new(&[]); IO_SLICES_MAX];
+            let count = waiting.len().min(IO_SLICES_MAX);
             for (piece, bytes) in pieces.iter_mut().zip(waiting.iter()) {
                 *piece = IoSlice::new(bytes);
             }

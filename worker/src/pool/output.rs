@@ -49,7 +49,7 @@ impl Stream {
 
 /// Lines that an executor has written.
 #[derive(Debug, Clone)]
-pub struct Written {
+pub struct OutputLines {
     pub executor: ExecutorId,
     /// The batch whose load it was running.
     pub batch: Option<BatchId>,
@@ -81,9 +81,9 @@ impl Tail {
 /// Reads `pipe` to its end.
 pub(super) async fn forward(
     mut pipe: pipe::Receiver,
-    written: impl Fn(Bytes) -> Written,
+    written: impl Fn(Bytes) -> OutputLines,
     tail: Option<Rc<RefCell<Tail>>>,
-    sink: mpsc::Sender<Written>,
+    sink: mpsc::Sender<OutputLines>,
 ) {
     let mut buffer = BytesMut::new();
     loop {
@@ -117,7 +117,7 @@ fn whole_lines(bytes: &[u8]) -> usize {
 ///
 /// # Errors
 /// When its thread cannot be started.
-pub fn to_log() -> io::Result<mpsc::Sender<Written>> {
+pub fn to_log() -> io::Result<mpsc::Sender<OutputLines>> {
     let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
     start(move |written| {
         let (executor, stream) = (written.executor, written.stream);
@@ -129,7 +129,7 @@ pub fn to_log() -> io::Result<mpsc::Sender<Written>> {
                     "tasks print faster than the log's rate limit; dropping output"
                 );
             }
-            if budget.takes(line.len()) {
+            if budget.try_spend(line.len()) {
                 let line = String::from_utf8_lossy(line);
                 tracing::info!(target: "allhands::output", %executor, batch, ?stream, "{line}");
             }
@@ -154,14 +154,14 @@ impl Budget {
         Some(std::mem::take(&mut self.dropped)).filter(|dropped| *dropped > 0)
     }
 
-    fn takes(&mut self, bytes: usize) -> bool {
+    fn try_spend(&mut self, bytes: usize) -> bool {
         let fits = self.bytes + bytes <= LOG_BYTES_PER_SECOND_MAX;
         *(if fits { &mut self.bytes } else { &mut self.dropped }) += bytes;
         fits
     }
 }
 
-fn start(mut write: impl FnMut(Written) + Send + 'static) -> io::Result<mpsc::Sender<Written>> {
+fn start(mut write: impl FnMut(OutputLines) + Send + 'static) -> io::Result<mpsc::Sender<OutputLines>> {
     let (sink, mut waiting) = mpsc::channel(WAITING_MAX);
     std::thread::Builder::new().name("allhands-output".into()).spawn(move || {
         while let Some(written) = waiting.blocking_recv() {
@@ -195,10 +195,10 @@ mod tests {
     #[test]
     fn output_beyond_the_rate_limit_is_dropped_and_counted() {
         let mut budget = Budget { since: Instant::now(), bytes: 0, dropped: 0 };
-        assert!(budget.takes(LOG_BYTES_PER_SECOND_MAX));
-        assert!(!budget.takes(1));
+        assert!(budget.try_spend(LOG_BYTES_PER_SECOND_MAX));
+        assert!(!budget.try_spend(1));
         budget.since -= Duration::from_secs(2);
         assert_eq!(budget.renew(), Some(1));
-        assert!(budget.takes(1));
+        assert!(budget.try_spend(1));
     }
 }

@@ -11,7 +11,7 @@ use allhands_os::machine;
 use rustix::process::Signal;
 
 use super::handle::{ExecutorHandle, KillReason, StartedTask};
-use crate::helper::FAILED;
+use crate::helper::EXIT_HELPER_FAILED;
 
 /// A task of an attempt, by its index in the batch.
 type Task = (AttemptId, u32);
@@ -76,7 +76,7 @@ pub(super) fn cause(
         None if signal.is_some() => {
             "this happened while the program was starting, before it ran any task".to_owned()
         }
-        None if matches!(status.and_then(|status| status.code()), Some(EXIT_LINK_FAILED | FAILED)) => {
+        None if matches!(status.and_then(|status| status.code()), Some(EXIT_LINK_FAILED | EXIT_HELPER_FAILED)) => {
             "the worker could not start the program".to_owned()
         }
         None => "the program did not reach allhands::init(): in Rust, call that first in main, \

@@ -25,7 +25,7 @@ struct Request {
 impl Spawner {
     /// Executors start at a lower priority if the meter cannot lower them once they compute.
     pub(super) fn start(launch: &Launch) -> io::Result<Self> {
-        let starts_low = matches!(launch, Launch::Stored(stored) if stored.users.any().is_some())
+        let starts_low = matches!(launch, Launch::Daemon(stored) if stored.users.least_privileged().is_some())
             && !priority::can_lower_other_users();
         // Unbounded, but it holds at most one request per executor.
         let (requests, received) = mpsc::channel::<Request>();

@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep};
 use super::handle::ExecutorHandle;
 
 /// How long a thread may take to begin writing its stack.
-const BEGIN_MAX: Duration = Duration::from_millis(400);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(400);
 const TRIES: usize = 4;
 
 /// How long it may take to find the names of the frames.
-const END_MAX: Duration = Duration::from_secs(2);
+const SYMBOLIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The file is polled: a signal handler writes it, and cannot use the executor's link.
-const POLL_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The most threads of one executor whose stacks are requested. They respond one after the other.
 const THREADS_MAX: usize = 32;
@@ -60,12 +60,12 @@ pub(super) async fn take(
         if !is_wanted || !stack::request_dump(handle.process.get()?, thread()?, signal) {
             return None;
         }
-        if read_until(file, BEGIN_MAX, |bytes| !bytes.is_empty()).await.is_none() {
+        if read_until(file, FIRST_BYTE_TIMEOUT, |bytes| !bytes.is_empty()).await.is_none() {
             continue;
         }
         // Otherwise the stack may be that of the next task.
         thread()?;
-        let bytes = read_until(file, END_MAX, |bytes| {
+        let bytes = read_until(file, SYMBOLIZE_TIMEOUT, |bytes| {
             bytes.contains(&END_MARK) || bytes.len() == READ_BYTES_MAX
         })
         .await?;
@@ -83,7 +83,7 @@ async fn read_until(
 ) -> Option<Vec<u8>> {
     let (until, mut bytes) = (Instant::now() + limit, vec![0; READ_BYTES_MAX]);
     while Instant::now() < until {
-        sleep(POLL_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         let length = file.read_at(&mut bytes, 0).ok()?;
         if is_enough(&bytes[..length]) {
             return Some(bytes[..length].into());
@@ -94,11 +94,11 @@ async fn read_until(
 
 /// The text of a stack, without Python's heading and the frames of our package's runner.
 fn tidy(bytes: &[u8]) -> String {
-    const OURS: [&str; 2] = ["allhands/_runner.py", "allhands/_wrapper.py"];
+    const RUNNER_FILES: [&str; 2] = ["allhands/_runner.py", "allhands/_wrapper.py"];
     let text = bytes.split(|byte| *byte == END_MARK).next().unwrap_or_default();
     let text = String::from_utf8_lossy(text.strip_prefix(&[BEGIN_MARK]).unwrap_or(text));
     let lines = text.lines().filter(|line| !line.starts_with("Stack (most recent"));
-    let lines = lines.take_while(|line| !OURS.iter().any(|file| line.contains(file)));
+    let lines = lines.take_while(|line| !RUNNER_FILES.iter().any(|file| line.contains(file)));
     let lines: Vec<&str> = lines
         .map(|line| if line.starts_with("  File ") { line.trim_start() } else { line })
         .collect();

@@ -34,14 +34,14 @@ use super::blob_socket;
 use super::command::start_timeout;
 use super::echo::{Echo, Route};
 use super::handle::{ExecutorHandle, KillReason};
-use super::inbox::{Inbox, Read};
-use super::output::{self, Stream, Tail, Written};
+use super::inbox::{Inbox, ReadStatus};
+use super::output::{self, Stream, Tail, OutputLines};
 use super::spawner::Spawner;
-use super::template::{Fork, Kin, kind_of};
+use super::template::{Fork, TemplateRef, kind_of};
 use super::timeouts::{self, TimeoutCheck};
 use super::{Launch, PoolConfig, escaped, postmortem, stacks, temporary};
-use crate::output_forwarder::Outlet;
-use crate::trees::{Provided, Trees};
+use crate::output_forwarder::OutputForwarder;
+use crate::trees::{ProvidedFiles, Trees};
 use crate::workspace::Workspace;
 
 /// The name of an executor's socket in its scratch directory.
@@ -62,9 +62,9 @@ pub(super) struct Supervisor {
     /// Forwarders of its output, if its program asks for that.
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
-    pub(super) kin: Option<Kin>,
+    pub(super) template: Option<TemplateRef>,
     pub(super) trees: Option<Rc<Trees>>,
-    pub(super) outlet: Option<Rc<Outlet>>,
+    pub(super) forwarder: Option<Rc<OutputForwarder>>,
     pub(super) config: Rc<PoolConfig>,
     pub(super) events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
@@ -81,15 +81,15 @@ struct Process {
 }
 
 /// The fields of a [`Process`] by which it is watched.
-type Watch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
+type ProcessWatch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
 
 /// What woke the supervisor.
-enum Woken {
+enum WakeReason {
     Message(FromExecutor),
     SocketClosed,
     Exited,
-    Damaged(String),
-    Time,
+    InvalidMessage(String),
+    CheckDeadlines,
 }
 
 impl Supervisor {
@@ -109,8 +109,8 @@ impl Supervisor {
             }
             (Ok(scratch), Ok(of_job), Some(provided)) => {
                 let tmpdir = match (&self.config.launch, of_job) {
-                    (Launch::Own(_), _) => None,
-                    (Launch::Stored(_), of_job) => {
+                    (Launch::Embedded(_), _) => None,
+                    (Launch::Daemon(_), of_job) => {
                         Some(of_job.as_deref().unwrap_or(scratch).path())
                     }
                 };
@@ -119,15 +119,15 @@ impl Supervisor {
         };
         let (running, culprit) = postmortem::running(&self.handle);
         let kill_reason = self.handle.kill_reason.take();
-        let told = kill_reason == Some(KillReason::Requested);
-        let changed = || self.handle.lent.changed(&self.config.blobs);
+        let was_requested = kill_reason == Some(KillReason::Requested);
+        let changed = || self.handle.lent_files.changed(&self.config.blobs);
         let ran_out = kill_reason.is_none() && postmortem::ran_out_of_memory(status, kills_before);
         let cause =
             postmortem::cause(kill_reason, status, was_ready, ran_out, stderr_tail, changed);
         if ran_out {
             self.emit(ExecutorEvent::OutOfMemory).await;
         }
-        if was_ready || told {
+        if was_ready || was_requested {
             tracing::debug!(executor = %self.handle.executor, %cause, "an executor process exited");
         } else {
             tracing::warn!(
@@ -140,17 +140,17 @@ impl Supervisor {
         // Removing a large scratch directory takes time.
         tokio::task::spawn_blocking(move || {
             if let Ok(scratch) = scratch {
-                escaped::end(&scratch.path().join(SOCKET));
+                escaped::kill_descendants(&scratch.path().join(SOCKET));
             }
             drop(of_job);
         });
     }
 
     /// Returns `None` if the executor has ended before it could start.
-    async fn provide_trees(&self, spawn: &mut Spawn) -> Option<Provided> {
-        let Some(trees) = &self.trees else { return Some(Provided::default()) };
+    async fn provide_trees(&self, spawn: &mut Spawn) -> Option<ProvidedFiles> {
+        let Some(trees) = &self.trees else { return Some(ProvidedFiles::default()) };
         let ended = async {
-            while !self.handle.is_killed() && self.handle.stop_by.get().is_none() {
+            while !self.handle.is_killed() && self.handle.exit_deadline.get().is_none() {
                 self.handle.changed.notified().await;
             }
         };
@@ -169,7 +169,7 @@ impl Supervisor {
     async fn run_process(
         &self,
         spawn: &Spawn,
-        provided: &Provided,
+        provided: &ProvidedFiles,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> (Option<ExitStatus>, bool, String) {
@@ -194,7 +194,7 @@ impl Supervisor {
         self.handle.kill_group();
         _ = process.exit.readable().await;
         let status = self.reap(process.child.take()).await;
-        _ = timeout(OUTPUT_WAIT_MAX, self.output_has_arrived()).await;
+        _ = timeout(OUTPUT_WAIT_MAX, self.wait_for_output()).await;
         self.flush_output().await;
         if let Some(stderr) = process.stderr.take() {
             _ = timeout(STDERR_WAIT_MAX, stderr).await;
@@ -207,7 +207,7 @@ impl Supervisor {
     async fn start(
         &self,
         spawn: &Spawn,
-        provided: &Provided,
+        provided: &ProvidedFiles,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> io::Result<(UnixListener, Process)> {
@@ -230,8 +230,8 @@ impl Supervisor {
                 }
             };
         self.handle.process.set(Some(id));
-        self.config.hand_over(spawn, &output);
-        match self.watch((id, output), Route::of(spawn, self.outlet.as_ref())) {
+        self.config.chown_pipes(spawn, &output);
+        match self.watch((id, output), Route::of(spawn, self.forwarder.as_ref())) {
             Ok((exit, tail, stderr)) => {
                 Ok((listener, Process { child, exit, tail, stderr, _workspace: workspace }))
             }
@@ -248,10 +248,10 @@ impl Supervisor {
     async fn workspace(
         &self,
         spawn: &Spawn,
-        provided: &Provided,
+        provided: &ProvidedFiles,
         letter: &str,
     ) -> io::Result<Workspace> {
-        let Launch::Stored(stored) = &self.config.launch else { return Ok(Workspace::default()) };
+        let Launch::Daemon(stored) = &self.config.launch else { return Ok(Workspace::default()) };
         let directory = stored.workspaces().join(format!("{letter}{}", self.handle.executor));
         let own = [&stored.programs, &self.config.directory].map(Clone::clone);
         let user = stored.users.of(&spawn.owner)?;
@@ -262,12 +262,12 @@ impl Supervisor {
     async fn fork(
         &self,
         spawn: &Spawn,
-        provided: &Provided,
+        provided: &ProvidedFiles,
         workspace: &Workspace,
         socket: &Path,
         tmpdir: Option<&Path>,
     ) -> Option<Fork> {
-        let Kin { template, .. } = self.kin.as_ref().filter(|kin| kin.forks)?;
+        let TemplateRef { template, .. } = self.template.as_ref().filter(|kin| kin.should_fork)?;
         let command = async |mark: &Path| {
             let workspace = self.workspace(spawn, provided, "t").await?;
             Ok((self.config.command(&kind_of(spawn), &workspace, mark, tmpdir), workspace))
@@ -275,7 +275,7 @@ impl Supervisor {
         let ready = template.ready(&self.spawner, command, socket.with_file_name("template"));
         tokio::select! {
             ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
-            () = self.killed() => return None,
+            () = self.wait_until_killed() => return None,
         }
         template.fork(spawn, workspace, socket).await
     }
@@ -288,12 +288,12 @@ impl Supervisor {
                 Ok(None) => tokio::task::spawn_blocking(move || child.wait().ok()).await.ok()?,
                 ended => ended.ok()?,
             },
-            None => self.kin.as_ref()?.template.wait(id).await,
+            None => self.template.as_ref()?.template.wait(id).await,
         }
     }
 
     /// Opens a pidfd for the process's exit, and starts forwarding its output.
-    fn watch(&self, (id, [out, err]): Fork, route: Option<Route>) -> io::Result<Watch> {
+    fn watch(&self, (id, [out, err]): Fork, route: Option<Route>) -> io::Result<ProcessWatch> {
         let exit = pidfd_open(id, PidfdFlags::empty())?;
         let tail = Rc::new(RefCell::new(Tail::default()));
         self.forward(out, Stream::Out, None, route.clone())?;
@@ -324,7 +324,7 @@ impl Supervisor {
         let pipe = pipe::Receiver::from_owned_fd(pipe)?;
         let written = move |lines| {
             let (executor, batch) = (handle.executor, handle.batch());
-            Written { executor, batch, stream, lines }
+            OutputLines { executor, batch, stream, lines }
         };
         let sink = self.config.output.clone();
         Ok(tokio::task::spawn_local(output::forward(pipe, written, tail, sink)))
@@ -334,12 +334,12 @@ impl Supervisor {
     async fn flush_output(&self) {
         tokio::select! {
             biased;
-            () = self.output_has_arrived() => {}
-            () = self.killed() => {}
+            () = self.wait_for_output() => {}
+            () = self.wait_until_killed() => {}
         }
     }
 
-    async fn output_has_arrived(&self) {
+    async fn wait_for_output(&self) {
         let echo = |at: usize| self.echoes.borrow().get(at).cloned();
         if let (Some(out), Some(error)) = (echo(0), echo(1)) {
             tokio::join!(out.flush(), error.flush());
@@ -438,41 +438,41 @@ impl Supervisor {
                     self.kill_overdue(kill_reason).await;
                     None
                 }
-                TimeoutCheck::In(left) => Some(Instant::now() + left),
+                TimeoutCheck::RecheckIn(left) => Some(Instant::now() + left),
                 TimeoutCheck::Untimed => None,
             };
-            let next = next.into_iter().chain(self.handle.stop_by.get()).min();
+            let next = next.into_iter().chain(self.handle.exit_deadline.get()).min();
             let woken = tokio::select! {
                 biased;
                 message = inbox.next(stream), if !closed => match message {
-                    Ok(Some(message)) => Woken::Message(message),
-                    Ok(None) => Woken::SocketClosed,
-                    Err(error) => Woken::Damaged(format!("the executor sent an invalid message: {error}; either a task wrote to a file descriptor \
+                    Ok(Some(message)) => WakeReason::Message(message),
+                    Ok(None) => WakeReason::SocketClosed,
+                    Err(error) => WakeReason::InvalidMessage(format!("the executor sent an invalid message: {error}; either a task wrote to a file descriptor \
                          that it does not own, or this is a bug in allhands")),
                 },
-                _ = exit.readable() => Woken::Exited,
-                () = self.handle.outbox.drain() => Woken::Time,
-                () = self.handle.changed.notified() => Woken::Time,
-                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => Woken::Time,
+                _ = exit.readable() => WakeReason::Exited,
+                () = self.handle.outbox.drain() => WakeReason::CheckDeadlines,
+                () = self.handle.changed.notified() => WakeReason::CheckDeadlines,
+                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => WakeReason::CheckDeadlines,
             };
             match woken {
-                Woken::Message(message) => {
+                WakeReason::Message(message) => {
                     if let Err(why) = self.receive(message, &mut ready).await {
                         self.kill_as_broken(why);
                     }
                 }
-                Woken::SocketClosed => {
+                WakeReason::SocketClosed => {
                     closed = true;
-                    self.handle.stop_by.set(Some(Instant::now() + EXIT_GRACE));
+                    self.handle.exit_deadline.set(Some(Instant::now() + EXIT_GRACE));
                 }
-                Woken::Damaged(why) => {
+                WakeReason::InvalidMessage(why) => {
                     closed = true;
                     self.kill_as_broken(why);
                 }
-                Woken::Exited => break,
-                Woken::Time => {
-                    if self.handle.stop_by.get().is_some_and(|by| by <= Instant::now()) {
-                        self.handle.stop_by.set(None);
+                WakeReason::Exited => break,
+                WakeReason::CheckDeadlines => {
+                    if self.handle.exit_deadline.get().is_some_and(|by| by <= Instant::now()) {
+                        self.handle.exit_deadline.set(None);
                         self.kill_as_broken(
                             "the executor process did not exit in time after it was told to stop"
                                 .to_owned(),
@@ -491,7 +491,7 @@ impl Supervisor {
             KillReason::TimedOut { culprits, .. } => culprits.first().copied(),
             KillReason::Requested | KillReason::Broken(_) | KillReason::Refused(_) => None,
         };
-        self.handle.condemn(kill_reason);
+        self.handle.mark_killed(kill_reason);
         let stack = match culprit {
             Some((sequence, position)) => {
                 stacks::take(&self.handle, StartedTaskRef { sequence, position }, true).await
@@ -513,13 +513,13 @@ impl Supervisor {
                 }
             }
             match inbox.read(stream) {
-                Read::Some => {}
-                Read::NothingNow | Read::End => return,
+                ReadStatus::Progress => {}
+                ReadStatus::WouldBlock | ReadStatus::End => return,
             }
         }
     }
 
-    async fn killed(&self) {
+    async fn wait_until_killed(&self) {
         while !self.handle.is_killed() {
             self.handle.changed.notified().await;
         }

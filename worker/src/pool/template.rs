@@ -35,7 +35,7 @@ use crate::workspace::Workspace;
 
 /// A program that can be a template sets this variable to a list, with commas, of the variables that are read only after the
 /// fork. Executors that differ only in those share a template. The worker sets it to `serve` for the template.
-const VARIABLE: &str = "ALLHANDS_TEMPLATE";
+const TEMPLATE_VARIABLE: &str = "ALLHANDS_TEMPLATE";
 
 /// How long a template that is ready may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,10 +46,10 @@ pub(super) struct Templates(Vec<(Spawn, Weak<Template>)>);
 
 /// An executor's share in the template of its kind.
 #[derive(Debug)]
-pub(super) struct Kin {
+pub(super) struct TemplateRef {
     pub(super) template: Rc<Template>,
     /// Whether others of its kind exist. A single executor is not worth a second process.
-    pub(super) forks: bool,
+    pub(super) should_fork: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +70,7 @@ struct Server {
     socket: AsyncFd<OwnedFd>,
     is_ready: bool,
     /// The executor's socket that its variables name. It marks descendants that have not called `exec`.
-    mark: PathBuf,
+    marker_socket: PathBuf,
     /// Each fork has one of its own. In this one the template has found the program's environment.
     _workspace: Workspace,
 }
@@ -80,23 +80,23 @@ pub(super) type Fork = (Pid, [OwnedFd; 2]);
 
 impl Templates {
     /// `None` if the program cannot be a template.
-    pub(super) fn of(&mut self, spawn: &Spawn) -> Option<Kin> {
-        spawn.options.variable(VARIABLE)?;
+    pub(super) fn of(&mut self, spawn: &Spawn) -> Option<TemplateRef> {
+        spawn.options.variable(TEMPLATE_VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
         let kind = kind_of(spawn);
         let existing = self.0.iter().find(|(other, _)| *other == kind);
         if let Some(template) = existing.and_then(|(_, template)| template.upgrade()) {
-            return Some(Kin { template, forks: true });
+            return Some(TemplateRef { template, should_fork: true });
         }
         let template = Rc::default();
         self.0.push((kind, Rc::downgrade(&template)));
-        Some(Kin { template, forks: false })
+        Some(TemplateRef { template, should_fork: false })
     }
 }
 
 /// The variables that an executor gets after the fork, and those that its template has.
 fn variables(spawn: &Spawn) -> (Variables, Variables) {
-    let list = spawn.options.variable(VARIABLE).unwrap_or_default();
+    let list = spawn.options.variable(TEMPLATE_VARIABLE).unwrap_or_default();
     spawn.options.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
 }
 
@@ -139,7 +139,7 @@ impl Template {
         for (name, value) in variables(spawn).0.iter().chain(workspace.variables()) {
             request.extend(format!("\0{name}={value}").bytes());
         }
-        let (fork, parent) = self.ask(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
+        let (fork, parent) = self.request(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
         // The worker will kill this process, so it does not take a program's word for it.
         let fork = Pid::from_raw(fork.max(0)).filter(|fork| parent_of(*fork) == Some(parent))?;
         Some((fork, [out.into(), err.into()]))
@@ -147,12 +147,12 @@ impl Template {
 
     /// Reaps a fork that has ended.
     pub(super) async fn wait(&self, fork: Pid) -> Option<ExitStatus> {
-        let (status, _) = self.ask(format!("w{fork}").as_bytes(), &[]).await?;
+        let (status, _) = self.request(format!("w{fork}").as_bytes(), &[]).await?;
         Some(ExitStatus::from_raw(status))
     }
 
     /// Sends a request. Returns the response and the template's process id.
-    async fn ask(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
+    async fn request(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
         let mut state = self.0.lock().await;
         let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
         let process = server.child.as_ref()?.id();
@@ -171,18 +171,18 @@ impl Server {
     async fn start(
         spawner: &Spawner,
         (mut command, _workspace): (Command, Workspace),
-        mark: PathBuf,
+        marker_socket: PathBuf,
     ) -> io::Result<Self> {
         let (socket, theirs) = fd_passing::pair()?;
         rustix::io::ioctl_fionbio(&socket, true)?;
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
-        command.env(VARIABLE, "serve").stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
+        command.env(TEMPLATE_VARIABLE, "serve").stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Self {
             child: Some(spawner.spawn(command).await?),
             socket,
             is_ready: false,
-            mark,
+            marker_socket,
             _workspace,
         })
     }
@@ -196,12 +196,12 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let (Some(mut child), mark) = (self.child.take(), self.mark.clone()) else { return };
+        let (Some(mut child), mark) = (self.child.take(), self.marker_socket.clone()) else { return };
         _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         // The runtime may be shutting down.
         _ = std::thread::Builder::new().name("allhands-template".into()).spawn(move || {
             _ = child.wait();
-            escaped::end(&mark);
+            escaped::kill_descendants(&mark);
         });
     }
 }

@@ -29,7 +29,7 @@ impl JobDirectories {
         Spawn { executor, owner, .. }: &Spawn,
         config: &PoolConfig,
     ) -> io::Result<Option<Arc<Directory>>> {
-        if matches!(config.launch, Launch::Own(_)) {
+        if matches!(config.launch, Launch::Embedded(_)) {
             return Ok(None);
         }
         // A cleaner of old files may have removed it.
@@ -42,7 +42,7 @@ impl JobDirectories {
     }
 
     /// Lets the directories of all other jobs go.
-    pub(super) fn keep(&mut self, jobs: &[JobId]) {
+    pub(super) fn retain(&mut self, jobs: &[JobId]) {
         let ended: Vec<_> = self.0.extract_if(.., |job, _| !jobs.contains(job)).collect();
         if !ended.is_empty() {
             // Removing a large directory takes time.
@@ -65,11 +65,11 @@ fn restore(directory: &Path) -> io::Result<()> {
 
 /// Makes a directory in the pool's own, for the user who runs the tasks of `owner`.
 pub(super) fn make(name: String, owner: &str, config: &PoolConfig) -> io::Result<Directory> {
-    if matches!(config.launch, Launch::Own(_)) {
+    if matches!(config.launch, Launch::Embedded(_)) {
         restore(&config.directory)?;
     }
     let directory = Directory::make(config.directory.join(name))?;
-    if let Launch::Stored(stored) = &config.launch
+    if let Launch::Daemon(stored) = &config.launch
         && let Some((user, group)) = stored.users.of(owner)?
     {
         std::os::unix::fs::chown(directory.path(), Some(user), Some(group))?;

@@ -12,7 +12,7 @@ pub(super) enum TimeoutCheck {
     /// Nothing has a timeout.
     Untimed,
     /// No task can be overdue before this time has passed.
-    In(Duration),
+    RecheckIn(Duration),
     /// Tasks are overdue.
     Overdue(KillReason),
 }
@@ -23,7 +23,7 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let loads = handle.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
     // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
-    let begun = handle.begun.borrow();
+    let begun = handle.once_blocked.borrow();
     let begun = handle.cell.running(handle.lanes).filter_map(|task| {
         let running = begun.get(&StartedTaskRef { sequence: task.sequence, position: task.index })?;
         Some((task.sequence, running.timeout_ms?))
@@ -46,5 +46,5 @@ pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
         }
         next = next.map_or(Some(soonest), |before: Duration| Some(before.min(soonest)));
     }
-    next.map_or(TimeoutCheck::Untimed, TimeoutCheck::In)
+    next.map_or(TimeoutCheck::Untimed, TimeoutCheck::RecheckIn)
 }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 
 use super::Step;
-use super::reachability::{Holders, Reach};
+use super::reachability::{Holders, Reachability};
 use crate::fetch::{Fetcher, ProgramFetch};
 
 /// How many holders in a row may deliver nothing before the leader is asked for the chunks.
@@ -26,7 +26,7 @@ const FAILURES_MAX: u32 = 3;
 
 /// What the leader says about a program.
 #[derive(Debug)]
-pub(crate) enum Heard {
+pub(crate) enum LeaderMessage {
     Holders(Holders),
     Piece(Piece, Bytes),
     Unknown,
@@ -52,33 +52,33 @@ pub(super) struct Download {
     pub(super) bytes: u64,
     pub(super) directory: PathBuf,
     pub(super) fetcher: Option<Fetcher>,
-    pub(super) reach: Reach,
+    pub(super) reachability: Reachability,
     pub(super) steps: UnboundedSender<Step>,
-    pub(super) heard: UnboundedReceiver<Heard>,
+    pub(super) from_leader: UnboundedReceiver<LeaderMessage>,
 }
 
 impl Download {
     pub(super) async fn run(mut self) -> Result<(), DownloadError> {
         let (id, bytes, directory) = (self.id, self.bytes, self.directory.clone());
         let begin = move |manifest: Bytes| Assembly::begin(&directory, id, &manifest, bytes);
-        let (assembly, holders) = self.take(Piece::Manifest, begin).await?;
+        let (assembly, holders) = self.fetch_piece(Piece::Manifest, begin).await?;
         let assembly = Arc::new(assembly);
         // It lives to the end, so that chunks from the leader are served too.
         let fetch = self.fetcher.as_ref().and_then(|fetcher| fetcher.program(&assembly));
         if let Some(fetch) = &fetch {
-            self.ask_holders(fetch, &assembly, holders).await?;
+            self.fetch_from_holders(fetch, &assembly, holders).await?;
         }
         let missing = assembly.missing();
         for chunk in missing.iter().copied() {
             let assembly = Arc::clone(&assembly);
-            self.take(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes)).await?;
+            self.fetch_piece(Piece::Chunk(chunk), move |bytes| assembly.add_chunk(chunk, bytes)).await?;
         }
         self.log("the leader", missing.len());
         Ok(blocking(move || Ok(assembly.finish().map(drop)?)).await?)
     }
 
     /// Fetches from one holder after the other, until the program is complete or none is left to try.
-    async fn ask_holders(
+    async fn fetch_from_holders(
         &mut self,
         fetch: &ProgramFetch,
         assembly: &Assembly,
@@ -87,10 +87,10 @@ impl Download {
         let (mut missing, mut failures) = (assembly.missing().len(), 0);
         while missing > 0
             && failures < FAILURES_MAX
-            && let Some(holder) = self.reach.choose(holders, Instant::now())
+            && let Some(holder) = self.reachability.choose(holders, Instant::now())
         {
             let node = holder.node.clone();
-            let fetched = fetch.trail(holder).await;
+            let fetched = fetch.fetch_from(holder).await;
             let came = missing - assembly.missing().len();
             missing -= came;
             self.log(&node.name, came);
@@ -100,9 +100,9 @@ impl Download {
             let FetchError::BlobLost { is_cut_off, .. } = error else { break };
             failures = if came > 0 { 0 } else { failures + 1 };
             if is_cut_off && came == 0 {
-                self.reach.cut_off(node.role, Instant::now());
+                self.reachability.mark_unreachable(node.role, Instant::now());
             }
-            (_, holders) = self.ask(Piece::Manifest).await?;
+            (_, holders) = self.request_piece(Piece::Manifest).await?;
         }
         Ok(())
     }
@@ -114,14 +114,14 @@ impl Download {
     }
 
     /// Asks the leader for a piece, and calls `keep` with it on a blocking thread. A damaged piece is asked for once more.
-    async fn take<T: Send + 'static>(
+    async fn fetch_piece<T: Send + 'static>(
         &mut self,
         piece: Piece,
         keep: impl FnOnce(Bytes) -> Result<T, AssemblyError> + Clone + Send + 'static,
     ) -> Result<(T, Holders), DownloadError> {
         let mut may_repeat = true;
         loop {
-            let ((bytes, holders), keep) = (self.ask(piece).await?, keep.clone());
+            let ((bytes, holders), keep) = (self.request_piece(piece).await?, keep.clone());
             match blocking(move || keep(bytes)).await {
                 Err(AssemblyError::WrongManifest | AssemblyError::Damaged { .. }) if may_repeat => {
                     may_repeat = false;
@@ -132,20 +132,20 @@ impl Download {
     }
 
     /// Asks the leader for a piece. Also returns the holders that it names with a manifest.
-    async fn ask(&mut self, piece: Piece) -> Result<(Bytes, Holders), DownloadError> {
+    async fn request_piece(&mut self, piece: Piece) -> Result<(Bytes, Holders), DownloadError> {
         // Discard the responses to earlier requests.
-        while self.heard.try_recv().is_ok() {}
+        while self.from_leader.try_recv().is_ok() {}
         loop {
             self.steps.send(Step::Want(self.id, piece)).map_err(|_| DownloadError::Stopped)?;
             let mut holders = Holders::default();
             loop {
-                match self.heard.recv().await.ok_or(DownloadError::Stopped)? {
-                    Heard::Holders(named) => holders = named,
-                    Heard::Piece(number, bytes) if number == piece => return Ok((bytes, holders)),
+                match self.from_leader.recv().await.ok_or(DownloadError::Stopped)? {
+                    LeaderMessage::Holders(named) => holders = named,
+                    LeaderMessage::Piece(number, bytes) if number == piece => return Ok((bytes, holders)),
                     // This is a duplicate response to a request that was resent.
-                    Heard::Piece(..) => {}
-                    Heard::Unknown => return Err(DownloadError::Unknown),
-                    Heard::NewLeader => break,
+                    LeaderMessage::Piece(..) => {}
+                    LeaderMessage::Unknown => return Err(DownloadError::Unknown),
+                    LeaderMessage::NewLeader => break,
                 }
             }
         }

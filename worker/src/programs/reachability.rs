@@ -8,7 +8,7 @@ use allhands_common::role::Role;
 use allhands_common::wire::data::Holder;
 
 /// How long a kind of holder is avoided. Behind a firewall each try costs three seconds, which not every build should pay.
-const AVOIDED: Duration = Duration::from_mins(10);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_mins(10);
 
 /// The holders that the leader has named.
 #[derive(Debug, Clone, Default)]
@@ -19,14 +19,14 @@ pub(crate) struct Holders {
 
 /// When a holder of each role was last unreachable. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Reach(Arc<Mutex<BTreeMap<Role, Instant>>>);
+pub(super) struct Reachability(Arc<Mutex<BTreeMap<Role, Instant>>>);
 
-impl Reach {
+impl Reachability {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Role, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn cut_off(&self, from: Role, now: Instant) {
+    pub(super) fn mark_unreachable(&self, from: Role, now: Instant) {
         self.lock().insert(from, now);
     }
 
@@ -34,7 +34,7 @@ impl Reach {
     pub(super) fn choose(&self, holders: Holders, now: Instant) -> Option<Holder> {
         let cut_off = self.lock();
         let may_be_reachable =
-            |holder: &Holder| cut_off.get(&holder.node.role).is_none_or(|at| *at + AVOIDED <= now);
+            |holder: &Holder| cut_off.get(&holder.node.role).is_none_or(|at| *at + UNREACHABLE_BACKOFF <= now);
         holders.worker.into_iter().chain(holders.relay).find(may_be_reachable)
     }
 }
@@ -50,12 +50,12 @@ mod tests {
         let holder =
             |role| Some(Holder { node: Node { role, name: String::new() }, addresses: Vec::new() });
         let holders = Holders { worker: holder(Role::Worker), relay: holder(Role::Coordinator) };
-        let (reach, now) = (Reach::default(), Instant::now());
+        let (reach, now) = (Reachability::default(), Instant::now());
         assert_eq!(reach.choose(holders.clone(), now), holders.worker);
-        reach.cut_off(Role::Worker, now);
+        reach.mark_unreachable(Role::Worker, now);
         assert_eq!(reach.choose(holders.clone(), now), holders.relay);
-        reach.cut_off(Role::Coordinator, now);
+        reach.mark_unreachable(Role::Coordinator, now);
         assert_eq!(reach.choose(holders.clone(), now), None);
-        assert_eq!(reach.choose(holders.clone(), now + AVOIDED), holders.worker);
+        assert_eq!(reach.choose(holders.clone(), now + UNREACHABLE_BACKOFF), holders.worker);
     }
 }

@@ -42,7 +42,7 @@ async fn fetch_from(
             Step::Nothing => {}
             Step::Want(id, piece) => {
                 asked.push(piece);
-                programs.hear(id, Heard::Piece(piece, give(piece)));
+                programs.deliver(id, LeaderMessage::Piece(piece, give(piece)));
             }
             other => return (other, asked),
         }
@@ -94,7 +94,7 @@ async fn partial_download_resumes_after_a_restart() {
     before.fetch(wanted.clone());
     for piece in [Piece::Manifest, Piece::Chunk(0)] {
         assert_eq!(request(&mut before).await, piece);
-        before.hear(wanted.id, Heard::Piece(piece, piece_of(bytes, piece)));
+        before.deliver(wanted.id, LeaderMessage::Piece(piece, piece_of(bytes, piece)));
     }
     assert_eq!(request(&mut before).await, Piece::Chunk(1));
     drop(before);
@@ -158,15 +158,15 @@ async fn program_download_asks_a_new_leader_again_and_fails_if_it_lacks_the_prog
     let directory = tempfile::tempdir().unwrap();
     let (mut programs, wanted) = (store(directory.path()), program(b"abc"));
     programs.fetch(wanted.clone());
-    let manifest = || Heard::Piece(Piece::Manifest, piece_of(b"abc", Piece::Manifest));
+    let manifest = || LeaderMessage::Piece(Piece::Manifest, piece_of(b"abc", Piece::Manifest));
     assert_eq!(request(&mut programs).await, Piece::Manifest);
-    programs.hear(wanted.id, manifest());
+    programs.deliver(wanted.id, manifest());
     assert_eq!(request(&mut programs).await, Piece::Chunk(0));
     // A second answer is ignored.
-    programs.hear(wanted.id, manifest());
-    programs.ask_again();
+    programs.deliver(wanted.id, manifest());
+    programs.resend_requests();
     assert_eq!(request(&mut programs).await, Piece::Chunk(0));
-    programs.hear(wanted.id, Heard::Unknown);
+    programs.deliver(wanted.id, LeaderMessage::Unknown);
     let Step::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
     assert!(message.contains("no coordinator has the program"), "{message}");
 }

@@ -10,7 +10,7 @@ use super::Peer;
 #[derive(Debug, Default)]
 pub(super) struct LeaderTracker {
     /// Connected links and their coordinators. `None` in an embedded cluster, whose only coordinator is the leader.
-    up: BTreeMap<Peer, Option<CoordinatorId>>,
+    connected: BTreeMap<Peer, Option<CoordinatorId>>,
     /// The leader of the highest term seen.
     leader: Option<(Term, CoordinatorId)>,
     /// The link and term of the worker's registration.
@@ -32,19 +32,19 @@ impl LeaderTracker {
         self.current.map(|(peer, _)| peer)
     }
 
-    pub(super) fn up(
+    pub(super) fn link_up(
         &mut self,
         peer: Peer,
         coordinator: Option<CoordinatorId>,
     ) -> Option<LeaderChange> {
-        self.up.insert(peer, coordinator);
+        self.connected.insert(peer, coordinator);
         // A link that came up again is another link: the registration went with the old one.
         self.current = self.current.filter(|(current, _)| *current != peer);
         self.choose()
     }
 
-    pub(super) fn down(&mut self, peer: Peer) -> Option<LeaderChange> {
-        self.up.remove(&peer);
+    pub(super) fn link_down(&mut self, peer: Peer) -> Option<LeaderChange> {
+        self.connected.remove(&peer);
         if self.current() != Some(peer) {
             return None;
         }
@@ -52,7 +52,7 @@ impl LeaderTracker {
         Some(LeaderChange::Disconnected)
     }
 
-    pub(super) fn leader(&mut self, term: Term, leader: CoordinatorId) -> Option<LeaderChange> {
+    pub(super) fn set_leader(&mut self, term: Term, leader: CoordinatorId) -> Option<LeaderChange> {
         if self.leader.is_some_and(|(current_term, _)| term <= current_term) {
             return None;
         }
@@ -63,7 +63,7 @@ impl LeaderTracker {
     fn choose(&mut self) -> Option<LeaderChange> {
         let (term, leader) = self.leader?;
         let is_it = |coordinator: &Option<CoordinatorId>| coordinator.is_none_or(|id| id == leader);
-        let chosen = self.up.iter().find(|(_, coordinator)| is_it(coordinator));
+        let chosen = self.connected.iter().find(|(_, coordinator)| is_it(coordinator));
         let chosen = chosen.map(|(peer, _)| (*peer, term));
         if chosen == self.current {
             return None;
@@ -87,14 +87,14 @@ mod tests {
     #[test]
     fn worker_registers_with_the_leader_of_the_highest_term() {
         let mut tracker = LeaderTracker::default();
-        assert_eq!(tracker.up(Peer(0), Some(id(1))), None);
-        assert_eq!(tracker.leader(Term(3), id(2)), None, "no link to it yet");
-        assert_eq!(tracker.up(Peer(1), Some(id(2))), Some(LeaderChange::Connected(Term(3))));
-        assert_eq!(tracker.leader(Term(2), id(1)), None, "old news");
-        assert_eq!(tracker.leader(Term(4), id(1)), Some(LeaderChange::Connected(Term(4))));
+        assert_eq!(tracker.link_up(Peer(0), Some(id(1))), None);
+        assert_eq!(tracker.set_leader(Term(3), id(2)), None, "no link to it yet");
+        assert_eq!(tracker.link_up(Peer(1), Some(id(2))), Some(LeaderChange::Connected(Term(3))));
+        assert_eq!(tracker.set_leader(Term(2), id(1)), None, "old news");
+        assert_eq!(tracker.set_leader(Term(4), id(1)), Some(LeaderChange::Connected(Term(4))));
         assert_eq!(tracker.current(), Some(Peer(0)));
         assert_eq!(
-            tracker.leader(Term(5), id(1)),
+            tracker.set_leader(Term(5), id(1)),
             Some(LeaderChange::Connected(Term(5))),
             "a new term"
         );
@@ -103,15 +103,15 @@ mod tests {
     #[test]
     fn worker_notices_a_lost_leader_connection_and_registers_again_on_reconnect() {
         let mut tracker = LeaderTracker::default();
-        tracker.up(Peer(0), Some(id(1)));
-        tracker.up(Peer(1), Some(id(2)));
-        tracker.leader(Term(1), id(1));
-        assert_eq!(tracker.down(Peer(1)), None);
-        assert_eq!(tracker.down(Peer(0)), Some(LeaderChange::Disconnected));
+        tracker.link_up(Peer(0), Some(id(1)));
+        tracker.link_up(Peer(1), Some(id(2)));
+        tracker.set_leader(Term(1), id(1));
+        assert_eq!(tracker.link_down(Peer(1)), None);
+        assert_eq!(tracker.link_down(Peer(0)), Some(LeaderChange::Disconnected));
         assert_eq!(tracker.current(), None);
-        assert_eq!(tracker.up(Peer(0), Some(id(1))), Some(LeaderChange::Connected(Term(1))));
+        assert_eq!(tracker.link_up(Peer(0), Some(id(1))), Some(LeaderChange::Connected(Term(1))));
         assert_eq!(
-            tracker.up(Peer(0), Some(id(1))),
+            tracker.link_up(Peer(0), Some(id(1))),
             Some(LeaderChange::Connected(Term(1))),
             "again"
         );
@@ -120,15 +120,15 @@ mod tests {
     #[test]
     fn worker_disconnects_from_a_replaced_leader_even_if_the_new_one_is_unreachable() {
         let mut tracker = LeaderTracker::default();
-        tracker.up(Peer(0), Some(id(1)));
-        tracker.leader(Term(1), id(1));
-        assert_eq!(tracker.leader(Term(2), id(2)), Some(LeaderChange::Disconnected));
+        tracker.link_up(Peer(0), Some(id(1)));
+        tracker.set_leader(Term(1), id(1));
+        assert_eq!(tracker.set_leader(Term(2), id(2)), Some(LeaderChange::Disconnected));
     }
 
     #[test]
     fn in_process_coordinator_is_always_treated_as_the_leader() {
         let mut tracker = LeaderTracker::default();
-        tracker.up(Peer(0), None);
-        assert_eq!(tracker.leader(Term(1), id(1)), Some(LeaderChange::Connected(Term(1))));
+        tracker.link_up(Peer(0), None);
+        assert_eq!(tracker.set_leader(Term(1), id(1)), Some(LeaderChange::Connected(Term(1))));
     }
 }

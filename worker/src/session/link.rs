@@ -17,14 +17,14 @@ pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 pub(crate) type LinkEvent = (Peer, Event<FromWorker, ToWorker>);
 
 /// Keeps a link to the coordinator at `address`.
-pub(super) async fn keep(
+pub(super) async fn maintain(
     peer: Peer,
     endpoint: Endpoint,
     address: HostPort,
     events: mpsc::Sender<LinkEvent>,
 ) {
     let dialler = Dialler { endpoint, address, purpose: Purpose::Worker, build: BUILD };
-    dialler.maintain(|event| tell(&events, peer, event)).await;
+    dialler.maintain(|event| send_event(&events, peer, event)).await;
 }
 
 /// Serves the embedded cluster's channel until it ends. It never reconnects.
@@ -33,14 +33,14 @@ pub(super) async fn serve(
     channel: Channel<FromWorker, ToWorker>,
     events: mpsc::Sender<LinkEvent>,
 ) {
-    let ended = channel.serve(|event| tell(&events, peer, event)).await;
+    let ended = channel.serve(|event| send_event(&events, peer, event)).await;
     if let Some(down) = ended {
-        tell(&events, peer, Event::Down(down)).await;
+        send_event(&events, peer, Event::Down(down)).await;
     }
 }
 
 /// Passes an event to the worker's loop. Returns `false` if the loop has ended.
-async fn tell(
+async fn send_event(
     events: &mpsc::Sender<LinkEvent>,
     peer: Peer,
     event: Event<FromWorker, ToWorker>,

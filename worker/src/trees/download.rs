@@ -28,7 +28,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_
 const PACKS_MAX: usize = 32;
 
 /// The limit on packs in one request, which every worker sends repeatedly.
-const ASKED_MAX: usize = 256;
+const PACKS_PER_REQUEST_MAX: usize = 256;
 
 pub(super) struct Download<'a> {
     trees: &'a Trees,
@@ -38,22 +38,22 @@ pub(super) struct Download<'a> {
     responses: broadcast::Receiver<(JobId, FromProgram)>,
     /// The blobs of the packs, as far as they are known.
     blobs: BTreeMap<PackId, BlobRef>,
-    ask_at: Instant,
+    next_request_at: Instant,
     pause: Duration,
 }
 
 impl<'a> Download<'a> {
     pub(super) fn new(trees: &'a Trees, spawn: &'a Spawn, tree: TreeId) -> Self {
         let (owner, job, responses) = (&*spawn.owner, spawn.first_job, trees.responses.subscribe());
-        let (blobs, ask_at, pause) = (BTreeMap::new(), Instant::now(), PAUSES.0);
-        Self { trees, owner, job, tree, responses, blobs, ask_at, pause }
+        let (blobs, next_request_at, pause) = (BTreeMap::new(), Instant::now(), PAUSES.0);
+        Self { trees, owner, job, tree, responses, blobs, next_request_at, pause }
     }
 
     /// The tree's listing. `kept` is its blob, if the cluster keeps the tree for a detached job.
     pub(super) async fn listing(&mut self, kept: Option<BlobRef>) -> Result<Listing, TreeError> {
         self.blobs.extend(kept.map(|blob| (LISTING, blob)));
         while !self.blobs.contains_key(&LISTING) {
-            self.ask(vec![LISTING], 0).await?;
+            self.poll_program(vec![LISTING], 0).await?;
         }
         let fetcher = self.trees.fetcher.clone();
         let (listing, blobs) = read(fetcher, self.blobs[&LISTING], pack::decode_listing).await?;
@@ -73,11 +73,11 @@ impl<'a> Download<'a> {
         let mut missing_bytes: u64 = unknown.iter().map(|pack| pack.bytes).sum();
         let store = self.trees.store.clone();
         let room = blocking(move || store.claim(missing_bytes)).await;
-        let mut room = room.map_err(|error| TreeError::Unfit(chain(&error)))?;
+        let mut room = room.map_err(|error| TreeError::Unusable(chain(&error)))?;
         tracing::info!(packs = unknown.len(), bytes = missing_bytes, "fetching a program's files");
         let (mut known, mut running) = (VecDeque::new(), JoinSet::new());
         let is_kept = unknown.iter().all(|pack| self.blobs.contains_key(&pack.id));
-        (self.ask_at, self.pause) = (Instant::now(), PAUSES.0);
+        (self.next_request_at, self.pause) = (Instant::now(), PAUSES.0);
         loop {
             known.extend(unknown.extract_if(.., |pack| self.blobs.contains_key(&pack.id)));
             while running.len() < PACKS_MAX
@@ -86,10 +86,10 @@ impl<'a> Download<'a> {
                 running.spawn_local(self.unpack(pack, room.split_off(pack.bytes)));
             }
             if unknown.is_empty() && running.is_empty() {
-                self.tell(Vec::new(), 0).await;
+                self.send_request(Vec::new(), 0).await;
                 return Ok(here);
             }
-            let wanted = unknown.iter().take(ASKED_MAX).map(|pack| pack.id).collect();
+            let wanted = unknown.iter().take(PACKS_PER_REQUEST_MAX).map(|pack| pack.id).collect();
             tokio::select! {
                 Some(done) = running.join_next() => {
                     let (item, bytes) = done.map_err(io::Error::other)??;
@@ -97,7 +97,7 @@ impl<'a> Download<'a> {
                     missing_bytes -= bytes;
                 }
                 // Even a request for no packs is sent, because it reports progress to the program.
-                asked = self.ask(wanted, missing_bytes) => match asked {
+                asked = self.poll_program(wanted, missing_bytes) => match asked {
                     Err(_) if is_kept => {}
                     asked => asked?,
                 },
@@ -122,12 +122,12 @@ impl<'a> Download<'a> {
     }
 
     /// Handles the next response, or requests `packs` if that is due first. Cancel-safe.
-    async fn ask(&mut self, packs: Vec<PackId>, missing_bytes: u64) -> Result<(), TreeError> {
+    async fn poll_program(&mut self, packs: Vec<PackId>, missing_bytes: u64) -> Result<(), TreeError> {
         let response = tokio::select! {
             response = self.responses.recv() => response.ok(),
-            () = sleep_until(self.ask_at) => {
-                self.tell(packs, missing_bytes).await;
-                self.ask_at = Instant::now() + self.pause;
+            () = sleep_until(self.next_request_at) => {
+                self.send_request(packs, missing_bytes).await;
+                self.next_request_at = Instant::now() + self.pause;
                 self.pause = PAUSES.1.min(self.pause * 5 / 4);
                 None
             }
@@ -137,20 +137,20 @@ impl<'a> Download<'a> {
                 self.blobs.extend(blobs)
             }
             Some((_, FromProgram::Failed { tree, cause })) if tree == self.tree => {
-                return Err(TreeError::Unsent(cause));
+                return Err(TreeError::SendFailed(cause));
             }
             // Another job with equal files has the same tree, and may have ended.
             Some((job, FromProgram::Unreachable { tree, cause }))
                 if (job, tree) == (self.job, self.tree) =>
             {
-                return Err(TreeError::Unfit(cause));
+                return Err(TreeError::Unusable(cause));
             }
             Some(_) | None => {}
         }
         Ok(())
     }
 
-    async fn tell(&self, packs: Vec<PackId>, missing_bytes: u64) {
+    async fn send_request(&self, packs: Vec<PackId>, missing_bytes: u64) {
         let want = ToProgram::Want { tree: self.tree, packs, missing_bytes };
         self.trees.fetcher.send(FromWorker::Tree(self.job, want)).await;
     }

@@ -22,12 +22,12 @@ use allhands_store::tree::under_root;
 use rustix::process::geteuid;
 
 use super::make_directories;
-use super::requirements::{Want, Wants};
+use super::requirements::{Requirement, Requirements};
 
 /// Fills the root of a workspace.
 pub(super) struct Layout<'a> {
     root: &'a Path,
-    wants: &'a Wants,
+    requirements: &'a Requirements,
     user: Option<User>,
     relocates: bool,
     /// The mounts of the view, from the top down.
@@ -60,13 +60,13 @@ impl Source {
 impl<'a> Layout<'a> {
     pub(super) const fn new(
         root: &'a Path,
-        wants: &'a Wants,
+        requirements: &'a Requirements,
         user: Option<User>,
         relocates: bool,
     ) -> Self {
         Self {
             root,
-            wants,
+            requirements,
             user,
             relocates,
             binds: Vec::new(),
@@ -76,31 +76,31 @@ impl<'a> Layout<'a> {
     }
 
     pub(super) fn lay_out(&mut self) -> io::Result<()> {
-        self.show("/".as_ref(), Source::at("/".into(), true), self.relocates)
+        self.expose("/".as_ref(), Source::at("/".into(), true), self.relocates)
     }
 
     /// Makes the required entry visible at `path`. `below` is the entry that the parent directory has there, and `is_in_opened` says whether the parent was opened.
-    fn show(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
-        let (want, names) = (self.wants.get(path), self.wants.names_in(path));
-        let is_output = self.wants.is_output(path);
+    fn expose(&mut self, path: &Path, below: Option<Source>, is_in_opened: bool) -> io::Result<()> {
+        let (want, names) = (self.requirements.get(path), self.requirements.names_in(path));
+        let is_output = self.requirements.is_output(path);
         let is_shown = !is_in_opened && path.parent().is_some();
         let (source, is_shown) = match want {
-            Some(Want::Link(target)) if is_in_opened => return self.link(path, target),
-            Some(Want::Link(_)) => return Ok(()),
-            Some(Want::Copy(from)) => (Source::at(from.clone(), false), false),
-            Some(Want::Own) => {
+            Some(Requirement::Link(target)) if is_in_opened => return self.link(path, target),
+            Some(Requirement::Link(_)) => return Ok(()),
+            Some(Requirement::Copy(from)) => (Source::at(from.clone(), false), false),
+            Some(Requirement::WorkerDirectory) => {
                 (Source::at(path.into(), true), is_shown && below.is_some_and(|it| it.is_own))
             }
             _ => (below.filter(|below| !(below.is_own && is_output)), is_shown),
         };
-        let is_needed = !names.is_empty() || want == Some(&Want::Directory);
+        let is_needed = !names.is_empty() || want == Some(&Requirement::Directory);
         let source = match source.filter(|source| !is_needed || source.is_directory()) {
             None if is_needed => return self.open(path, None, is_in_opened),
             None => return Ok(()),
             Some(source) => source,
         };
-        let is_private = self.wants.is_private(path) || is_output && want != Some(&Want::Own);
-        let fits = |name: &&OsStr| self.fits(&source.path.join(name), &path.join(name));
+        let is_private = self.requirements.is_private(path) || is_output && want != Some(&Requirement::WorkerDirectory);
+        let fits = |name: &&OsStr| self.can_mount_on(&source.path.join(name), &path.join(name));
         let is_passable = || !source.is_own || may_enter(self.user, &source.path);
         let opens = is_private
             || self.relocates && (is_needed || !source.is_own)
@@ -109,18 +109,18 @@ impl<'a> Layout<'a> {
             return self.open(path, Some(source), is_in_opened);
         }
         if !is_shown {
-            self.put(path, &source, is_in_opened)?;
+            self.expose_whole(path, &source, is_in_opened)?;
         }
         names.into_iter().try_for_each(|name| {
-            self.show(&path.join(name), Source::at(source.path.join(name), source.is_own), false)
+            self.expose(&path.join(name), Source::at(source.path.join(name), source.is_own), false)
         })
     }
 
     /// Whether what is wanted at `path` can be mounted on `there`, or is there already.
-    fn fits(&self, there: &Path, path: &Path) -> bool {
-        there.symlink_metadata().is_ok_and(|stat| match self.wants.get(path) {
-            Some(Want::Link(target)) => there.read_link().is_ok_and(|its| its == *target),
-            Some(Want::Copy(from)) => !stat.is_symlink() && stat.is_dir() == from.is_dir(),
+    fn can_mount_on(&self, there: &Path, path: &Path) -> bool {
+        there.symlink_metadata().is_ok_and(|stat| match self.requirements.get(path) {
+            Some(Requirement::Link(target)) => there.read_link().is_ok_and(|its| its == *target),
+            Some(Requirement::Copy(from)) => !stat.is_symlink() && stat.is_dir() == from.is_dir(),
             _ => stat.is_dir(),
         })
     }
@@ -128,29 +128,29 @@ impl<'a> Layout<'a> {
     fn open(&mut self, path: &Path, source: Option<Source>, is_in_opened: bool) -> io::Result<()> {
         let place = under_root(self.root, path);
         make_directories(&place)?;
-        self.give(&place)?;
+        self.chown_to_user(&place)?;
         if !is_in_opened {
             self.binds.push(Bind { kind: Kind::Writable, from: place, to: path.into() });
         }
-        if self.wants.is_private(path) || source.as_ref().is_none_or(|source| !source.is_own) {
+        if self.requirements.is_private(path) || source.as_ref().is_none_or(|source| !source.is_own) {
             self.private.push(path.into());
         }
         let source = source.filter(|source| !source.is_own || may_enter(self.user, &source.path));
         let entries = source.iter().filter_map(|source| fs::read_dir(&source.path).ok());
         let had = entries.flatten().flatten().map(|entry| entry.file_name());
-        let wanted = self.wants.names_in(path).into_iter().map(OsString::from);
+        let wanted = self.requirements.names_in(path).into_iter().map(OsString::from);
         had.chain(wanted).collect::<BTreeSet<_>>().into_iter().try_for_each(|name| {
             let below = source.as_ref().and_then(|it| Source::at(it.path.join(&name), it.is_own));
             let entry = path.join(name);
-            if self.wants.is_private(path) && below.as_ref().is_some_and(|below| below.is_own) {
+            if self.requirements.is_private(path) && below.as_ref().is_some_and(|below| below.is_own) {
                 self.foreign.push(entry.clone());
             }
-            self.show(&entry, below, true)
+            self.expose(&entry, below, true)
         })
     }
 
     /// Has `source` show at `path`, as a whole.
-    fn put(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
+    fn expose_whole(&mut self, path: &Path, source: &Source, is_in_opened: bool) -> io::Result<()> {
         let (Source { path: from, stat, is_own }, place) = (source, under_root(self.root, path));
         if is_in_opened {
             let is_root = self.user.map_or_else(|| geteuid().is_root(), |(user, _)| user == 0);
@@ -160,7 +160,7 @@ impl<'a> Layout<'a> {
             } else if stat.is_symlink() {
                 // One of the worker's may have gone meanwhile.
                 return from.read_link().map_or(Ok(()), |target| self.link(path, &target));
-            } else if is_copied && self.wants.is_output(path) {
+            } else if is_copied && self.requirements.is_output(path) {
                 return self.copy(source, &place, 0o200);
             } else if is_copied && !is_root && fs::hard_link(from, &place).is_ok() {
                 return Ok(());
@@ -195,10 +195,10 @@ impl<'a> Layout<'a> {
         io::copy(&mut File::open(path)?, &mut copy)?;
         copy.set_modified(stat.modified()?)?;
         copy.set_permissions(Permissions::from_mode(stat.mode() & 0o777 | more))?;
-        self.give(place)
+        self.chown_to_user(place)
     }
 
-    fn give(&self, place: &Path) -> io::Result<()> {
+    fn chown_to_user(&self, place: &Path) -> io::Result<()> {
         self.user.map_or(Ok(()), |(user, group)| lchown(place, Some(user), Some(group)))
     }
 }

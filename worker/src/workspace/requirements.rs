@@ -10,7 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use allhands_store::tree::{Kind, is_system_path, under_root};
 
-use crate::trees::Copied;
+use crate::trees::TreeCopy;
 
 /// Most symbolic links on the way to a file, as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -19,7 +19,7 @@ const LINKS_MAX: u32 = 40;
 type Links = BTreeMap<PathBuf, PathBuf>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Want {
+pub(super) enum Requirement {
     /// This file or directory of a tree, in place of whatever the worker has.
     Copy(PathBuf),
     /// A symbolic link with this target.
@@ -27,34 +27,34 @@ pub(super) enum Want {
     /// Any directory.
     Directory,
     /// The worker's own directory.
-    Own,
+    WorkerDirectory,
     /// Nothing of the worker's.
     Output,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Wants {
-    all: BTreeMap<PathBuf, Want>,
+pub(super) struct Requirements {
+    by_path: BTreeMap<PathBuf, Requirement>,
     /// The directories in which tasks make files for themselves.
     private: BTreeSet<PathBuf>,
     outputs: BTreeSet<PathBuf>,
 }
 
-impl Wants {
-    pub(super) fn get(&self, path: &Path) -> Option<&Want> {
-        self.all.get(path)
+impl Requirements {
+    pub(super) fn get(&self, path: &Path) -> Option<&Requirement> {
+        self.by_path.get(path)
     }
 
     /// The names in `directory` at or below which something is required.
     pub(super) fn names_in(&self, directory: &Path) -> BTreeSet<&OsStr> {
-        let below = self.all.range(directory.to_owned()..);
+        let below = self.by_path.range(directory.to_owned()..);
         let below = below.map_while(|(path, _)| path.strip_prefix(directory).ok());
         below.filter_map(|rest| rest.iter().next()).collect()
     }
 
     /// The paths of the files and directories of trees.
     pub(super) fn copies(&self) -> impl Iterator<Item = &PathBuf> {
-        self.all.iter().filter_map(|(path, want)| matches!(want, Want::Copy(_)).then_some(path))
+        self.by_path.iter().filter_map(|(path, requirement)| matches!(requirement, Requirement::Copy(_)).then_some(path))
     }
 
     pub(super) fn is_private(&self, path: &Path) -> bool {
@@ -67,47 +67,47 @@ impl Wants {
     }
 
     /// Adds a requirement. The first for a path wins, unless it only requires some directory.
-    pub(super) fn add(&mut self, path: &Path, want: Want) -> io::Result<()> {
+    pub(super) fn add(&mut self, path: &Path, requirement: Requirement) -> io::Result<()> {
         let mut components = path.components();
         if components.next() != Some(Component::RootDir)
             || !components.all(|one| matches!(one, Component::Normal(_)))
         {
             return Err(io::Error::other(format!("{} is no plain path", path.display())));
         }
-        let present = self.all.entry(path.to_owned()).or_insert(Want::Directory);
-        if *present == Want::Directory {
-            *present = want;
+        let present = self.by_path.entry(path.to_owned()).or_insert(Requirement::Directory);
+        if *present == Requirement::Directory {
+            *present = requirement;
         }
         Ok(())
     }
 
     pub(super) fn add_private(&mut self, directory: &Path) -> io::Result<()> {
         self.private.insert(directory.to_owned());
-        self.add(directory, Want::Directory)
+        self.add(directory, Requirement::Directory)
     }
 
     pub(super) fn add_output(&mut self, path: &Path) -> io::Result<()> {
         self.outputs.insert(path.to_owned());
         // A task may remove its output, and make it again.
         self.add_private(path.parent().ok_or(io::ErrorKind::InvalidFilename)?)?;
-        if self.all.contains_key(path) { Ok(()) } else { self.add(path, Want::Output) }
+        if self.by_path.contains_key(path) { Ok(()) } else { self.add(path, Requirement::Output) }
     }
 
     /// Wants the roots of a tree, what their links lead to, and its libraries except those of the system.
-    pub(super) fn add_tree(&mut self, Copied { item, listing, .. }: &Copied) -> io::Result<()> {
+    pub(super) fn add_tree(&mut self, TreeCopy { item, listing, .. }: &TreeCopy) -> io::Result<()> {
         let root = item.root();
         let links: Links =
             listing.links.iter().map(|(link, to)| (link.into(), to.into())).collect();
-        let (mut wholes, mut way) = (BTreeSet::new(), BTreeSet::new());
+        let (mut copied_roots, mut passed_links) = (BTreeSet::new(), BTreeSet::new());
         let roots = listing.selection.roots.iter();
         let mut unresolved: Vec<_> = roots.map(|(path, kind)| (Path::new(path), *kind)).collect();
         while let Some((path, kind)) = unresolved.pop() {
-            let Some(path) = resolve(path, &links, &mut way) else { continue };
+            let Some(path) = resolve(path, &links, &mut passed_links) else { continue };
             let copy = under_root(&root, &path);
             if kind == Kind::Empty {
-                self.add(&path, Want::Directory)?;
+                self.add(&path, Requirement::Directory)?;
             } else if copy.canonicalize().is_ok_and(|real| real == copy)
-                && wholes.insert(path.clone())
+                && copied_roots.insert(path.clone())
             {
                 let inside =
                     links.range(path.clone()..).take_while(|(it, _)| it.starts_with(&path));
@@ -115,17 +115,17 @@ impl Wants {
                 unresolved.extend(followed.map(|(link, _)| (link.as_path(), kind)));
             }
         }
-        let is_inside = |path: &Path| path.ancestors().skip(1).any(|one| wholes.contains(one));
-        for whole in wholes.iter().filter(|whole| !is_inside(whole)) {
-            self.add(whole, Want::Copy(under_root(&root, whole)))?;
+        let is_inside = |path: &Path| path.ancestors().skip(1).any(|one| copied_roots.contains(one));
+        for whole in copied_roots.iter().filter(|whole| !is_inside(whole)) {
+            self.add(whole, Requirement::Copy(under_root(&root, whole)))?;
         }
-        for link in way.into_iter().filter(|link| !is_inside(link)) {
+        for link in passed_links.into_iter().filter(|link| !is_inside(link)) {
             // The worker's own `/bin` may be a directory.
             if !is_system_path(link) || link.components().count() > 2 || !link.exists() {
-                self.add(link, Want::Link(links[link].clone()))?;
+                self.add(link, Requirement::Link(links[link].clone()))?;
             }
         }
-        self.add_rest(&root, "/".as_ref(), &wholes)
+        self.add_rest(&root, "/".as_ref(), &copied_roots)
     }
 
     /// Requires what the tree at `root` has in `directory`, other than its `copied_roots`.
@@ -133,25 +133,25 @@ impl Wants {
         &mut self,
         root: &Path,
         directory: &Path,
-        wholes: &BTreeSet<PathBuf>,
+        copied_roots: &BTreeSet<PathBuf>,
     ) -> io::Result<()> {
-        if wholes.contains(directory) {
+        if copied_roots.contains(directory) {
             return Ok(());
         }
         let entries = fs::read_dir(under_root(root, directory))?.collect::<io::Result<Vec<_>>>()?;
         if entries.is_empty() {
-            self.add(directory, Want::Directory)?;
+            self.add(directory, Requirement::Directory)?;
         }
         for entry in entries {
             let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
             if is_system_path(&path) {
                 continue;
             } else if kind.is_dir() {
-                self.add_rest(root, &path, wholes)?;
+                self.add_rest(root, &path, copied_roots)?;
             } else if kind.is_symlink() {
-                self.add(&path, Want::Link(fs::read_link(entry.path())?))?;
+                self.add(&path, Requirement::Link(fs::read_link(entry.path())?))?;
             } else {
-                self.add(&path, Want::Copy(entry.path()))?;
+                self.add(&path, Requirement::Copy(entry.path()))?;
             }
         }
         Ok(())
@@ -159,14 +159,14 @@ impl Wants {
 }
 
 /// Where `path` leads by way of `links`. Adds those that it passes to `way`.
-fn resolve<'a>(path: &Path, links: &'a Links, way: &mut BTreeSet<&'a Path>) -> Option<PathBuf> {
+fn resolve<'a>(path: &Path, links: &'a Links, passed_links: &mut BTreeSet<&'a Path>) -> Option<PathBuf> {
     let (mut done, mut rest, mut passed) = (PathBuf::from("/"), path.to_owned(), 0);
     while let Some(first) = rest.components().next() {
         let mut after = rest.components().skip(1).collect::<PathBuf>();
         match first {
             Component::Normal(name) => match links.get_key_value(&done.join(name)) {
                 Some((link, target)) => {
-                    way.insert(link);
+                    passed_links.insert(link);
                     (after, passed) = (target.join(after), passed + 1);
                 }
                 None => done.push(name),

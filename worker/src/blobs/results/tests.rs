@@ -10,7 +10,7 @@ use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_add_seals, memfd_create};
 
 use super::*;
-use crate::blobs::StorePlace;
+use crate::blobs::StoreConfig;
 
 const BATCH: BatchId = BatchId([1; 16]);
 
@@ -21,7 +21,7 @@ const fn of(index: u32) -> Producer {
 }
 
 fn blobs(dir: &tempfile::TempDir) -> Blobs {
-    let place = StorePlace {
+    let place = StoreConfig {
         dir: dir.path().join("blobs"),
         cluster: ClusterId([7; 16]),
         quota_bytes: 64 << 20,
@@ -80,11 +80,11 @@ fn result_is_deleted_once_fetched_without_waiting_for_the_rest_of_its_batch() {
     // The same again, of another task.
     blobs.keep(of(5), sealed(b"b"), 1).unwrap();
     let there = |blobs: &Blobs| [a.id, b.id, c.id].map(|id| is_there(blobs, &id));
-    blobs.fetched(BATCH, &[TaskRange::new(0, 5), TaskRange::new(9, 10)]);
+    blobs.release_tasks(BATCH, &[TaskRange::new(0, 5), TaskRange::new(9, 10)]);
     assert_eq!(there(&blobs), [false, true, false]);
-    blobs.fetched(BATCH, &[TaskRange::new(5, 6)]);
+    blobs.release_tasks(BATCH, &[TaskRange::new(5, 6)]);
     assert_eq!(there(&blobs), [false; 3]);
-    assert!(blobs.batches().is_empty() && !blobs.is_awaited());
+    assert!(blobs.batches().is_empty() && !blobs.has_blobs_to_serve());
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn result_outlives_its_batch_while_a_handle_on_it_exists() {
     let blobs = blobs(&dir);
     let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
     let claimed = blobs.claim(BATCH, 0, &kept.id).unwrap();
-    assert!(!blobs.is_awaited());
+    assert!(!blobs.has_blobs_to_serve());
     blobs.forget(BATCH);
     assert!(is_there(&blobs, &kept.id));
     drop(claimed);
@@ -108,10 +108,10 @@ fn identical_results_are_retained_separately_for_each_task() {
     let first = blobs.claim(BATCH, 0, &kept.id).unwrap();
     // That the client has it is said later, and takes nothing from the others.
     drop(first);
-    blobs.fetched(BATCH, &[TaskRange::new(0, 1)]);
+    blobs.release_tasks(BATCH, &[TaskRange::new(0, 1)]);
     assert!(blobs.claim(BATCH, 0, &kept.id).is_none());
     let others = [2, 1].map(|task| blobs.claim(BATCH, task, &kept.id));
-    assert!(others.iter().all(Option::is_some) && !blobs.is_awaited());
+    assert!(others.iter().all(Option::is_some) && !blobs.has_blobs_to_serve());
 }
 
 #[test]
@@ -212,11 +212,11 @@ fn arrays_that_a_task_did_not_return_are_deleted_once_its_result_is_committed() 
     let of_another_try = Producer { attempt: AttemptId { number: 2, ..ATTEMPT }, ..of(3) };
     let again = put(of_another_try, b"d");
     let there = || [for_a_call, array, long, again].map(|blob| is_there(&blobs, &blob.id));
-    blobs.concluded(ATTEMPT, of(3).task, &outcome(Some(long), &[array]));
+    blobs.mark_ended(ATTEMPT, of(3).task, &outcome(Some(long), &[array]));
     assert_eq!(there(), [true; 4]);
-    blobs.settled(ATTEMPT, TaskRange::new(2, 4));
+    blobs.release_unreferenced(ATTEMPT, TaskRange::new(2, 4));
     assert_eq!(there(), [false, true, true, true]);
-    blobs.fetched(BATCH, &[TaskRange::new(3, 4)]);
+    blobs.release_tasks(BATCH, &[TaskRange::new(3, 4)]);
     assert_eq!(there(), [false; 4]);
 }
 
@@ -226,11 +226,11 @@ fn array_from_a_child_task_outlives_the_child_if_the_parent_returns_it() {
     let blobs = blobs(&dir);
     let called = Producer { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };
     let array = blobs.keep(called, sealed(b"a"), 1).unwrap();
-    blobs.concluded(ATTEMPT, called.task, &outcome(None, &[array]));
-    blobs.concluded(ATTEMPT, of(7).task, &outcome(None, &[array]));
-    blobs.settled(ATTEMPT, TaskRange::new(0, 8));
+    blobs.mark_ended(ATTEMPT, called.task, &outcome(None, &[array]));
+    blobs.mark_ended(ATTEMPT, of(7).task, &outcome(None, &[array]));
+    blobs.release_unreferenced(ATTEMPT, TaskRange::new(0, 8));
     blobs.forget(called.task.batch);
     assert!(is_there(&blobs, &array.id));
     let claimed = blobs.claim(BATCH, 7, &array.id);
-    assert!(claimed.is_some() && !blobs.is_awaited());
+    assert!(claimed.is_some() && !blobs.has_blobs_to_serve());
 }

@@ -9,20 +9,20 @@ use tokio::time::Instant;
 
 /// An executor computes once it has used this much processor time within [`WINDOW`]. That is half a percent of a core, because it
 /// may get little more on an overloaded machine.
-const CPU_US: u64 = 50_000;
+const CPU_THRESHOLD_US: u64 = 50_000;
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// For each executor, when its window began and its processor time then.
 #[derive(Debug, Default)]
-pub(super) struct Computing(BTreeMap<ExecutorId, (Instant, u64)>);
+pub(super) struct CpuBoundDetector(BTreeMap<ExecutorId, (Instant, u64)>);
 
-impl Computing {
+impl CpuBoundDetector {
     /// The executors that compute, as of this sample.
     pub(super) fn find(&mut self, now: Instant, executors: &[ExecutorSample]) -> Vec<ExecutorId> {
         let (before, mut computing) = (std::mem::take(&mut self.0), Vec::new());
         for one in executors {
             let start = before.get(&one.executor).copied();
-            if start.is_some_and(|(_, cpu_us)| one.cpu_us >= cpu_us + CPU_US) {
+            if start.is_some_and(|(_, cpu_us)| one.cpu_us >= cpu_us + CPU_THRESHOLD_US) {
                 computing.push(one.executor);
             }
             // A window begins during a task, so the start of the process does not count.
@@ -40,7 +40,7 @@ mod tests {
 
     /// The second in which an executor is found that takes 900 ms to start, and then so much in each second.
     fn found_at(cpu_ms: u64) -> Option<u64> {
-        let (mut computing, began) = (Computing::default(), Instant::now());
+        let (mut computing, began) = (CpuBoundDetector::default(), Instant::now());
         (0..100).find(|&second| {
             let one = ExecutorSample {
                 executor: ExecutorId(0),

@@ -13,7 +13,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::gettid;
 
 /// The interval between searches, unless memory is short.
-pub(super) const SEARCH_EVERY: Duration = Duration::from_millis(200);
+pub(super) const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// With more new ids than this, a listing is cheaper.
 const PROBES_MAX: i32 = 4096;
@@ -24,11 +24,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Descendants {
     /// Whether [`newest_id`] is true. Some sandboxes invent it.
-    has_counter: bool,
+    has_pid_counter: bool,
     /// Examined processes, each with the executor that it descends from.
     ancestors: BTreeMap<i32, Option<i32>>,
     /// The descendants of each executor that has any.
-    families: BTreeMap<i32, Vec<i32>>,
+    by_executor: BTreeMap<i32, Vec<i32>>,
     searched_at: Option<Instant>,
     /// The newest ids at the last two searches. An id is probed twice, because it is taken before its process appears.
     probed: Option<[i32; 2]>,
@@ -36,16 +36,16 @@ pub(super) struct Descendants {
 
 impl Descendants {
     pub(super) fn new() -> Self {
-        let (ancestors, families, searched_at, probed) = Default::default();
-        Self { has_counter: has_counter(), ancestors, families, searched_at, probed }
+        let (ancestors, by_executor, searched_at, probed) = Default::default();
+        Self { has_pid_counter: has_pid_counter(), ancestors, by_executor, searched_at, probed }
     }
 
     pub(super) fn of(&self, executor: i32) -> &[i32] {
-        self.families.get(&executor).map_or(&[], Vec::as_slice)
+        self.by_executor.get(&executor).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn is_search_due(&self) -> bool {
-        self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_EVERY)
+        self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL)
     }
 
     pub(super) fn search(&mut self, executors: &[i32]) {
@@ -56,7 +56,7 @@ impl Descendants {
             return;
         };
         self.searched_at = Some(Instant::now());
-        self.families.clear();
+        self.by_executor.clear();
         let before = std::mem::take(&mut self.ancestors);
         for process in processes {
             let ancestor = before.get(&process).copied().unwrap_or_else(|| {
@@ -68,14 +68,14 @@ impl Descendants {
             });
             self.ancestors.insert(process, ancestor);
             if let Some(ancestor) = ancestor.filter(|ancestor| *ancestor != process) {
-                self.families.entry(ancestor).or_default().push(process);
+                self.by_executor.entry(ancestor).or_default().push(process);
             }
         }
     }
 
     /// The known descendants that still exist, then the new processes. `None` if only a listing can tell.
     fn probe(&mut self, executors: &[i32]) -> Option<Vec<i32>> {
-        let newest = self.has_counter.then(last_pid)??;
+        let newest = self.has_pid_counter.then(last_pid)??;
         let [from, last] = match self.probed {
             Some(probed) => probed,
             None => [*executors.iter().min()?, *executors.iter().max()?],
@@ -86,7 +86,7 @@ impl Descendants {
             return None;
         }
         let new = from + 1..newest + 1;
-        let known = self.families.values().flatten().copied().filter(|id| !new.contains(id));
+        let known = self.by_executor.values().flatten().copied().filter(|id| !new.contains(id));
         let ids = known.chain(new.clone());
         let found: Option<Vec<_>> = ids.map(|id| Some(is_process(id)?.then_some(id))).collect();
         Some(found?.into_iter().flatten().collect())
@@ -102,7 +102,7 @@ fn is_process(id: i32) -> Option<bool> {
     }
 }
 
-fn has_counter() -> bool {
+fn has_pid_counter() -> bool {
     let before = last_pid();
     let thread = thread::Builder::new().spawn(|| gettid().as_raw_pid());
     let id = thread.ok().and_then(|thread| thread.join().ok());
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn probing_and_listing_both_follow_a_child_from_its_start_to_its_end() {
-        for has_counter in [has_counter(), false] {
+        for has_counter in [has_pid_counter(), false] {
             let script = "read -r _; setsid sh -c 'echo $$; read -r _'; echo 0; read -r _";
             let mut command = Command::new("sh");
             command.args(["-c", script]).process_group(0);
@@ -130,7 +130,7 @@ mod tests {
                 writeln!(shell.stdin.as_ref().unwrap()).unwrap();
                 lines.next().unwrap().unwrap().parse::<i32>().unwrap()
             };
-            let mut descendants = Descendants { has_counter, ..Descendants::new() };
+            let mut descendants = Descendants { has_pid_counter: has_counter, ..Descendants::new() };
             let mut search = || {
                 descendants.search(&[executor]);
                 descendants.of(executor).to_vec()

@@ -48,7 +48,7 @@ impl Supervisor {
                     let (batch, attempt, returned) =
                         self.record_outcomes(sequence, &parts, finished)?;
                     for part in parts {
-                        self.emit(self.outcomes(batch, attempt, part)).await;
+                        self.emit(self.outcomes_event(batch, attempt, part)).await;
                     }
                     if !returned.is_empty() {
                         self.emit(ExecutorEvent::Taken { attempt, range: returned }).await;
@@ -63,7 +63,7 @@ impl Supervisor {
                 self.emit(event).await;
             }
             FromExecutor::Resumed { task } => {
-                let StartedTask { attempt, task, .. } = self.begun(task)?;
+                let StartedTask { attempt, task, .. } = self.find_once_blocked(task)?;
                 self.emit(ExecutorEvent::Resumed { attempt, index: task.index }).await;
                 // The resumed task may have a timeout.
                 self.handle.changed.notify_one();
@@ -71,7 +71,7 @@ impl Supervisor {
             FromExecutor::LateOutcome { task, part } => {
                 self.flush_output().await;
                 let StartedTask { attempt, task: TaskId { batch, index }, .. } =
-                    self.begun(task)?;
+                    self.find_once_blocked(task)?;
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
                     return Err(format!(
@@ -79,8 +79,8 @@ impl Supervisor {
                          bug in allhands"
                     ));
                 }
-                self.handle.begun.borrow_mut().remove(&task);
-                self.emit(self.outcomes(batch, attempt, part)).await;
+                self.handle.once_blocked.borrow_mut().remove(&task);
+                self.emit(self.outcomes_event(batch, attempt, part)).await;
             }
             FromExecutor::Notes(messages) => {
                 let fits = |one: &TaskMessage| match one {
@@ -201,22 +201,22 @@ impl Supervisor {
         let running = self.handle.find(task).ok_or_else(why)?;
         let StartedTask { attempt, task: TaskId { index, .. }, .. } = running;
         let mut returned = TaskRange::default();
-        if self.handle.begun.borrow_mut().insert(task, running).is_none() {
+        if self.handle.once_blocked.borrow_mut().insert(task, running).is_none() {
             let mut loads = self.handle.loads.borrow_mut();
             if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
                 let (_, limit) = self.handle.cell.taken(task.sequence);
-                let (start, window) = (load.range.start, load.window.get());
+                let (start, window) = (load.range.start, load.task_limit.get());
                 returned = TaskRange::new(start + limit.min(window), start + window);
-                load.window.set(limit.min(window));
+                load.task_limit.set(limit.min(window));
             }
         }
         Ok(ExecutorEvent::Blocked { attempt, index, on, returned, run_us })
     }
 
     /// Looks up an unfinished task that has blocked before.
-    fn begun(&self, task: StartedTaskRef) -> Result<StartedTask, String> {
-        let running = self.handle.begun.borrow().get(&task).copied();
+    fn find_once_blocked(&self, task: StartedTaskRef) -> Result<StartedTask, String> {
+        let running = self.handle.once_blocked.borrow().get(&task).copied();
         running.ok_or_else(|| {
             format!(
                 "the executor process refers to task {} as having waited for other tasks, but the \
@@ -264,19 +264,19 @@ impl Supervisor {
                      this is a bug in allhands"
                 ));
             }
-            returned = TaskRange::new(whole.end, load.range.start + load.window.get().max(limit));
+            returned = TaskRange::new(whole.end, load.range.start + load.task_limit.get().max(limit));
             loads.remove(at);
         }
         Ok((batch, attempt, returned))
     }
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
-    fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: OutcomePart) -> ExecutorEvent {
+    fn outcomes_event(&self, batch: BatchId, attempt: AttemptId, part: OutcomePart) -> ExecutorEvent {
         let OutcomePart { range, segment, run_us, dependencies } = part;
         let segment = segment.bytes;
         if let Ok(outcomes) = Segment::parse(segment.clone()) {
             let first = TaskId { batch, index: range.start };
-            self.config.blobs.concluded(attempt, first, &outcomes);
+            self.config.blobs.mark_ended(attempt, first, &outcomes);
         }
         ExecutorEvent::Outcomes { attempt, range, segment, run_us, dependencies }
     }

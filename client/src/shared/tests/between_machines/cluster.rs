@@ -28,8 +28,8 @@ use allhands_session::thread::{SessionTimeouts, JobSpec, ClusterLocation, random
 use allhands_store::blobs::Store;
 use allhands_test_support::eventually_async;
 use allhands_worker::blobs;
-use allhands_worker::fetch::{self, Bulk, FetchError, Fetcher};
-use allhands_worker::pool::{Launch, Stored};
+use allhands_worker::fetch::{self, TransferConfig, FetchError, Fetcher};
+use allhands_worker::pool::{Launch, DaemonLaunch};
 use allhands_worker::{Coordinators, platform};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -233,7 +233,7 @@ impl TestCluster {
                 let endpoint = Endpoint::bind_bulk(identity.clone(), (LOOPBACK, 0).into()).unwrap();
                 let own = endpoint.local_address().unwrap();
                 let addresses = if at.is_empty() { vec![own] } else { at };
-                let bulk = Bulk {
+                let bulk = TransferConfig {
                     endpoint,
                     addresses,
                     store: kept.clone(),
@@ -241,7 +241,7 @@ impl TestCluster {
                     scratch: None,
                 };
                 let (fetcher, plane) = fetch::start(bulk);
-                let blobs = blobs::Blobs::of_worker(kept, fetcher.clone());
+                let blobs = blobs::Blobs::for_daemon(kept, fetcher.clone());
                 begun.send(fetcher).unwrap();
                 let config = config(&name, &dir, blobs, plane);
                 let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
@@ -286,7 +286,7 @@ fn config(
     name: &str,
     dir: &Path,
     blobs: blobs::Blobs,
-    plane: fetch::Plane,
+    plane: fetch::DataPlane,
 ) -> allhands_worker::Config {
     let boot: [u8; 16] = random_id().unwrap();
     let [a, b, c, d, ..] = boot;
@@ -298,18 +298,18 @@ fn config(
             resources: Resources::cpus(1),
             platform: platform::of_this_machine(),
         },
-        launch: Launch::Stored(Stored {
+        launch: Launch::Daemon(DaemonLaunch {
             programs: dir.join("programs"),
             helper: "/proc/self/exe".into(),
-            users: allhands_worker::users::Users::One(None),
+            users: allhands_worker::users::Users::Single(None),
             variables: Vec::new(),
             paths: allhands_common::wire::measurement::PathMode::Same,
         }),
         scratch: dir.join("scratch").join("x"),
         output: tokio::sync::mpsc::channel(1).0,
         blobs,
-        plane: Some(plane),
-        alone_max: Duration::ZERO,
+        data_plane: Some(plane),
+        leaderless_timeout: Duration::ZERO,
         idle_timeout: None,
         status_requests: tokio::sync::mpsc::channel(1).1,
         slots: None,
