@@ -114,9 +114,9 @@ async fn stored_programs_run_as_they_should() {
             .into(),
         segments: vec![builder.finish()],
         chained: false,
-        given: Vec::new(),
-        earlier: Vec::new(),
-        ends: Vec::new(),
+        inputs: Vec::new(),
+        earlier_tries: Vec::new(),
+        deadlines: Vec::new(),
     };
     pool.load(executor, load);
     pool.flush();

@@ -181,7 +181,7 @@ impl Pool {
     ) -> ExecutorEvent {
         let handle = self.handles.get(&executor);
         let range = handle.and_then(|handle| handle.take_back(attempt, share)).unwrap_or_default();
-        ExecutorEvent::Taken { attempt, range }
+        ExecutorEvent::TakenBack { attempt, range }
     }
 
     /// No load of `batch` will follow on any executor.

@@ -356,7 +356,7 @@ impl Shell {
         self.leaderless_deadline = until.filter(|_| self.is_draining && !self.session.has_leader());
         let is_over = self.leaderless_deadline.is_some_and(|until| until <= now);
         if is_over {
-            let (unacknowledged, open) = self.agent.left();
+            let (unacknowledged, open) = self.agent.remaining_task_counts();
             tracing::warn!(
                 "exiting: no leader was found in {} s (undelivered results: {unacknowledged}, unfinished \
                  tasks: {open}); tasks that can be retried will run elsewhere",
@@ -461,7 +461,7 @@ impl Shell {
                 self.pool.spawn(*spawn);
             }
             AgentAction::Load { executor, load } => self.pool.load(executor, load),
-            AgentAction::Take { executor, attempt, share } => {
+            AgentAction::TakeBack { executor, attempt, share } => {
                 return Some(AgentEvent::Executor(
                     executor,
                     self.pool.take_back(executor, attempt, share),
@@ -469,9 +469,9 @@ impl Shell {
             }
             AgentAction::Kill { executor } => self.pool.kill(executor),
             AgentAction::Stop { executor } => self.pool.stop(executor),
-            AgentAction::Give { executor, given } => self.pool.deliver_outcome(executor, given),
-            AgentAction::NotYet { executor, of } => self.pool.notify_not_ready(executor, of),
-            AgentAction::Opened { executor, batches } => self.pool.notify_calls_committed(executor, batches),
+            AgentAction::DeliverOutcome { executor, given } => self.pool.deliver_outcome(executor, given),
+            AgentAction::OutcomeNotReady { executor, of } => self.pool.notify_not_ready(executor, of),
+            AgentAction::CallsCommitted { executor, batches } => self.pool.notify_calls_committed(executor, batches),
             AgentAction::Cancel { executor, attempt } => self.pool.cancel(executor, attempt),
             AgentAction::ReleaseBlobs { attempt, range } => self.blobs.release_unreferenced(attempt, range),
             AgentAction::TakeStacks { executor } => self.pool.take_stacks(executor),

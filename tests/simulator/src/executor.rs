@@ -352,7 +352,7 @@ impl World {
             }
             let (late, made) = (false, Made::Nothing);
             let running = Running { execution, batch, attempt, index, status, run_us, late, made };
-            let given = loaded.load.given.clone();
+            let given = loaded.load.inputs.clone();
             let start = worker.start;
             executor.lanes[lane] = Some(running);
             self.oracle.check_worker(worker)?;
@@ -479,7 +479,7 @@ impl World {
             let rest = gone.map_or_else(TaskRange::default, |gone| gone.closed);
             if !rest.is_empty() {
                 self.stats.count("chains that were cut");
-                self.news(number, id, ExecutorEvent::Taken { attempt, range: rest });
+                self.news(number, id, ExecutorEvent::TakenBack { attempt, range: rest });
             }
             self.news(number, id, ExecutorEvent::Finished { attempt });
         }
@@ -498,7 +498,7 @@ impl World {
             range = TaskRange::new(loaded.limit - tasks, loaded.limit);
             loaded.limit -= tasks;
         }
-        self.news(number, id, ExecutorEvent::Taken { attempt, range });
+        self.news(number, id, ExecutorEvent::TakenBack { attempt, range });
         self.finish_loads(number, id, false);
     }
 

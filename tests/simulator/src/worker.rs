@@ -196,7 +196,7 @@ impl World {
             }
             AgentAction::Spawn(spawn) => self.spawn(number, *spawn),
             AgentAction::Load { executor, load } => return self.load(number, executor, load),
-            AgentAction::Take { executor, attempt, share } => {
+            AgentAction::TakeBack { executor, attempt, share } => {
                 self.take(number, executor, attempt, share);
             }
             AgentAction::Kill { executor } => self.kill(
@@ -213,11 +213,11 @@ impl World {
             AgentAction::Stop { executor } => self.stop_executor(number, executor),
             // Simulated tasks ignore cancellation.
             AgentAction::Cancel { .. } => {}
-            AgentAction::Opened { .. } => {}
+            AgentAction::CallsCommitted { .. } => {}
             AgentAction::ReleaseBlobs { attempt, range } => self.abandon_arrays(number, attempt, range),
             // Simulated tasks ignore the response to a poll.
-            AgentAction::NotYet { .. } => {}
-            AgentAction::Give { executor, given } => return self.give(number, executor, &given),
+            AgentAction::OutcomeNotReady { .. } => {}
+            AgentAction::DeliverOutcome { executor, given } => return self.give(number, executor, &given),
             AgentAction::Warn(text) if text.ends_with("runs again") => {
                 self.stats.count("evictions")
             }

@@ -79,9 +79,9 @@ fn executor_runs_a_range_of_tasks_whose_arguments_are_split_across_two_buffers()
                     range: TaskRange::new(100, 130),
                     segments: vec![first.segment, second.segment],
                     chained: false,
-                    given: Vec::new(),
-                    earlier: Vec::new(),
-                    ends: Vec::new(),
+                    inputs: Vec::new(),
+                    earlier_tries: Vec::new(),
+                    deadlines: Vec::new(),
                 },
             );
             let next = calls((0..5).map(delayed(half)));

@@ -31,7 +31,7 @@ fn every_task_runs_once_while_work_is_stolen_between_executors() {
                         continue;
                     };
                     let taken = rig.pool.take_back(executors[1 - idle], attempt(number), Share::Half);
-                    let ExecutorEvent::Taken { range: returned, .. } = taken else {
+                    let ExecutorEvent::TakenBack { range: returned, .. } = taken else {
                         continue;
                     };
                     if !returned.is_empty() {
@@ -68,7 +68,7 @@ fn worker_can_withdraw_all_tasks_that_have_not_started() {
         // Until there is a gate, the executor gets no further than to the first load.
         rig.load(executor, 1, &calls([delayed(waits_for)(Some(gate.clone()))]));
         rig.load(executor, 2, &calls((0..1000).map(delayed(spin))));
-        let taken = |range| ExecutorEvent::Taken { attempt: attempt(2), range };
+        let taken = |range| ExecutorEvent::TakenBack { attempt: attempt(2), range };
         let all = rig.pool.take_back(executor, attempt(2), Share::All);
         assert_eq!(all, taken(TaskRange::new(0, 1000)));
         std::fs::write(gate, "").unwrap();

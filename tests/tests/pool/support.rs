@@ -140,9 +140,9 @@ impl Rig {
             range,
             segments: vec![segment],
             chained: false,
-            given: Vec::new(),
-            earlier: Vec::new(),
-            ends: Vec::new(),
+            inputs: Vec::new(),
+            earlier_tries: Vec::new(),
+            deadlines: Vec::new(),
         };
         self.pool.load(executor, load);
         self.pool.flush();

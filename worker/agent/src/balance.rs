@@ -6,7 +6,7 @@ use core::time::Duration;
 use allhands_common::id::{AttemptId, ExecutorId};
 use allhands_common::time::Instant;
 
-use super::executors::Loaded;
+use super::executors::LoadedPiece;
 use super::{Agent, AgentAction, Share};
 
 /// Remaining run time below which a running piece is not worth splitting.
@@ -17,7 +17,7 @@ pub(crate) const STEAL_DELAY: Duration = Duration::from_millis(5);
 
 impl Agent {
     /// Records the measured time per task for the attempt's batch.
-    pub(crate) fn measure(&mut self, attempt: AttemptId, tasks: u32, run_us: u64) {
+    pub(crate) fn record_task_time(&mut self, attempt: AttemptId, tasks: u32, run_us: u64) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         if let Some(batch) = self.batches.get_mut(&batch).filter(|_| tasks > 0) {
             batch.task_ns = Some((run_us * 1000 / u64::from(tasks)).max(1));
@@ -27,44 +27,44 @@ impl Agent {
     /// If a slot is free and no piece waits, takes unstarted tasks back from a busy executor.
     pub(crate) fn balance(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let is_busy = || self.executors.values().any(|executor| executor.is_busy());
-        if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 || self.saves_up() {
+        if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 || self.is_reserving_slots() {
             return;
         }
         let mut check_again = false;
         let mut best: Option<(u64, ExecutorId, AttemptId, Share)> = None;
         for (id, executor) in self.executors.iter().filter(|(_, executor)| executor.is_ready()) {
-            if executor.kind.threads > 1 || !executor.need.fits(&self.free) {
+            if executor.kind.threads > 1 || !executor.required.fits(&self.free) {
                 continue;
             }
             if executor.no_steal_until > now {
                 check_again = true;
                 continue;
             }
-            for (place, Loaded { piece, open, .. }) in executor.loads().iter().enumerate() {
+            for (place, LoadedPiece { piece, open, .. }) in executor.loads().iter().enumerate() {
                 let Some(attempt) = self.attempts.get(&piece.attempt) else { continue };
-                let next = place > 0;
-                let fixed = self.moves_whole(piece.attempt);
+                let is_queued = place > 0;
+                let fixed = self.must_move_whole(piece.attempt);
                 let left = u64::from(open.len());
-                if self.is_undivided(piece.attempt) && !next {
+                if self.needs_single_executor(piece.attempt) && !is_queued {
                     continue;
                 }
-                if attempt.cancelled || attempt.wanted_back > 0 || !next && (fixed || left < 2) {
+                if attempt.cancelled || attempt.tasks_to_return > 0 || !is_queued && (fixed || left < 2) {
                     continue;
                 }
                 let rest_ns = match self.task_ns(attempt) {
                     Some(task_ns) => left * task_ns,
                     None => u64::MAX,
                 };
-                if rest_ns < STEAL_NS_MIN && !next {
+                if rest_ns < STEAL_NS_MIN && !is_queued {
                     continue;
                 }
                 // A short queued piece starts soon, unless the one before it takes unexpectedly long.
-                if executor.since + STEAL_DELAY > now && (!next || rest_ns < STEAL_NS_MIN) {
+                if executor.changed_at + STEAL_DELAY > now && (!is_queued || rest_ns < STEAL_NS_MIN) {
                     check_again = true;
                     continue;
                 }
-                let share = if next { Share::All } else { Share::Half };
-                let rank = if next { u64::MAX } else { rest_ns };
+                let share = if is_queued { Share::All } else { Share::Half };
+                let rank = if is_queued { u64::MAX } else { rest_ns };
                 if best.as_ref().is_none_or(|best| best.0 < rank) {
                     best = Some((rank, *id, piece.attempt, share));
                 }
@@ -72,9 +72,9 @@ impl Agent {
         }
         if let Some((_, executor, attempt, share)) = best {
             // One steal at a time: the response comes at once and triggers the next.
-            out.push(AgentAction::Take { executor, attempt, share });
+            out.push(AgentAction::TakeBack { executor, attempt, share });
             if let Some(executor_state) = self.executors.get_mut(&executor) {
-                executor_state.since = now;
+                executor_state.changed_at = now;
             }
             check_again = true;
         }

@@ -41,7 +41,7 @@ pub(crate) struct Calls {
     /// Calls to send, in the order in which they were made.
     unsent: Vec<CallId>,
     /// The number of calls made so far.
-    made: u64,
+    next_number: u64,
 }
 
 type CallId = (BatchId, AttemptId);
@@ -50,9 +50,9 @@ type CallId = (BatchId, AttemptId);
 #[derive(Debug)]
 pub(crate) struct PendingCancel {
     /// The number of calls made before the cancel.
-    made: u64,
+    calls_before: u64,
     /// The heartbeat count when it was sent. `None` if there was no leader.
-    sent: Option<u64>,
+    sent_at_heartbeat: Option<u64>,
     message: FromWorker,
 }
 
@@ -63,9 +63,9 @@ struct Call {
     child: ChildCall,
     executor: ExecutorId,
     /// The heartbeat count when it was sent in this registration.
-    sent: Option<u64>,
+    sent_at_heartbeat: Option<u64>,
     /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
-    unwanted_by: Option<String>,
+    cancelled_by: Option<String>,
     /// Whether a response about the call's outcome was dropped while the call was uncommitted.
     has_dropped_response: bool,
 }
@@ -74,14 +74,14 @@ impl Calls {
     fn insert(&mut self, executor: ExecutorId, child: ChildCall) {
         let (id, by) = ((child.batch, child.attempt), (child.attempt, child.parent.index));
         self.unsent.push(id);
-        let number = self.made;
-        self.made += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         let call = Call {
             number,
             child,
             executor,
-            sent: None,
-            unwanted_by: None,
+            sent_at_heartbeat: None,
+            cancelled_by: None,
             has_dropped_response: false,
         };
         if self.all.insert(id, call).is_none() {
@@ -117,14 +117,14 @@ impl Calls {
     }
 
     /// Whether the counts in `by_task` add up to the number of calls.
-    pub(crate) fn is_counted_right(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         self.by_task.values().sum::<u32>() as usize == self.all.len()
     }
 }
 
 impl Agent {
     /// A task has called another.
-    pub(crate) fn call(&mut self, executor: ExecutorId, child: ChildCall) {
+    pub(crate) fn queue_call(&mut self, executor: ExecutorId, child: ChildCall) {
         if self.attempts.contains_key(&child.attempt) {
             self.calls.insert(executor, child);
         }
@@ -146,9 +146,9 @@ impl Agent {
         let rest = unsent.split_off(due);
         let (mut children, mut bytes) = (Vec::new(), 0);
         for id in core::mem::replace(unsent, rest) {
-            let call = self.calls.all.get_mut(&id).filter(|call| call.sent.is_none());
+            let call = self.calls.all.get_mut(&id).filter(|call| call.sent_at_heartbeat.is_none());
             let Some(call) = call else { continue };
-            call.sent = Some(self.heartbeats.count());
+            call.sent_at_heartbeat = Some(self.heartbeats.count());
             let named = 4 * call.child.reference_bytes();
             let ChildCall { context, segment, .. } = &call.child;
             let more = context.bytes.len() + segment.bytes.len() + named + CALL_BYTES;
@@ -166,12 +166,12 @@ impl Agent {
     }
 
     /// Queues overdue calls to be sent again, or `all` of them for a new leader.
-    pub(crate) fn repeat_calls(&mut self, all: bool) {
+    pub(crate) fn requeue_calls(&mut self, all: bool) {
         let now = self.heartbeats.count();
         let late = |sent: u64| all || sent + RESEND_HEARTBEATS <= now;
         let Calls { all, unsent, .. } = &mut self.calls;
-        for (id, call) in all.iter_mut().filter(|(_, call)| call.sent.is_some_and(late)) {
-            call.sent = None;
+        for (id, call) in all.iter_mut().filter(|(_, call)| call.sent_at_heartbeat.is_some_and(late)) {
+            call.sent_at_heartbeat = None;
             unsent.push(*id);
         }
         unsent.sort_unstable_by_key(|id| all.get(id).map(|call| call.number));
@@ -191,7 +191,7 @@ impl Agent {
             return;
         };
         match self.calls.find(batch) {
-            Some(call) => call.unwanted_by = Some(owner),
+            Some(call) => call.cancelled_by = Some(owner),
             None => self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out),
         }
     }
@@ -202,39 +202,39 @@ impl Agent {
             // Earlier calls go first, so that the cancel covers them.
             self.flush_calls(out);
             out.push(AgentAction::Send(cancel.clone()));
-            if is_of_group(&cancel) {
+            if is_group_cancel(&cancel) {
                 return;
             }
         }
-        let sent = self.registration.is_accepted().then_some(self.heartbeats.count());
-        self.cancels.push_back(PendingCancel { made: self.calls.made, sent, message: cancel });
+        let sent_at_heartbeat = self.registration.is_accepted().then_some(self.heartbeats.count());
+        self.cancels.push_back(PendingCancel { calls_before: self.calls.next_number, sent_at_heartbeat, message: cancel });
     }
 
     /// Drops the cancels that the leader must have committed by now.
     pub(crate) fn forget_cancels(&mut self) {
         let now = self.heartbeats.count();
         let is_old = |cancel: &mut PendingCancel| {
-            cancel.sent.is_some_and(|sent| sent + CANCEL_HEARTBEATS <= now)
+            cancel.sent_at_heartbeat.is_some_and(|sent| sent + CANCEL_HEARTBEATS <= now)
         };
         while self.cancels.pop_front_if(is_old).is_some() {}
     }
 
     /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and cancels keep their order, so that
     /// a cancel covers earlier calls and no later ones.
-    pub(crate) fn repeat_cancels(&mut self, out: &mut Vec<AgentAction>) {
-        for PendingCancel { made, message, .. } in core::mem::take(&mut self.cancels) {
-            self.flush_calls_before(made, out);
+    pub(crate) fn resend_cancels(&mut self, out: &mut Vec<AgentAction>) {
+        for PendingCancel { calls_before, message, .. } in core::mem::take(&mut self.cancels) {
+            self.flush_calls_before(calls_before, out);
             out.push(AgentAction::Send(message.clone()));
-            if !is_of_group(&message) {
-                let sent = Some(self.heartbeats.count());
-                self.cancels.push_back(PendingCancel { made, sent, message });
+            if !is_group_cancel(&message) {
+                let sent_at_heartbeat = Some(self.heartbeats.count());
+                self.cancels.push_back(PendingCancel { calls_before, sent_at_heartbeat, message });
             }
         }
     }
 
     /// Handles the leader's response that a call is committed, or never can be.
-    pub(crate) fn opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
-        let Some(Call { child, executor, unwanted_by, has_dropped_response, .. }) =
+    pub(crate) fn handle_call_opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
+        let Some(Call { child, executor, cancelled_by, has_dropped_response, .. }) =
             self.calls.remove(call)
         else {
             return;
@@ -242,20 +242,20 @@ impl Agent {
         if has_dropped_response {
             self.heartbeats.require_inventory();
         }
-        if let Some(owner) = unwanted_by {
+        if let Some(owner) = cancelled_by {
             let (batch, tasks) = (child.batch, TaskRange::new(0, child.tasks));
             self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out);
         }
         if self.executors.contains_key(&executor) {
-            out.push(AgentAction::Opened { executor, batches: 1 });
+            out.push(AgentAction::CallsCommitted { executor, batches: 1 });
         }
         let ChildCall { attempt, parent: TaskId { index, .. }, .. } = child;
         let one = TaskRange::new(index, index + 1);
-        let goes_on = self
+        let is_parent_open = self
             .attempts
             .get(&attempt)
             .is_some_and(|attempt_state| attempt_state.open.contains(index));
-        if !goes_on && !self.calls.has_any_of(attempt, one) {
+        if !is_parent_open && !self.calls.has_any_of(attempt, one) {
             self.abandoned.push((attempt, one));
         }
         let waits = self.deferred.range(..=(attempt, index)).next_back();
@@ -321,12 +321,12 @@ impl Agent {
             .and_then(|attempt_state| self.batches.get(&attempt_state.batch));
         let runs_once = batch.is_some_and(|batch| !batch.shared.spec.policy.idempotent);
         let Some(executor_state) = self.executors.get_mut(&executor) else { return };
-        executor_state.take_out(attempt, one);
-        executor_state.take_out(attempt, returned);
+        executor_state.remove_range(attempt, one);
+        executor_state.remove_range(attempt, returned);
         executor_state.resumed.remove(&task);
         executor_state.suspended.insert(task, &on, now);
         if runs_once {
-            executor_state.suspended.runs_once(task);
+            executor_state.suspended.mark_non_idempotent(task);
         }
         self.release_if_idle(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
@@ -338,11 +338,11 @@ impl Agent {
         });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.
         let parts =
-            if self.is_undivided(attempt) { self.take_waiting(attempt) } else { Vec::new() };
+            if self.needs_single_executor(attempt) { self.take_waiting(attempt) } else { Vec::new() };
         let cancelled = self.attempts.get(&attempt).is_some_and(|attempt| attempt.cancelled);
         for range in parts.into_iter().chain([returned]).filter(|range| !range.is_empty()) {
             let how = if cancelled { RangeEnd::Cancelled } else { RangeEnd::Returned };
-            self.end(attempt, range, how);
+            self.end_range(attempt, range, how);
         }
     }
 
@@ -353,11 +353,11 @@ impl Agent {
             return;
         }
         if !executor_state.is_busy() {
-            self.free.add(&executor_state.taken);
-            if executor_state.need.fits(&self.free) {
-                executor_state.taken = executor_state.need.clone();
+            self.free.add(&executor_state.allocated);
+            if executor_state.required.fits(&self.free) {
+                executor_state.allocated = executor_state.required.clone();
             }
-            self.free.subtract(&executor_state.taken);
+            self.free.subtract(&executor_state.allocated);
         }
         executor_state.resumed.insert((attempt, index));
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
@@ -366,7 +366,7 @@ impl Agent {
     }
 
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
-    pub(crate) fn give(&mut self, owner: Option<&str>, given: &OutcomeReply, out: &mut Vec<AgentAction>) {
+    pub(crate) fn deliver_outcome(&mut self, owner: Option<&str>, given: &OutcomeReply, out: &mut Vec<AgentAction>) {
         if let Some(call) = self.calls.find(given.awaited.task.batch) {
             // This response says "unknown task", and is about an earlier try of the same call. The next inventory makes the leader respond again.
             call.has_dropped_response = true;
@@ -379,10 +379,10 @@ impl Agent {
         for (executor, executor_state) in
             self.executors.iter_mut().filter(|(_, executor_state)| may_have(executor_state))
         {
-            let is_awaited = executor_state.suspended.give(given.awaited);
-            let is_watched = executor_state.watching.give(given.awaited);
+            let is_awaited = executor_state.suspended.mark_arrived(given.awaited);
+            let is_watched = executor_state.watching.mark_arrived(given.awaited);
             if polls.remove(executor).is_some() || is_awaited || is_watched {
-                out.push(AgentAction::Give { executor: *executor, given: given.clone() });
+                out.push(AgentAction::DeliverOutcome { executor: *executor, given: given.clone() });
             }
         }
         if !polls.is_empty() {
@@ -391,8 +391,8 @@ impl Agent {
     }
 
     /// The blocked tasks of an attempt, with the outcomes that they wait for.
-    pub(crate) fn blocked_of(&self, now: Instant, id: AttemptId) -> Vec<Blocked> {
-        let suspended = self.executors.values().flat_map(|executor| executor.suspended.of(id));
+    pub(crate) fn blocked_tasks(&self, now: Instant, id: AttemptId) -> Vec<Blocked> {
+        let suspended = self.executors.values().flat_map(|executor| executor.suspended.of_attempt(id));
         let blocked = suspended.map(|(index, Wait { on, since })| Blocked {
             index,
             awaited: on.iter().copied().collect(),
@@ -403,6 +403,6 @@ impl Agent {
 }
 
 /// Whether this cancels a group. Resending it would also cancel calls made since.
-const fn is_of_group(cancel: &FromWorker) -> bool {
+const fn is_group_cancel(cancel: &FromWorker) -> bool {
     matches!(cancel, FromWorker::CancelJob { group: Some(_), .. })
 }

@@ -9,7 +9,7 @@ use allhands_common::violation::Violation;
 
 use super::Agent;
 
-fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
+fn violation(rule: &'static str, what: String) -> Result<(), Violation> {
     Err(Violation { rule, what })
 }
 
@@ -20,37 +20,37 @@ impl Agent {
     /// The first that does not hold.
     pub fn check(&self) -> Result<(), Violation> {
         let mut sum = self.free.clone();
-        self.executors.values().for_each(|executor| sum.add(&executor.taken));
+        self.executors.values().for_each(|executor| sum.add(&executor.allocated));
         if sum != self.with_all_names(&self.config.resources) {
             let what = format!("{sum:?} of {:?}", self.config.resources);
-            return broken("what is free and what is occupied is what there is", what);
+            return violation("what is free and what is occupied is what there is", what);
         }
         for (id, executor) in &self.executors {
-            let nothing = executor.taken == Resources::cpus(0);
+            let nothing = executor.allocated == Resources::cpus(0);
             if !executor.is_busy() && !nothing && executor.suspended.is_empty() {
-                return broken("an executor without work occupies nothing", format!("{id}"));
+                return violation("an executor without work occupies nothing", format!("{id}"));
             }
-            if executor.phase.lends() && executor.taken.cpus > 0 {
-                return broken("a slow start holds no slot", format!("{id}"));
+            if executor.phase.lends_slots() && executor.allocated.cpus > 0 {
+                return violation("a slow start holds no slot", format!("{id}"));
             }
             let loads = executor.loads().len();
             if loads > executor.kind.pieces_max() {
-                return broken("an executor has a slot for each piece", format!("{id}: {loads}"));
+                return violation("an executor has a slot for each piece", format!("{id}: {loads}"));
             }
-            if !executor.suspended.is_listed_right() {
-                return broken("who waits for an outcome is listed", format!("{id}"));
+            if !executor.suspended.is_consistent() {
+                return violation("who waits for an outcome is listed", format!("{id}"));
             }
-            let (sum, expected) = (executor.sum_ns(), executor.expected_ns());
+            let (sum, expected) = (executor.recompute_expected_ns(), executor.expected_ns());
             if sum != expected {
                 let what = format!("{id}: {sum} ns, books say {expected}");
-                return broken("an executor's expected time is that of its pieces", what);
+                return violation("an executor's expected time is that of its pieces", what);
             }
         }
         for (id, batch) in &self.batches {
             let theirs = self.attempts.values().filter(|attempt| attempt.batch == *id).count();
-            if theirs != batch.attempts || batch.is_over() {
+            if theirs != batch.attempts || batch.can_be_dropped() {
                 let what = format!("{id}: {theirs} attempts, books say {}", batch.attempts);
-                return broken("a batch stays for its attempts, and they are counted", what);
+                return violation("a batch stays for its attempts, and they are counted", what);
             }
         }
         self.check_calls()?;
@@ -59,13 +59,13 @@ impl Agent {
 
     /// Checks that deferred outcomes are really held back, and that tasks with an unacknowledged outcome are not open.
     fn check_calls(&self) -> Result<(), Violation> {
-        if !self.calls.is_counted_right() {
-            return broken("calls are counted by who made them", format!("{:?}", self.calls));
+        if !self.calls.is_consistent() {
+            return violation("calls are counted by who made them", format!("{:?}", self.calls));
         }
         for ((id, _), outcomes) in &self.deferred {
             if !self.is_held_back(*id, outcomes.range) {
                 let what = format!("{} of attempt {id}", outcomes.range);
-                return broken("an outcome is held back for a call", what);
+                return violation("an outcome is held back for a call", what);
             }
         }
         self.reports.check()?;
@@ -73,7 +73,7 @@ impl Agent {
             let open = self.attempts.get(&id).map(|attempt| &attempt.open);
             if open.is_some_and(|open| open.intersection(outcomes.range).next().is_some()) {
                 let what = format!("{} of attempt {id}", outcomes.range);
-                return broken("what is owed is not open", what);
+                return violation("what is owed is not open", what);
             }
         }
         Ok(())
@@ -98,13 +98,13 @@ impl Agent {
             let placed = placed.chain(begun).chain(deferred);
             for range in waiting.map(|piece| piece.range).chain(placed) {
                 if seen.intersection(range).next().is_some() {
-                    return broken("a task is in one piece", format!("{range} of attempt {id}"));
+                    return violation("a task is in one piece", format!("{range} of attempt {id}"));
                 }
                 seen.insert(range);
             }
             if seen != attempt.open {
                 let what = format!("attempt {id}: open {:?}, in pieces {seen:?}", attempt.open);
-                return broken("what is open is in a piece", what);
+                return violation("what is open is in a piece", what);
             }
         }
         Ok(())

@@ -23,11 +23,11 @@ use super::holdings::{Attempt, UnacknowledgedOutcomes};
 use super::{Agent, AgentAction};
 
 /// How often a client that has not dialled is asked again.
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const DIAL_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 
 /// When a request for arguments through the leader is first repeated. The wait then doubles, since the way may be slow.
-const REPEAT_AFTER: Duration = Duration::from_secs(2);
-const REPEAT_AFTER_MAX: Duration = Duration::from_secs(16);
+const RESEND_DELAY: Duration = Duration::from_secs(2);
+const RESEND_DELAY_MAX: Duration = Duration::from_secs(16);
 
 /// While more bytes than this are on their way to a client, its finished ranges keep their slots. A slow link so slows
 /// the tasks down, and does not fill the worker's memory.
@@ -52,7 +52,7 @@ pub enum ClientEvent {
 
 /// The direct links of a worker.
 #[derive(Debug, Default)]
-pub(crate) struct Direct {
+pub(crate) struct DirectLinks {
     /// Whether a leader has said that the log accepts stubs.
     pub(crate) is_allowed: bool,
     links: SortedMap<JobClient, Link>,
@@ -63,23 +63,23 @@ pub(crate) struct Direct {
 struct Link {
     is_up: bool,
     /// When the client was last asked to dial.
-    asked: Option<Instant>,
+    dial_requested_at: Option<Instant>,
     /// Until when work waits for the client to dial. Only the first request is waited for.
-    awaited_until: Option<Instant>,
+    dial_deadline: Option<Instant>,
     /// Attempts that wait for arguments.
-    arguments: SortedMap<AttemptId, Asked>,
+    arguments: SortedMap<AttemptId, ArgumentRequest>,
     outcomes: SortedMap<(AttemptId, u32), Delivery>,
 }
 
 /// How an attempt has asked for its arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asked {
-    NotYet,
+enum ArgumentRequest {
+    Unsent,
     OnLink,
     /// Through the leader, which drops the request while the client is away.
-    Leader {
+    ViaLeader {
         at: Instant,
-        repeat_after: Duration,
+        resend_delay: Duration,
     },
 }
 
@@ -92,7 +92,7 @@ struct Delivery {
     is_announced: bool,
 }
 
-impl Direct {
+impl DirectLinks {
     /// The outcomes that are not reported yet, with their attempts.
     pub(crate) fn delivering(&self) -> impl Iterator<Item = (AttemptId, &UnacknowledgedOutcomes)> {
         let all = self.links.values().flat_map(|link| &link.outcomes);
@@ -100,11 +100,11 @@ impl Direct {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.links.values().filter_map(|link| link.awaited_until).min()
+        self.links.values().filter_map(|link| link.dial_deadline).min()
     }
 
     /// Drops outcomes that the leader does not want.
-    pub(crate) fn settle(&mut self, attempt: AttemptId, range: TaskRange) {
+    pub(crate) fn discard_outcomes(&mut self, attempt: AttemptId, range: TaskRange) {
         for link in self.links.values_mut() {
             link.outcomes.retain(|(of, _), one| *of != attempt || !range.covers(one.outcomes.range));
         }
@@ -115,13 +115,13 @@ impl Direct {
     }
 
     /// Stops waiting for a client that will not dial.
-    pub(crate) fn refused(&mut self, job: JobId) {
+    pub(crate) fn handle_dial_refused(&mut self, job: JobId) {
         let theirs = self.links.iter_mut().filter(|(client, _)| client.job == job);
-        theirs.for_each(|(_, link)| link.awaited_until = None);
+        theirs.for_each(|(_, link)| link.dial_deadline = None);
     }
 
     /// Forgets the clients of all other jobs.
-    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+    pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.links
             .retain(|client, link| link.is_up || link.has_work() || jobs.contains(&client.job));
     }
@@ -153,7 +153,7 @@ impl Agent {
         if !stubs.is_empty()
             && let Some(link) = self.link_of(attempt.batch)
         {
-            link.arguments.insert(id, Asked::NotYet);
+            link.arguments.insert(id, ArgumentRequest::Unsent);
             if let Some(attempt) = self.attempts.get_mut(&id) {
                 attempt.fetching = stubs;
             }
@@ -162,7 +162,7 @@ impl Agent {
 
     /// Puts arguments in place of their stub. An empty answer leaves the stub, whose tasks have ended elsewhere. The other
     /// stubs of the attempt are still waited for.
-    pub(crate) fn take_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
+    pub(crate) fn receive_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
         let attempt = self.attempts.get_mut(&wanted.attempt);
         let Some(attempt) = attempt.filter(|attempt_state| attempt_state.batch == wanted.batch)
         else {
@@ -179,7 +179,7 @@ impl Agent {
     }
 
     /// The requests for the arguments that an attempt still lacks.
-    fn wanted_by(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
+    fn argument_requests(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
         self.attempts.get(&attempt).into_iter().flat_map(
             move |Attempt { batch, fetching, .. }| {
                 fetching.iter().map(move |range| WantArguments {
@@ -231,8 +231,8 @@ impl Agent {
                 self.serve_client(&client, request, out)
             }
             ClientEvent::Up => {
-                (link.is_up, link.awaited_until) = (true, None);
-                link.arguments.values_mut().for_each(|asked| *asked = Asked::NotYet);
+                (link.is_up, link.dial_deadline) = (true, None);
+                link.arguments.values_mut().for_each(|asked| *asked = ArgumentRequest::Unsent);
                 link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
             }
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
@@ -257,7 +257,7 @@ impl Agent {
             ClientEvent::Received(ClientToWorker::Arguments(arguments)) => {
                 // A client supplies only the attempts of its own job.
                 if link.arguments.contains_key(&arguments.wanted.attempt) {
-                    self.take_arguments(arguments);
+                    self.receive_arguments(arguments);
                 }
             }
         }
@@ -267,26 +267,26 @@ impl Agent {
     pub(crate) fn flush_links(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut links = core::mem::take(&mut self.direct.links);
         for (client, link) in links.iter_mut() {
-            link.awaited_until.take_if(|until| *until <= now);
+            link.dial_deadline.take_if(|until| *until <= now);
             link.arguments.retain(|id, _| {
                 self.attempts.get(id).is_some_and(|attempt| !attempt.fetching.is_empty())
             });
             if link.is_up {
                 self.send_requests(client, link, out);
             } else if link.has_work() {
-                self.ask_for_link(now, client.job, link, out);
-                self.do_without(now, link, out);
+                self.request_link(now, client.job, link, out);
+                self.fall_back_to_leader(now, link, out);
             }
-            self.announce(link);
+            self.announce_deliveries(link);
         }
         self.direct.links = links;
     }
 
     fn send_requests(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
         let mut send = |message| out.push(AgentAction::Direct { client: client.clone(), message });
-        for (id, asked) in link.arguments.iter_mut().filter(|(_, asked)| **asked != Asked::OnLink) {
-            *asked = Asked::OnLink;
-            self.wanted_by(*id).map(WorkerToClient::WantArguments).for_each(&mut send);
+        for (id, asked) in link.arguments.iter_mut().filter(|(_, asked)| **asked != ArgumentRequest::OnLink) {
+            *asked = ArgumentRequest::OnLink;
+            self.argument_requests(*id).map(WorkerToClient::WantArguments).for_each(&mut send);
         }
         for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
             delivery.is_sent = true;
@@ -296,21 +296,21 @@ impl Agent {
         }
     }
 
-    fn ask_for_link(&self, now: Instant, job: JobId, link: &mut Link, out: &mut Vec<AgentAction>) {
+    fn request_link(&self, now: Instant, job: JobId, link: &mut Link, out: &mut Vec<AgentAction>) {
         if !self.registration.is_accepted()
-            || link.asked.is_some_and(|asked| now < asked + ASK_EVERY)
+            || link.dial_requested_at.is_some_and(|asked| now < asked + DIAL_REQUEST_INTERVAL)
         {
             return;
         }
-        if link.asked.replace(now).is_none() {
-            link.awaited_until = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
+        if link.dial_requested_at.replace(now).is_none() {
+            link.dial_deadline = Some(now + Duration::from_millis(LINK_TIMEOUT_MS));
         }
         out.push(AgentAction::Send(FromWorker::WantLink { job }));
     }
 
     /// Reports outcomes to the leader, and asks it for arguments, unless they should wait for the link.
-    fn do_without(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
-        let is_awaited = link.awaited_until.is_some();
+    fn fall_back_to_leader(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
+        let is_awaited = link.dial_deadline.is_some();
         link.outcomes.retain(|(attempt, _), delivery| {
             let waits = is_awaited && delivery.outcomes.segment.len() >= LINK_WAIT_BYTES_MIN;
             if !waits {
@@ -322,20 +322,20 @@ impl Agent {
             return;
         }
         for (id, asked) in link.arguments.iter_mut() {
-            let repeat_after = match *asked {
-                Asked::NotYet | Asked::OnLink => REPEAT_AFTER,
-                Asked::Leader { at, repeat_after } if at + repeat_after <= now => {
-                    (2 * repeat_after).min(REPEAT_AFTER_MAX)
+            let resend_delay = match *asked {
+                ArgumentRequest::Unsent | ArgumentRequest::OnLink => RESEND_DELAY,
+                ArgumentRequest::ViaLeader { at, resend_delay } if at + resend_delay <= now => {
+                    (2 * resend_delay).min(RESEND_DELAY_MAX)
                 }
-                Asked::Leader { .. } => continue,
+                ArgumentRequest::ViaLeader { .. } => continue,
             };
-            *asked = Asked::Leader { at: now, repeat_after };
-            out.extend(self.wanted_by(*id).map(FromWorker::WantArguments).map(AgentAction::Send));
+            *asked = ArgumentRequest::ViaLeader { at: now, resend_delay };
+            out.extend(self.argument_requests(*id).map(FromWorker::WantArguments).map(AgentAction::Send));
         }
     }
 
     /// Frees the slots of attempts that have only their delivery left, so that no slot waits for a round trip.
-    fn announce(&mut self, link: &mut Link) {
+    fn announce_deliveries(&mut self, link: &mut Link) {
         let bytes: usize = link.outcomes.values().map(|one| one.outcomes.segment.len()).sum();
         if bytes > DELIVERING_BYTES_MAX {
             return;

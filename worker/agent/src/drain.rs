@@ -82,7 +82,7 @@ impl Agent {
     }
 
     /// The number of tasks with an uncommitted outcome, and the number of unfinished tasks.
-    pub fn left(&self) -> (u64, u64) {
+    pub fn remaining_task_counts(&self) -> (u64, u64) {
         let unacknowledged = self.all_unacknowledged().map(|(_, unacknowledged)| u64::from(unacknowledged.range.len())).sum();
         let open = self.attempts.values().map(|attempt| u64::from(attempt.open.len())).sum();
         (unacknowledged, open)
@@ -95,27 +95,27 @@ impl Agent {
             && !busy
             && self.waiting.is_empty()
             && self.deferred.is_empty();
-        let executors = if idle { self.all_blocked() } else { Vec::new() };
+        let executors = if idle { self.restartable_blocked_executors() } else { Vec::new() };
         if self.draining.poll_blocked(now, !executors.is_empty()) {
             out.extend(executors.into_iter().map(|executor| AgentAction::Kill { executor }));
         }
     }
 
     /// Executors with blocked tasks that may all run again.
-    fn all_blocked(&self) -> Vec<ExecutorId> {
-        let again = |id: &AttemptId| {
+    fn restartable_blocked_executors(&self) -> Vec<ExecutorId> {
+        let is_idempotent = |id: &AttemptId| {
             let batch = self.attempts.get(id).and_then(|a| self.batches.get(&a.batch));
             batch.is_some_and(|batch| batch.shared.spec.policy.idempotent)
         };
         let blocked = self.executors.iter().filter(|(_, executor)| {
             let mut tasks = executor.suspended.tasks();
-            !executor.suspended.is_empty() && tasks.all(|(attempt, _)| again(attempt))
+            !executor.suspended.is_empty() && tasks.all(|(attempt, _)| is_idempotent(attempt))
         });
         blocked.map(|(id, _)| *id).collect()
     }
 
     /// On a draining worker, returns the pieces that a dead executor left.
-    pub(crate) fn drain_rest(&mut self) {
+    pub(crate) fn return_pieces_if_draining(&mut self) {
         if self.draining.is_active() {
             let all: Vec<AttemptId> = self.attempts.keys().copied().collect();
             all.into_iter().for_each(|id| self.give_back_waiting(id));

@@ -19,17 +19,17 @@ use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
 use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
-use super::memory::{End, Footprint};
-use super::samples::Watched;
+use super::memory::{KillReason, Footprint};
+use super::samples::SampledTasks;
 use super::starts::Phase;
-use super::suspended::Suspended;
+use super::suspended::SuspendedTasks;
 use super::{Agent, AgentAction, ExecutorEvent};
 
 /// How long an executor may be idle before it is stopped.
-const IDLE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The same while there are too many, as after tasks have waited in processes of their own, or after slow starts.
-const IDLE_IN_EXCESS: Duration = Duration::from_secs(10);
+const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Most executors that blocked tasks have to themselves for the calls of their threads. Each takes some MiB and six files.
 const RESERVED_MAX: usize = 256;
@@ -44,40 +44,40 @@ pub(crate) struct Executor {
     /// Indices of the GPUs that it sees.
     pub(crate) gpus: Vec<u32>,
     /// The current piece, then the queued ones.
-    loads: VecDeque<Loaded>,
+    loads: VecDeque<LoadedPiece>,
     /// Expected run time of all its pieces.
     expected_ns: u64,
     /// Started tasks that are blocked.
-    pub(crate) suspended: Suspended,
+    pub(crate) suspended: SuspendedTasks,
     /// The task that has the process to itself until it ends.
     pub(crate) reserved_by: Option<TaskKey>,
     /// Outcomes that tasks watch without blocking. `repeated` is the last one for which the leader was asked again.
-    pub(crate) watching: Suspended,
-    pub(crate) repeated: Option<Awaited>,
+    pub(crate) watching: SuspendedTasks,
+    pub(crate) last_resent_watch: Option<Awaited>,
     /// Tasks that were blocked and run again.
     pub(crate) resumed: SortedSet<TaskKey>,
     /// Resources that it needs while it has work.
-    pub(crate) need: Resources,
+    pub(crate) required: Resources,
     /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free, or while
     /// it lends its slots. Custom resources stay taken while a task is blocked.
-    pub(crate) taken: Resources,
+    pub(crate) allocated: Resources,
     pub(crate) footprint: Footprint,
-    pub(crate) watched: Watched,
+    pub(crate) sampled: SampledTasks,
     /// When its work last changed, or it became idle.
-    pub(crate) since: Instant,
+    pub(crate) changed_at: Instant,
     /// Nothing is stolen from it before this time, because the last steal got nothing.
     pub(crate) no_steal_until: Instant,
     /// Whether it was told to stop.
-    pub(crate) ending: bool,
+    pub(crate) is_stopping: bool,
     /// The job whose program sends the files for its start.
     first_job: JobId,
     /// Whether the only job that it serves has ended.
-    has_lost_job: bool,
+    has_job_ended: bool,
 }
 
 /// A piece that was given to an executor.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedPiece {
     pub(crate) piece: Piece,
     /// The piece's tasks that have no outcome yet.
     pub(crate) open: RangeSet,
@@ -104,7 +104,7 @@ struct Death<'a> {
     running: &'a [TaskKey],
     blame: Blame,
     cause: &'a Cause,
-    watched: &'a Watched,
+    sampled: &'a SampledTasks,
 }
 
 /// Stands for a long or unknown run time.
@@ -151,24 +151,24 @@ impl Executor {
             gpus,
             loads: VecDeque::new(),
             expected_ns: 0,
-            suspended: Suspended::default(),
+            suspended: SuspendedTasks::default(),
             reserved_by: None,
-            watching: Suspended::default(),
-            repeated: None,
+            watching: SuspendedTasks::default(),
+            last_resent_watch: None,
             resumed: SortedSet::new(),
-            need: Resources::cpus(0),
-            taken: Resources::cpus(0),
+            required: Resources::cpus(0),
+            allocated: Resources::cpus(0),
             footprint: Footprint::default(),
-            watched: Watched::default(),
-            since: now,
+            sampled: SampledTasks::default(),
+            changed_at: now,
             no_steal_until: now,
-            ending: false,
+            is_stopping: false,
             first_job,
-            has_lost_job: false,
+            has_job_ended: false,
         }
     }
 
-    pub(crate) const fn loads(&self) -> &VecDeque<Loaded> {
+    pub(crate) const fn loads(&self) -> &VecDeque<LoadedPiece> {
         &self.loads
     }
 
@@ -177,22 +177,22 @@ impl Executor {
     }
 
     pub(crate) fn works_on(&self, attempt: AttemptId) -> bool {
-        self.place_of(attempt).is_some()
+        self.load_index(attempt).is_some()
     }
 
     /// Whether it has queued, running or blocked tasks of an attempt.
-    pub(crate) fn has_any(&self, attempt: AttemptId) -> bool {
-        self.works_on(attempt) || self.has_waited(attempt)
+    pub(crate) fn has_tasks_of(&self, attempt: AttemptId) -> bool {
+        self.works_on(attempt) || self.has_blocked_or_resumed(attempt)
     }
 
     /// Whether it has started an attempt. It runs its loads in order, so only the first counts as started.
     pub(crate) fn has_begun(&self, attempt: AttemptId) -> bool {
         self.loads.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
-            || self.has_waited(attempt)
+            || self.has_blocked_or_resumed(attempt)
     }
 
-    fn has_waited(&self, attempt: AttemptId) -> bool {
-        self.suspended.of(attempt).next().is_some()
+    fn has_blocked_or_resumed(&self, attempt: AttemptId) -> bool {
+        self.suspended.of_attempt(attempt).next().is_some()
             || self.resumed.range((attempt, 0)..=(attempt, u32::MAX)).next().is_some()
     }
 
@@ -203,7 +203,7 @@ impl Executor {
 
     /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
     pub(crate) fn is_idle(&self) -> bool {
-        !self.is_busy() && !self.ending && self.taken.custom.is_empty() && !self.is_reserved()
+        !self.is_busy() && !self.is_stopping && self.allocated.custom.is_empty() && !self.is_reserved()
     }
 
     /// Whether it can be stopped without losing a task.
@@ -213,7 +213,7 @@ impl Executor {
 
     /// Whether its program expects what earlier tasks have left in it.
     pub(crate) fn keeps_state(&self) -> bool {
-        self.kind.job.is_some() && !self.has_lost_job && self.kind.options.affinity.is_some()
+        self.kind.job.is_some() && !self.has_job_ended && self.kind.options.affinity.is_some()
     }
 
     /// Whether a task that has blocked keeps other tasks out of it.
@@ -224,10 +224,10 @@ impl Executor {
     /// When the executor is stopped if it gets no work, given the timeout `idle`.
     fn stops_at(&self, idle: Duration) -> Option<Instant> {
         let may_stop = self.is_spare() && !self.keeps_state();
-        may_stop.then(|| if self.has_lost_job { self.since } else { self.since + idle })
+        may_stop.then(|| if self.has_job_ended { self.changed_at } else { self.changed_at + idle })
     }
 
-    fn place_of(&self, attempt: AttemptId) -> Option<usize> {
+    fn load_index(&self, attempt: AttemptId) -> Option<usize> {
         self.loads.iter().position(|loaded| loaded.piece.attempt == attempt)
     }
 
@@ -235,12 +235,12 @@ impl Executor {
     pub(crate) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
         let expected_ns = expected_ns.map_or(EXPECTED_NS_MAX, |ns| ns.min(EXPECTED_NS_MAX));
         self.expected_ns += expected_ns;
-        self.loads.push_back(Loaded { piece, open: RangeSet::of(piece.range), expected_ns });
+        self.loads.push_back(LoadedPiece { piece, open: RangeSet::of(piece.range), expected_ns });
     }
 
     /// Removes `range` from its piece of an attempt.
-    pub(crate) fn take_out(&mut self, attempt: AttemptId, range: TaskRange) {
-        for Loaded { piece, open, .. } in &mut self.loads {
+    pub(crate) fn remove_range(&mut self, attempt: AttemptId, range: TaskRange) {
+        for LoadedPiece { piece, open, .. } in &mut self.loads {
             if piece.attempt == attempt {
                 open.remove(range);
                 if range.end == piece.range.end
@@ -255,13 +255,13 @@ impl Executor {
 
     /// Removes its piece of an attempt.
     fn pop(&mut self, attempt: AttemptId) -> Option<Piece> {
-        let gone = self.loads.remove(self.place_of(attempt)?)?;
+        let gone = self.loads.remove(self.load_index(attempt)?)?;
         self.expected_ns -= gone.expected_ns;
         Some(gone.piece)
     }
 
     /// Recomputes `expected_ns`, for the invariant check.
-    pub(crate) fn sum_ns(&self) -> u64 {
+    pub(crate) fn recompute_expected_ns(&self) -> u64 {
         self.loads.iter().map(|loaded| loaded.expected_ns).sum()
     }
 }
@@ -275,8 +275,8 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         match event {
-            ExecutorEvent::Ready => self.started(now, id, out),
-            ExecutorEvent::Hears => {
+            ExecutorEvent::Ready => self.handle_executor_started(now, id, out),
+            ExecutorEvent::SubscribedToCancel => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     executor.is_notified = true;
                 }
@@ -285,7 +285,7 @@ impl Agent {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     let theirs = executor.loads.iter_mut().filter(|l| l.piece.attempt == attempt);
                     theirs.for_each(|loaded| loaded.open.remove(range));
-                    executor.since = now;
+                    executor.changed_at = now;
                     let theirs = (attempt, range.start)..(attempt, range.end);
                     executor.reserved_by.take_if(|task| theirs.contains(task));
                     executor.resumed.remove_range(theirs);
@@ -293,8 +293,8 @@ impl Agent {
                     executor.watching.remove_all(attempt, range);
                 }
                 self.release_if_idle(id);
-                self.measure(attempt, range.len(), run_us);
-                self.task_ended(id, attempt);
+                self.record_task_time(attempt, range.len(), run_us);
+                self.decay_memory_need(id, attempt);
                 let mut dependencies = dependencies;
                 if let Some(attempt_state) = self.attempts.get(&attempt) {
                     dependencies.extend(attempt_state.chain_dependencies(range));
@@ -307,7 +307,7 @@ impl Agent {
                 }
                 self.block(id, (attempt, index), on, run_us, returned, now);
             }
-            ExecutorEvent::Reserves { attempt, index, is_needed } => {
+            ExecutorEvent::ReservesProcess { attempt, index, is_needed } => {
                 let most = if is_needed { RESERVED_MAX } else { self.executors_max() };
                 let reserved = self
                     .executors
@@ -319,7 +319,7 @@ impl Agent {
                 }
             }
             ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
-            ExecutorEvent::Called(child) => self.call(id, child),
+            ExecutorEvent::Called(child) => self.queue_call(id, child),
             ExecutorEvent::Notes(notes) => self.report_notes(notes, out),
             ExecutorEvent::Stack { attempt, index, text } => {
                 self.note_stack(now, id, (attempt, index), text);
@@ -328,7 +328,7 @@ impl Agent {
                 if let Observation::Call { task, text } = &what
                     && let Some(executor) = self.executors.get_mut(&id)
                 {
-                    executor.watched.note_call((attempt, task.index), text);
+                    executor.sampled.note_call((attempt, task.index), text);
                 }
                 self.report_observation(attempt, what, out);
             }
@@ -346,28 +346,28 @@ impl Agent {
                     self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
                 }
             }
-            ExecutorEvent::Finished { attempt } => self.finished(now, id, attempt),
-            ExecutorEvent::Taken { attempt, range } => self.taken(now, id, attempt, range),
+            ExecutorEvent::Finished { attempt } => self.handle_load_finished(now, id, attempt),
+            ExecutorEvent::TakenBack { attempt, range } => self.handle_tasks_taken_back(now, id, attempt, range),
             ExecutorEvent::OutOfMemory => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     // Beside others, a death before the start says nothing about the program.
-                    executor.ending |= executor.footprint.has_company;
-                    executor.footprint.end.get_or_insert(End::RanOut);
+                    executor.is_stopping |= executor.footprint.others_hold_memory;
+                    executor.footprint.kill_reason.get_or_insert(KillReason::OutOfMemory);
                 }
             }
             ExecutorEvent::Died { running, culprit, cause } => {
-                self.died(id, &running, culprit, &cause, out);
+                self.handle_executor_death(id, &running, culprit, &cause, out);
             }
         }
     }
 
     /// Removes a finished load from its executor.
-    fn finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
+    fn handle_load_finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         if executor.pop(attempt).is_none() {
             return;
         }
-        executor.since = now;
+        executor.changed_at = now;
         self.release_if_idle(id);
     }
 
@@ -379,15 +379,15 @@ impl Agent {
         else {
             return;
         };
-        let mut before = core::mem::replace(&mut executor.taken, Resources::cpus(0));
+        let mut before = core::mem::replace(&mut executor.allocated, Resources::cpus(0));
         if !executor.suspended.is_empty() {
-            core::mem::swap(&mut executor.taken.custom, &mut before.custom);
+            core::mem::swap(&mut executor.allocated.custom, &mut before.custom);
         }
         self.free.add(&before);
     }
 
     /// Handles unstarted tasks that were taken back from an executor.
-    fn taken(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId, range: TaskRange) {
+    fn handle_tasks_taken_back(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId, range: TaskRange) {
         if range.is_empty() {
             // The executor has started all of them, and its report is on the way.
             if let Some(executor) = self.executors.get_mut(&id) {
@@ -396,7 +396,7 @@ impl Agent {
             return self.end_retraction(attempt);
         }
         if let Some(executor) = self.executors.get_mut(&id) {
-            for Loaded { piece, open, .. } in &mut executor.loads {
+            for LoadedPiece { piece, open, .. } in &mut executor.loads {
                 if piece.attempt == attempt && piece.range.covers(range) {
                     piece.range.end = range.start;
                     open.remove(range);
@@ -405,10 +405,10 @@ impl Agent {
         }
         match self.attempts.get(&attempt) {
             Some(attempt_state) if attempt_state.cancelled => {
-                self.end(attempt, range, RangeEnd::Cancelled)
+                self.end_range(attempt, range, RangeEnd::Cancelled)
             }
             Some(attempt_state) => {
-                let wanted = attempt_state.wanted_back > 0;
+                let wanted = attempt_state.tasks_to_return > 0;
                 self.waiting.push_front(Piece { attempt, range });
                 if wanted {
                     self.give_back_waiting(attempt);
@@ -421,7 +421,7 @@ impl Agent {
 
     /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran, the culprit is unknown.
     /// Unstarted tasks go to another executor of this worker.
-    fn died(
+    fn handle_executor_death(
         &mut self,
         id: ExecutorId,
         running: &[(AttemptId, u32)],
@@ -430,15 +430,15 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let Some(executor) = self.executors.remove(&id) else { return };
-        self.free.add(&executor.taken);
+        self.free.add(&executor.allocated);
         // Without tasks here, that job may have ended before it had sent its files. The failure then says nothing about others.
         let mut batches = executor.loads.iter().filter_map(|one| self.batch_of(one.piece.attempt));
         let has_first_job = batches.any(|batch| batch.shared.job == executor.first_job);
-        if !executor.phase.has_started() && !executor.ending && has_first_job {
+        if !executor.phase.has_started() && !executor.is_stopping && has_first_job {
             // The files of these calls are missing. Other calls of the program may have others.
             if matches!(cause, Cause::Unlent { .. }) {
-                for Loaded { piece, .. } in &executor.loads {
-                    self.end(
+                for LoadedPiece { piece, .. } in &executor.loads {
+                    self.end_range(
                         piece.attempt,
                         piece.range,
                         RangeEnd::Refused { cause: cause.clone() },
@@ -461,8 +461,8 @@ impl Agent {
         let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
         // The task that timed out may have ended at the last moment, and another may have started.
         let is_late = matches!(cause, Cause::TimedOut { .. });
-        let is_for_memory = executor.footprint.end.is_some() && !is_late && stopped.is_none();
-        let verdict = is_for_memory.then(|| self.judge_memory(&executor, running, cause, out));
+        let is_for_memory = executor.footprint.kill_reason.is_some() && !is_late && stopped.is_none();
+        let verdict = is_for_memory.then(|| self.classify_memory_kill(&executor, running, cause, out));
         let blame = match (culprit.or(stopped), running) {
             (Some(task), _) => Blame::Task(task),
             _ if verdict == Some(None) => Blame::Nobody,
@@ -470,8 +470,8 @@ impl Agent {
             (None, _) => Blame::Unknown,
         };
         let cause = verdict.as_ref().and_then(Option::as_ref).unwrap_or(cause);
-        let death = Death { running, blame, cause, watched: &executor.watched };
-        for Loaded { piece, open, .. } in &executor.loads {
+        let death = Death { running, blame, cause, sampled: &executor.sampled };
+        for LoadedPiece { piece, open, .. } in &executor.loads {
             self.salvage(piece.attempt, open, death, false);
         }
         // Resumed and blocked tasks are in no load.
@@ -480,12 +480,12 @@ impl Agent {
             let open = RangeSet::of(TaskRange::new(*index, *index + 1));
             self.salvage(*attempt, &open, death, true);
         }
-        self.drain_rest();
+        self.return_pieces_if_draining();
     }
 
     /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
     fn salvage(&mut self, id: AttemptId, open: &RangeSet, death: Death<'_>, waited: bool) {
-        let Death { running, blame, cause, watched } = death;
+        let Death { running, blame, cause, sampled } = death;
         let Some(attempt) = self.attempts.get(&id) else { return };
         let cancelled = attempt.cancelled;
         let batch = self.batches.get(&attempt.batch);
@@ -503,7 +503,7 @@ impl Agent {
             if let Cause::TimedOut { limit_ms } = cause
                 && is_culprit
                 && !cancelled
-                && let Some(outcome) = self.timed_out_at(watched, (id, *index), cause)
+                && let Some(outcome) = self.timeout_outcome_with_stack(sampled, (id, *index), cause)
             {
                 self.complete_or_defer(id, one, outcome, limit_ms.saturating_mul(1000), Vec::new());
                 continue;
@@ -513,11 +513,11 @@ impl Agent {
                 true => RangeEnd::Killed { cause: cause.clone() },
                 false => RangeEnd::Bystander,
             };
-            self.end(id, one, how);
+            self.end_range(id, one, how);
         }
         for range in rest.iter() {
             if cancelled {
-                self.end(id, range, RangeEnd::Cancelled);
+                self.end_range(id, range, RangeEnd::Cancelled);
                 continue;
             }
             let begun = if waited { range.end } else { begun.unwrap_or(0) };
@@ -529,7 +529,7 @@ impl Agent {
             }
             // The next try is a new attempt, which the leader must number.
             if !begun.is_empty() {
-                self.end(
+                self.end_range(
                     id,
                     begun,
                     if idempotent { RangeEnd::Interrupted } else { RangeEnd::Bystander },
@@ -553,26 +553,26 @@ impl Agent {
     }
 
     pub(crate) fn idle_deadline(&self) -> Option<Instant> {
-        let idle = self.idle_max();
+        let idle = self.idle_timeout();
         self.executors.values().filter_map(|executor| executor.stops_at(idle)).min()
     }
 
-    fn idle_max(&self) -> Duration {
-        if self.executors.len() > self.executors_max() { IDLE_IN_EXCESS } else { IDLE }
+    fn idle_timeout(&self) -> Duration {
+        if self.executors.len() > self.executors_max() { SURPLUS_IDLE_TIMEOUT } else { IDLE_TIMEOUT }
     }
 
     /// Marks the executors of all other jobs for stopping.
-    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+    pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         for executor in self.executors.values_mut() {
-            executor.has_lost_job |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));
+            executor.has_job_ended |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));
         }
     }
 
     pub(crate) fn stop_idle(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
-        let idle = self.idle_max();
+        let idle = self.idle_timeout();
         for (id, executor) in self.executors.iter_mut() {
             if executor.stops_at(idle).is_some_and(|at| at <= now) {
-                executor.ending = true;
+                executor.is_stopping = true;
                 out.push(AgentAction::Stop { executor: *id });
             }
         }

@@ -19,7 +19,7 @@ pub(crate) fn count(resources: &Resources) -> u32 {
 impl Agent {
     /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the longest-idle executor that has GPUs.
     /// Those are free once it has exited.
-    pub(crate) fn free_gpus(
+    pub(crate) fn pick_free_gpus(
         &mut self,
         wanted: u32,
         out: &mut Vec<AgentAction>,
@@ -31,13 +31,13 @@ impl Agent {
         if free.len() == wanted as usize {
             return Some(free);
         }
-        let ending = self.executors.values().filter(|executor| executor.ending).flat_map(seen);
+        let ending = self.executors.values().filter(|executor| executor.is_stopping).flat_map(seen);
         if free.len() + ending.count() < wanted as usize {
             let spare = self.executors.iter_mut();
             let spare =
                 spare.filter(|(_, executor)| executor.is_spare() && !executor.gpus.is_empty());
-            let (id, executor) = spare.min_by_key(|(_, executor)| executor.since)?;
-            executor.ending = true;
+            let (id, executor) = spare.min_by_key(|(_, executor)| executor.changed_at)?;
+            executor.is_stopping = true;
             out.push(AgentAction::Stop { executor: *id });
         }
         None

@@ -70,8 +70,8 @@ impl Agent {
         let number = self.heartbeats.count();
         let processed = self.registration.processed();
         let blocked: usize = self.executors.values().map(|it| it.suspended.len()).sum();
-        let is_sure = !self.heartbeats.is_inventory_required() && self.may_ask_leader();
-        let heartbeat = if is_sure && blocked > BLOCKED_LISTED_MAX {
+        let is_in_sync = !self.heartbeats.is_inventory_required() && self.leader_supports_residents();
+        let heartbeat = if is_in_sync && blocked > BLOCKED_LISTED_MAX {
             let loads = self.executors.values().filter_map(|executor| executor.loads().front());
             let running =
                 loads.map(|it| it.piece.attempt).filter(|id| self.attempts.contains_key(id));

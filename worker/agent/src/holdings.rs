@@ -17,7 +17,7 @@ use super::memory::Grants;
 use super::{Agent, AgentAction};
 
 /// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
-const HELD_BYTES_MAX: usize = 1 << 20;
+const INVENTORY_BYTES_MAX: usize = 1 << 20;
 
 /// A batch of which the worker has or expects ranges.
 #[derive(Debug)]
@@ -27,15 +27,15 @@ pub(crate) struct Batch {
     /// How many attempts of it are here.
     pub(crate) attempts: usize,
     /// Whether no more ranges will come. The batch is then dropped with its last attempt.
-    pub(crate) forgotten: bool,
+    pub(crate) is_closed: bool,
     /// The last measured time per task, in nanoseconds.
     pub(crate) task_ns: Option<u64>,
-    pub(crate) grants: Grants,
+    pub(crate) memory_grants: Grants,
 }
 
 impl Batch {
-    pub(crate) const fn is_over(&self) -> bool {
-        self.forgotten && self.attempts == 0
+    pub(crate) const fn can_be_dropped(&self) -> bool {
+        self.is_closed && self.attempts == 0
     }
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct Attempt {
     pub(crate) fetching: Vec<TaskRange>,
     pub(crate) threads: u16,
     /// Number of slots that it is meant for.
-    pub(crate) width: u32,
-    pub(crate) alone: bool,
+    pub(crate) slots: u32,
+    pub(crate) runs_alone: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.
     pub(crate) chained: bool,
     /// Whether the leader has cancelled it.
@@ -63,17 +63,17 @@ pub(crate) struct Attempt {
     /// Whether it was already considered for the longer grace period that protects other tasks in its process.
     pub(crate) had_long_grace: bool,
     /// How many tasks the leader still wants back.
-    pub(crate) wanted_back: u32,
+    pub(crate) tasks_to_return: u32,
     /// The leader's estimate of the time per task, in nanoseconds.
     pub(crate) task_ns: Option<u64>,
     /// Outcomes of other tasks that the arguments refer to.
-    pub(crate) given: Vec<OutcomeReply>,
+    pub(crate) inputs: Vec<OutcomeReply>,
     /// What tasks must know of their earlier tries.
-    pub(crate) earlier: Vec<EarlierTries>,
+    pub(crate) earlier_tries: Vec<EarlierTries>,
     /// Deadlines: the first task that each applies to, and the milliseconds after `since`.
-    pub(crate) ends: Vec<(u32, u64)>,
+    pub(crate) deadlines: Vec<(u32, u64)>,
     /// When the attempt arrived.
-    pub(crate) since: Instant,
+    pub(crate) arrived_at: Instant,
 }
 
 /// Part of an attempt, for one executor.
@@ -119,7 +119,7 @@ impl Agent {
         let (mut part, mut bytes) = (Vec::new(), 0);
         for held in self.inventory(now) {
             let more = held.bytes();
-            if bytes + more > HELD_BYTES_MAX && !part.is_empty() {
+            if bytes + more > INVENTORY_BYTES_MAX && !part.is_empty() {
                 out.push(AgentAction::Send(FromWorker::InventoryPart(core::mem::take(&mut part))));
                 bytes = 0;
             }
@@ -140,8 +140,8 @@ impl Agent {
                 open: attempt.open.iter().collect(),
                 running,
                 unacknowledged: Vec::new(),
-                blocked: self.blocked_of(now, *id),
-                age_us: now.since(attempt.since).as_micros() as u64,
+                blocked: self.blocked_tasks(now, *id),
+                age_us: now.since(attempt.arrived_at).as_micros() as u64,
             });
         }
         for (id, outcomes) in self.all_unacknowledged() {
@@ -175,36 +175,36 @@ impl Agent {
     }
 
     /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues their report.
-    pub(crate) fn end(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
+    pub(crate) fn end_range(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
-        let may_have_left = !matches!(how, RangeEnd::Returned | RangeEnd::Refused { .. });
+        let may_have_stored_blobs = !matches!(how, RangeEnd::Returned | RangeEnd::Refused { .. });
         self.reports.push(RangeReport { attempt: id, batch, range, how });
-        if may_have_left && !self.calls.has_any_of(id, range) {
+        if may_have_stored_blobs && !self.calls.has_any_of(id, range) {
             self.abandoned.push((id, range));
         }
-        self.forget_if_over(id);
+        self.forget_if_finished(id);
     }
 
     /// Closes tasks that have an outcome, and keeps it until it is committed.
     pub(crate) fn complete_range(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.open.remove(outcomes.range);
-        if let Some(outcomes) = self.copy_first(id, outcomes) {
+        if let Some(outcomes) = self.queue_for_copying(id, outcomes) {
             self.deliver_or_report(id, outcomes);
         }
-        self.forget_if_over(id);
+        self.forget_if_finished(id);
     }
 
     /// Drops the outcomes that the leader has acknowledged.
-    pub(crate) fn settle(&mut self, id: AttemptId, range: TaskRange) {
-        self.direct.settle(id, range);
+    pub(crate) fn acknowledge(&mut self, id: AttemptId, range: TaskRange) {
+        self.direct.discard_outcomes(id, range);
         self.reports.acknowledge(id, range);
     }
 
     /// Forgets an attempt that has no open task.
-    pub(crate) fn forget_if_over(&mut self, id: AttemptId) {
+    pub(crate) fn forget_if_finished(&mut self, id: AttemptId) {
         if !self.attempts.get(&id).is_some_and(|attempt| attempt.open.is_empty()) {
             return;
         }
@@ -213,7 +213,7 @@ impl Agent {
             return;
         };
         batch_state.attempts -= 1;
-        if batch_state.is_over() {
+        if batch_state.can_be_dropped() {
             batch.map(|batch| self.batches.remove(&batch));
         }
     }
@@ -238,7 +238,7 @@ impl Agent {
             .collect();
         self.waiting.retain(|piece| !refused.contains(piece));
         for piece in refused {
-            self.end(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
+            self.end_range(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
         }
     }
 }
@@ -270,14 +270,14 @@ impl Attempt {
     }
 
     /// What the tasks in `range` must know of their earlier tries.
-    pub(crate) fn earlier_of(&self, range: TaskRange) -> Vec<EarlierTries> {
-        self.earlier.iter().filter(|earlier| range.contains(earlier.index)).cloned().collect()
+    pub(crate) fn earlier_tries_of(&self, range: TaskRange) -> Vec<EarlierTries> {
+        self.earlier_tries.iter().filter(|earlier| range.contains(earlier.index)).cloned().collect()
     }
 
     /// The deadlines, in milliseconds from `now`.
-    pub(crate) fn ends_in(&self, now: Instant) -> Vec<(u32, u64)> {
-        let past = now.since(self.since).as_millis() as u64;
-        self.ends.iter().map(|(from, ms)| (*from, ms.saturating_sub(past))).collect()
+    pub(crate) fn deadlines_from(&self, now: Instant) -> Vec<(u32, u64)> {
+        let past = now.since(self.arrived_at).as_millis() as u64;
+        self.deadlines.iter().map(|(from, ms)| (*from, ms.saturating_sub(past))).collect()
     }
 
     /// The argument segments of just `range`, in order.

@@ -58,7 +58,7 @@ use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, WorkerB
 use bytes::Bytes;
 
 use calls::{Calls, PendingCancel};
-use direct::Direct;
+use direct::DirectLinks;
 use drain::Draining;
 use executors::Executor;
 use heartbeat::Heartbeats;
@@ -68,7 +68,7 @@ use programs::Programs;
 use registration::RegistrationState;
 use reports::Reports;
 use resident::Residents;
-use samples::Untold;
+use samples::UnreportedUsage;
 
 use allhands_common::hash_map::HashMap;
 use allhands_common::sorted::SortedMap;
@@ -129,7 +129,7 @@ pub enum ExecutorEvent {
     /// The executor has completed its handshake and accepts loads.
     Ready,
     /// A task has asked to be notified of cancellation. From now on all tasks of this executor are notified.
-    Hears,
+    SubscribedToCancel,
     /// Tasks of a load have ended.
     Outcomes {
         attempt: AttemptId,
@@ -144,7 +144,7 @@ pub enum ExecutorEvent {
     /// A load is done. All its outcomes were reported earlier.
     Finished { attempt: AttemptId },
     /// The response to [`AgentAction::TakeBack`]: these tasks were taken back unstarted. The range may be empty.
-    Taken { attempt: AttemptId, range: TaskRange },
+    TakenBack { attempt: AttemptId, range: TaskRange },
     /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were reported earlier.
     Blocked {
         attempt: AttemptId,
@@ -157,7 +157,7 @@ pub enum ExecutorEvent {
         run_us: Option<u64>,
     },
     /// A task that is about to block wants the process to itself until it ends, because its threads may make calls.
-    Reserves {
+    ReservesProcess {
         attempt: AttemptId,
         index: u32,
         /// Whether such threads have made calls. If not, few further processes are worth it.
@@ -220,7 +220,7 @@ pub enum AgentAction {
     /// Give an executor a load, to run now or after its current ones.
     Load { executor: ExecutorId, load: Load },
     /// Take unstarted tasks back from the end of a load. Respond with `TakenBack`.
-    Take {
+    TakeBack {
         executor: ExecutorId,
         /// Identifies the load.
         attempt: AttemptId,
@@ -232,11 +232,11 @@ pub enum AgentAction {
     /// Ask an idle executor to exit.
     Stop { executor: ExecutorId },
     /// Give an executor an outcome that its tasks wait for.
-    Give { executor: ExecutorId, given: OutcomeReply },
+    DeliverOutcome { executor: ExecutorId, given: OutcomeReply },
     /// Tell an executor that an outcome which its tasks polled for does not exist yet.
-    NotYet { executor: ExecutorId, of: Awaited },
+    OutcomeNotReady { executor: ExecutorId, of: Awaited },
     /// Tell an executor that this many more of the batches called by its tasks are committed.
-    Opened { executor: ExecutorId, batches: u32 },
+    CallsCommitted { executor: ExecutorId, batches: u32 },
     /// Notify the started tasks of an attempt that they were cancelled.
     Cancel { executor: ExecutorId, attempt: AttemptId },
     /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
@@ -290,11 +290,11 @@ pub struct Load {
     /// Whether each of its tasks but the first takes the value of the one before it.
     pub chained: bool,
     /// Outcomes of other tasks that the arguments refer to.
-    pub given: Vec<OutcomeReply>,
+    pub inputs: Vec<OutcomeReply>,
     /// What tasks must know of their earlier tries, in task order.
-    pub earlier: Vec<EarlierTries>,
+    pub earlier_tries: Vec<EarlierTries>,
     /// Deadlines, in task order: the first task that each applies to, and the milliseconds left.
-    pub ends: Vec<(u32, u64)>,
+    pub deadlines: Vec<(u32, u64)>,
 }
 
 /// The worker's half of the protocol.
@@ -313,7 +313,7 @@ pub struct Agent {
     programs: Programs,
     attempts: SortedMap<AttemptId, Attempt>,
     /// Cancelled attempts, and when to kill the executors that still run them.
-    kills: SortedMap<AttemptId, Instant>,
+    kill_deadlines: SortedMap<AttemptId, Instant>,
     /// Pieces not yet given to an executor.
     waiting: VecDeque<Piece>,
     executors: SortedMap<ExecutorId, Executor>,
@@ -321,8 +321,8 @@ pub struct Agent {
     /// Resources that no executor occupies.
     free: Resources,
     memory: Memory,
-    untold: Untold,
-    direct: Direct,
+    unreported: UnreportedUsage,
+    direct: DirectLinks,
     residents: Residents,
     /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
@@ -346,7 +346,7 @@ impl Agent {
             residents: Residents::new(config.resources.memory_bytes),
             config,
             memory: Memory::default(),
-            untold: Untold::default(),
+            unreported: UnreportedUsage::default(),
             registration: RegistrationState::new(now),
             wanted_slots: None,
             heartbeats: Heartbeats::new(now),
@@ -355,11 +355,11 @@ impl Agent {
             batches: HashMap::default(),
             programs: Programs::default(),
             attempts: SortedMap::new(),
-            kills: SortedMap::new(),
+            kill_deadlines: SortedMap::new(),
             waiting: VecDeque::new(),
             executors: SortedMap::new(),
             next_executor: ExecutorId(0),
-            direct: Direct::default(),
+            direct: DirectLinks::default(),
             calls: Calls::default(),
             polls: SortedMap::new(),
             cancels: VecDeque::new(),
@@ -405,7 +405,7 @@ impl Agent {
     fn handle_event(&mut self, now: Instant, event: AgentEvent, out: &mut Vec<AgentAction>) {
         match event {
             AgentEvent::Tick => {}
-            AgentEvent::Connected { term } => self.connected(now, term, out),
+            AgentEvent::Connected { term } => self.handle_connected(now, term, out),
             AgentEvent::Disconnected => self.registration.disconnect(now),
             AgentEvent::Leader(message) => self.handle_leader_message(now, message, out),
             AgentEvent::ProgramReady(program) => self.programs.mark_ready(program),
@@ -419,7 +419,7 @@ impl Agent {
             AgentEvent::Drain => self.drain(out),
             AgentEvent::Leaving(leaving) => self.draining.set_leaving(leaving),
             AgentEvent::Disk(fault) => self.disk_fault = fault,
-            AgentEvent::Sampled(sample) => self.sampled(now, &sample, out),
+            AgentEvent::Sampled(sample) => self.handle_sample(now, &sample, out),
             AgentEvent::Slots(slots) => self.wanted_slots = Some(slots),
         }
     }
@@ -429,7 +429,7 @@ impl Agent {
         let heartbeat = self.registration.is_accepted().then_some(self.heartbeats.deadline());
         let orphan = self.registration.orphan_deadline();
         let idle = self.idle_deadline();
-        let cancels = self.kills.iter().filter(|(id, _)| self.attempts.contains_key(id));
+        let cancels = self.kill_deadlines.iter().filter(|(id, _)| self.attempts.contains_key(id));
         let cancels = cancels.map(|(_, at)| *at).min();
         let drained = self.draining.deadline();
         let links = self.direct.next_deadline();
@@ -453,7 +453,7 @@ impl Agent {
         self.all_unacknowledged().next().is_none()
     }
 
-    fn connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {
+    fn handle_connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {
         if !self.registration.begin(term) {
             return;
         }
@@ -476,17 +476,17 @@ impl Agent {
         if self.registration.is_accepted() && self.heartbeats.deadline() <= now {
             self.heartbeats.advance(now);
             self.forget_cancels();
-            self.repeat_calls(false);
+            self.requeue_calls(false);
             self.flush_calls(out);
             self.flush_reports(true, out);
             self.send_heartbeat(now, out);
             self.send_measurements(now, out);
-            self.tell_batches(out);
-            self.repeat_watches(false, out);
+            self.report_held_batches(out);
+            self.resend_watches(false, out);
             self.resend_polls(false, out);
         }
         if self.registration.expire(now) {
-            self.end_everything(out);
+            self.abandon_all_work(out);
         }
         self.kill_overdue(now, out);
         self.stop_idle(now, out);
@@ -515,7 +515,7 @@ impl Agent {
         let leaving = self.draining.leaving().map(Measurement::Leaving);
         let disk = self.disk_fault.clone().map(Measurement::Disk);
         let all: Vec<_> =
-            [starting, leaving, disk].into_iter().chain(self.sampled_news(now)).flatten().collect();
+            [starting, leaving, disk].into_iter().chain(self.take_measurements(now)).flatten().collect();
         if self.registration.may_send_measurements() && !all.is_empty() {
             out.push(AgentAction::Send(FromWorker::Measured(all.into_iter().collect())));
         }

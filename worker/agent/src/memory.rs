@@ -20,11 +20,11 @@ use super::samples::Sample;
 use super::{Agent, AgentAction};
 
 /// This share of the memory is kept free, for what tasks take between two samples.
-const RESERVE_SHARE: u64 = 32;
+const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
 /// A task is not blamed for running out of memory if earlier ones have left more than this share of it in its process.
-const LEAK_SHARE: u64 = 16;
+const LEAK_DIVISOR: u64 = 16;
 
 /// Functions whose need is remembered.
 const FUNCTIONS_MAX: usize = 256;
@@ -35,7 +35,7 @@ pub(crate) struct Memory {
     /// The limit of the machine or control group; 0 before the first sample.
     total_bytes: u64,
     /// What all executors together may hold.
-    room_bytes: u64,
+    budget_bytes: u64,
     /// What a task adds to its executor: the recent peak, by job and function.
     needs: Vec<(JobId, String, u64)>,
     /// Whether the log has said that tasks wait, since the worker was last idle.
@@ -52,22 +52,22 @@ pub(crate) struct Footprint {
     /// The least that it held since it began `batch`. Earlier batches have left that.
     base_bytes: u64,
     /// The least that it held since its last outcome. Earlier tasks have left that.
-    left_bytes: u64,
+    leftover_bytes: u64,
     batch: Option<BatchId>,
     /// The largest need among its pieces.
     need_bytes: u64,
     /// Whether the other executors held memory to speak of at the last sample.
-    pub(crate) has_company: bool,
-    pub(crate) end: Option<End>,
+    pub(crate) others_hold_memory: bool,
+    pub(crate) kill_reason: Option<KillReason>,
 }
 
 /// Why an executor is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum KillReason {
     /// To make room for others.
     Evicted,
     /// By the kernel, or just before the kernel would have done it.
-    RanOut,
+    OutOfMemory,
 }
 
 /// For each evicted task of a batch, the memory that it gets at its next start.
@@ -75,16 +75,16 @@ pub(crate) type Grants = SortedMap<u32, u64>;
 
 impl Memory {
     pub(crate) fn reserve_bytes(&self) -> u64 {
-        (self.total_bytes / RESERVE_SHARE).min(RESERVE_BYTES_MAX)
+        (self.total_bytes / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX)
     }
 
-    fn place_of(&self, batch: &Batch) -> Option<usize> {
+    fn need_index(&self, batch: &Batch) -> Option<usize> {
         let shared = &batch.shared;
         self.needs.iter().position(|(job, of, _)| *job == shared.job && of == shared.spec.label())
     }
 
     pub(crate) fn need_of(&self, batch: &Batch) -> u64 {
-        self.place_of(batch).map_or(0, |at| self.needs[at].2)
+        self.need_index(batch).map_or(0, |at| self.needs[at].2)
     }
 
     pub(crate) fn largest_need(&self) -> u64 {
@@ -92,7 +92,7 @@ impl Memory {
     }
 
     fn raise_need(&mut self, batch: &Batch, bytes: u64) {
-        if let Some(at) = self.place_of(batch) {
+        if let Some(at) = self.need_index(batch) {
             self.needs[at].2 = self.needs[at].2.max(bytes);
             return;
         }
@@ -102,14 +102,14 @@ impl Memory {
         self.needs.push((batch.shared.job, batch.shared.spec.label().into(), bytes));
     }
 
-    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+    pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.needs.retain(|(job, ..)| jobs.contains(job));
     }
 }
 
 impl Footprint {
     /// Notes a piece that needs `need_bytes`. `is_first` if the executor has no other work.
-    pub(crate) fn load(&mut self, need_bytes: u64, is_first: bool) {
+    pub(crate) fn add_piece(&mut self, need_bytes: u64, is_first: bool) {
         self.need_bytes = if is_first { need_bytes } else { self.need_bytes.max(need_bytes) };
     }
 
@@ -147,7 +147,7 @@ impl Agent {
 
     /// The largest grant among the tasks of `piece`.
     pub(crate) fn grant_of(&self, piece: Piece) -> Option<u64> {
-        let grants = self.batch_of(piece.attempt)?.grants.range(piece.range.start..piece.range.end);
+        let grants = self.batch_of(piece.attempt)?.memory_grants.range(piece.range.start..piece.range.end);
         grants.map(|(_, bytes)| *bytes).max()
     }
 
@@ -163,11 +163,11 @@ impl Agent {
         }
         let claimed =
             self.executors.values().map(Executor::claim_bytes).fold(0, u64::saturating_add);
-        let (need, room) = (self.memory_need(piece), self.memory.room_bytes);
+        let (need, room) = (self.memory_need(piece), self.memory.budget_bytes);
         // If other programs have filled the memory, holding back small tasks does not help.
         let reserve = self.memory.reserve_bytes();
         let is_small = claimed.saturating_add(need) < reserve.min(self.offered_bytes());
-        let margin = reserve.min(self.offered_bytes() / RESERVE_SHARE);
+        let margin = reserve.min(self.offered_bytes() / RESERVE_DIVISOR);
         let fits = is_small || claimed.saturating_add(need.max(margin)) <= room;
         // A piece that only lacks a slot is not worth a line.
         if !fits && self.free.cpus > 0 && !core::mem::replace(&mut self.memory.has_warned, true) {
@@ -187,12 +187,12 @@ impl Agent {
     }
 
     /// Lets a function's need sink towards the peak of the task that has ended, so that one large task is soon forgotten.
-    pub(crate) fn task_ended(&mut self, id: ExecutorId, attempt: AttemptId) {
+    pub(crate) fn decay_memory_need(&mut self, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         let growth = executor.footprint.growth_bytes();
         executor.footprint.peak_bytes = 0;
-        executor.footprint.left_bytes = executor.footprint.bytes;
-        if let Some(at) = self.batch_of(attempt).and_then(|batch| self.memory.place_of(batch)) {
+        executor.footprint.leftover_bytes = executor.footprint.bytes;
+        if let Some(at) = self.batch_of(attempt).and_then(|batch| self.memory.need_index(batch)) {
             let need = &mut self.memory.needs[at].2;
             *need = growth.max(*need - *need / 4);
         }
@@ -210,39 +210,39 @@ impl Agent {
         self.memory.has_warned &= !self.attempts.is_empty();
         let reserve = self.memory.reserve_bytes();
         for one in &sample.executors {
-            self.learn(one.executor, one.memory_bytes, held - one.memory_bytes >= reserve);
+            self.update_footprint(one.executor, one.memory_bytes, held - one.memory_bytes >= reserve);
         }
         // A dying process no longer shows its memory, and the machine does not have it back yet.
-        let is_dying = |id| self.executors.get(id).is_none_or(|it| it.footprint.end.is_some());
+        let is_dying = |id| self.executors.get(id).is_none_or(|it| it.footprint.kill_reason.is_some());
         if sample.executors.iter().any(|one| is_dying(&one.executor)) {
             return;
         }
         let physical = (held + sample.free_bytes).saturating_sub(reserve);
-        self.memory.room_bytes = physical.min(self.offered_bytes());
+        self.memory.budget_bytes = physical.min(self.offered_bytes());
         if held < reserve.min(self.offered_bytes()) {
             return;
         }
-        let mut excess = held.saturating_sub(self.memory.room_bytes);
-        excess = excess.saturating_sub(self.end_idle(excess, |it| !it.keeps_state(), out));
+        let mut excess = held.saturating_sub(self.memory.budget_bytes);
+        excess = excess.saturating_sub(self.evict_idle(excess, |it| !it.keeps_state(), out));
         while excess > 0
-            && let Some(victim) = self.victim(now)
+            && let Some(victim) = self.eviction_victim(now)
         {
-            excess = excess.saturating_sub(self.kill_for_memory(victim, End::Evicted, out));
+            excess = excess.saturating_sub(self.kill_for_memory(victim, KillReason::Evicted, out));
         }
-        self.end_idle(excess, |it| it.footprint.bytes >= reserve, out);
+        self.evict_idle(excess, |it| it.footprint.bytes >= reserve, out);
         // The kernel may end the whole control group. With swap, the task may still come through.
         if sample.free_bytes < reserve / 2 && !sample.may_swap {
             let fills = |(_, it): &(&ExecutorId, &Executor)| {
-                !it.ending
+                !it.is_stopping
                     && self.fills_worker(it)
                     && it.attempts().all(|id| self.may_run_again(id))
             };
             let filler = self.executors.iter().find(fills).map(|(id, _)| *id);
-            filler.into_iter().for_each(|id| _ = self.kill_for_memory(id, End::RanOut, out));
+            filler.into_iter().for_each(|id| _ = self.kill_for_memory(id, KillReason::OutOfMemory, out));
         }
     }
 
-    fn learn(&mut self, id: ExecutorId, bytes: u64, has_company: bool) {
+    fn update_footprint(&mut self, id: ExecutorId, bytes: u64, others_hold_memory: bool) {
         let Some(executor) = self.executors.get(&id) else { return };
         let attempt = executor.attempts().next().filter(|_| executor.is_busy());
         let batch = attempt.and_then(|id| self.batches.get(&self.attempts.get(&id)?.batch));
@@ -254,10 +254,10 @@ impl Agent {
             (footprint.batch, footprint.base_bytes) = (Some(batch.shared.batch), footprint.bytes);
         }
         (footprint.bytes, footprint.need_bytes) = (bytes, need_bytes);
-        if footprint.end.is_none() {
-            footprint.has_company = has_company;
+        if footprint.kill_reason.is_none() {
+            footprint.others_hold_memory = others_hold_memory;
             footprint.base_bytes = footprint.base_bytes.min(bytes);
-            footprint.left_bytes = footprint.left_bytes.min(bytes);
+            footprint.leftover_bytes = footprint.leftover_bytes.min(bytes);
         }
         if let Some(batch) = batch {
             footprint.peak_bytes = footprint.peak_bytes.max(bytes);
@@ -266,17 +266,17 @@ impl Agent {
     }
 
     /// Ends spare executors that `may_go`, the largest first, until `excess` bytes are free. Returns what they held.
-    fn end_idle(
+    fn evict_idle(
         &mut self,
         excess: u64,
-        may_go: impl Fn(&Executor) -> bool,
+        may_evict: impl Fn(&Executor) -> bool,
         out: &mut Vec<AgentAction>,
     ) -> u64 {
         let (mut freed, mut ended) = (0, 0);
         while freed < excess {
-            let spare = self.executors.iter().filter(|(_, it)| it.is_spare() && may_go(it));
+            let spare = self.executors.iter().filter(|(_, it)| it.is_spare() && may_evict(it));
             let Some((&id, _)) = spare.max_by_key(|(_, it)| it.footprint.bytes) else { break };
-            freed += self.kill_for_memory(id, End::Evicted, out);
+            freed += self.kill_for_memory(id, KillReason::Evicted, out);
             ended += 1;
         }
         if ended > 0 {
@@ -290,39 +290,39 @@ impl Agent {
     }
 
     /// The executor with the youngest tasks that may run again. The last one that runs is spared, so that work goes on.
-    fn victim(&self, now: Instant) -> Option<ExecutorId> {
-        let staying = || self.executors.iter().filter(|(_, it)| !it.ending && !it.is_spare());
+    fn eviction_victim(&self, now: Instant) -> Option<ExecutorId> {
+        let staying = || self.executors.iter().filter(|(_, it)| !it.is_stopping && !it.is_spare());
         let busy = || staying().filter(|(_, it)| it.is_busy()).map(|(_, it)| it);
         let are_several = busy().count() > 1;
-        let is_crowded = busy().any(|it| it.footprint.has_company);
-        let may_go = staying().filter(|(_, it)| {
+        let is_crowded = busy().any(|it| it.footprint.others_hold_memory);
+        let candidates = staying().filter(|(_, it)| {
             let is_of_use = if it.is_busy() { are_several } else { is_crowded };
             is_of_use && it.attempts().all(|id| self.may_run_again(id))
         });
-        let youngest = may_go.max_by_key(|(_, it)| {
-            let began = it.watched.oldest().unwrap_or(now);
+        let youngest = candidates.max_by_key(|(_, it)| {
+            let began = it.sampled.oldest_start().unwrap_or(now);
             (!it.keeps_state(), it.is_busy(), began, Reverse(it.footprint.bytes))
         });
         youngest.map(|(id, _)| *id)
     }
 
     /// Returns what the executor held.
-    fn kill_for_memory(&mut self, id: ExecutorId, end: End, out: &mut Vec<AgentAction>) -> u64 {
+    fn kill_for_memory(&mut self, id: ExecutorId, reason: KillReason, out: &mut Vec<AgentAction>) -> u64 {
         let Some(executor) = self.executors.get_mut(&id) else { return 0 };
-        (executor.ending, executor.footprint.end) = (true, Some(end));
+        (executor.is_stopping, executor.footprint.kill_reason) = (true, Some(reason));
         out.push(AgentAction::Kill { executor: id });
         executor.footprint.bytes
     }
 
     /// Whether an executor has most of the worker's memory, and no other has any to speak of.
     fn fills_worker(&self, executor: &Executor) -> bool {
-        let Footprint { has_company, peak_bytes, .. } = executor.footprint;
-        !has_company && peak_bytes >= self.memory.total_bytes / 4 * 3
+        let Footprint { others_hold_memory, peak_bytes, .. } = executor.footprint;
+        !others_hold_memory && peak_bytes >= self.memory.total_bytes / 4 * 3
     }
 
     /// Judges the tasks that were `running` in an executor that was killed for memory. Returns the cause of their failure, or
     /// `None` if they are evicted.
-    pub(crate) fn judge_memory(
+    pub(crate) fn classify_memory_kill(
         &mut self,
         executor: &Executor,
         running: &[TaskKey],
@@ -330,14 +330,14 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) -> Option<Cause> {
         let (took, total) = (MemorySize(executor.footprint.peak_bytes), MemorySize(self.memory.total_bytes));
-        let grant = |&(id, index): &TaskKey| self.batch_of(id)?.grants.get(&index).copied();
+        let grant = |&(id, index): &TaskKey| self.batch_of(id)?.memory_grants.get(&index).copied();
         let granted = running.iter().filter_map(grant).max();
         // The task may fit in a new process, without what earlier tasks have leaked.
-        let is_clean = executor.footprint.left_bytes <= self.memory.total_bytes / LEAK_SHARE;
-        let has_run_out = executor.footprint.end == Some(End::RanOut) && is_clean;
+        let is_clean = executor.footprint.leftover_bytes <= self.memory.total_bytes / LEAK_DIVISOR;
+        let has_run_out = executor.footprint.kill_reason == Some(KillReason::OutOfMemory) && is_clean;
         let fills = has_run_out && self.fills_worker(executor) && executor.suspended.is_empty();
-        let had_all = has_run_out && granted.is_some_and(|bytes| bytes >= self.memory.room_bytes);
-        let failure = if fills && running.len() == 1 && executor.watched.has(running[0]) {
+        let had_all = has_run_out && granted.is_some_and(|bytes| bytes >= self.memory.budget_bytes);
+        let failure = if fills && running.len() == 1 && executor.sampled.has(running[0]) {
             let name = &self.config.name;
             Some(Cause::Unplaceable {
                 message: format!(
@@ -347,16 +347,16 @@ impl Agent {
                 ),
             })
         } else if fills || had_all || running.iter().any(|(id, _)| !self.may_run_again(*id)) {
-            Some(ran_out(cause, took, total))
+            Some(out_of_memory_cause(cause, took, total))
         } else {
             None
         };
         let had = granted.unwrap_or(0).max(executor.footprint.growth_bytes());
-        let next = had.max(self.memory.total_bytes / RESERVE_SHARE).max(1).saturating_mul(2);
+        let next = had.max(self.memory.total_bytes / RESERVE_DIVISOR).max(1).saturating_mul(2);
         for &(attempt, index) in running {
             let batch_id = self.attempts.get(&attempt).map(|attempt_state| attempt_state.batch);
             let Some(batch) = batch_id.and_then(|id| self.batches.get_mut(&id)) else { continue };
-            batch.grants.insert(index, next);
+            batch.memory_grants.insert(index, next);
             let task = TaskId { batch: batch.shared.batch, index };
             let task = format!("task {task} of {}", batch.shared.spec.label());
             out.push(AgentAction::Warn(match failure {
@@ -373,7 +373,7 @@ impl Agent {
 }
 
 /// The death of a task that other processes have left too little, or that must not run again.
-fn ran_out(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
+fn out_of_memory_cause(cause: &Cause, took: MemorySize, total: MemorySize) -> Cause {
     let output = match cause {
         Cause::ExecutorDied { stderr_tail, .. } => stderr_tail,
         _ => "",

@@ -13,7 +13,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::{ALL_TASKS, RangeReport, Order, RangeEnd, Run, ToWorker};
 
 use super::calls::Calls;
-use super::executors::{Executor, Loaded};
+use super::executors::{Executor, LoadedPiece};
 use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, Share};
 
@@ -24,7 +24,7 @@ const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
 
 /// Grace period if the kill would also end other started tasks in the same process.
-const GRACE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
+const SHARED_PROCESS_GRACE: Duration = Duration::from_secs(30);
 
 impl Agent {
     pub(crate) fn handle_leader_message(
@@ -38,9 +38,9 @@ impl Agent {
                 self.registration.accept();
                 self.heartbeats.restart(now);
                 self.reports.restart(out);
-                self.repeat_calls(true);
-                self.repeat_cancels(out);
-                self.repeat_watches(true, out);
+                self.requeue_calls(true);
+                self.resend_cancels(out);
+                self.resend_watches(true, out);
                 self.resend_polls(true, out);
                 if !crate::planted("owed_not_repeated") {
                     self.reports.resend_unacknowledged();
@@ -58,22 +58,22 @@ impl Agent {
                 }
                 self.registration.mark_processed(number);
                 for order in orders {
-                    self.carry_out(now, order, out);
+                    self.execute_order(now, order, out);
                 }
             }
             ToWorker::Jobs(jobs) => {
                 self.registration.allow_measurements();
-                self.keep_jobs(&jobs);
-                self.memory.keep_jobs(&jobs);
-                self.direct.keep_jobs(&jobs);
+                self.retain_jobs(&jobs);
+                self.memory.retain_jobs(&jobs);
+                self.direct.retain_jobs(&jobs);
                 self.reports.keep_jobs(&jobs);
-                self.residents.copies.keep_jobs(&jobs);
+                self.residents.copies.retain_jobs(&jobs);
             }
             ToWorker::CaptureStacks(job) => self.take_stacks(job, out),
-            ToWorker::Arguments(arguments) => self.take_arguments(arguments),
+            ToWorker::Arguments(arguments) => self.receive_arguments(arguments),
             ToWorker::AllowDirect => self.direct.is_allowed = true,
-            ToWorker::NoLink { job } => self.direct.refused(job),
-            ToWorker::Reader(message) => self.hear_as_reader(now, message, out),
+            ToWorker::NoLink { job } => self.direct.handle_dial_refused(job),
+            ToWorker::Reader(message) => self.handle_reader_message(now, message, out),
             ToWorker::Partner(job, worker) => self.residents.copies.set_partner(now, job, worker),
             ToWorker::WantValues(ids) => self.serve_leader(ids, out),
             ToWorker::WantInventory => self.heartbeats.require_inventory(),
@@ -95,35 +95,35 @@ impl Agent {
         }
     }
 
-    fn carry_out(&mut self, now: Instant, order: Order, out: &mut Vec<AgentAction>) {
+    fn execute_order(&mut self, now: Instant, order: Order, out: &mut Vec<AgentAction>) {
         match order {
             Order::Batch(shared) => {
                 let (batch, shared) = (shared.batch, Arc::from(shared));
                 let batch_state = self.batches.remove(&batch);
                 let attempts = batch_state.as_ref().map_or(0, |batch_state| batch_state.attempts);
-                let (task_ns, grants) =
-                    batch_state.map(|it| (it.task_ns, it.grants)).unwrap_or_default();
-                let batch_state = Batch { shared, attempts, forgotten: false, task_ns, grants };
+                let (task_ns, memory_grants) =
+                    batch_state.map(|it| (it.task_ns, it.memory_grants)).unwrap_or_default();
+                let batch_state = Batch { shared, attempts, is_closed: false, task_ns, memory_grants };
                 self.batches.insert(batch, batch_state);
             }
-            Order::Run(run) => self.take_run(now, run, out),
+            Order::Run(run) => self.accept_run(now, run, out),
             Order::Retract { attempt, tasks } => self.give_back(attempt, tasks, out),
             Order::Spread { attempt, slots } => self.spread(attempt, slots),
             Order::Cancel { attempt } => self.cancel(now, attempt, out),
-            Order::Committed { attempt, range } => self.settle(attempt, range),
+            Order::Committed { attempt, range } => self.acknowledge(attempt, range),
             Order::AwaitedOutcome { owner, given } => self.supply_requesters(owner, given, out),
             Order::NotReady { awaited } => {
                 let polls = self.polls.remove(&awaited).unwrap_or_default();
 
-                out.extend(polls.keys().map(|&executor| AgentAction::NotYet { executor, of: awaited }));
+                out.extend(polls.keys().map(|&executor| AgentAction::OutcomeNotReady { executor, of: awaited }));
             }
-            Order::SubmitAcknowledged { batch, attempt } => self.opened((batch, attempt), out),
+            Order::SubmitAcknowledged { batch, attempt } => self.handle_call_opened((batch, attempt), out),
             Order::Forget { batch } => {
-                self.residents.shelf.remove(batch, TaskRange::new(0, u32::MAX));
+                self.residents.store.remove(batch, TaskRange::new(0, u32::MAX));
                 self.forget_batch(batch);
             }
             Order::Fetched { batch, tasks } => {
-                tasks.into_iter().for_each(|tasks| self.residents.shelf.remove(batch, tasks));
+                tasks.into_iter().for_each(|tasks| self.residents.store.remove(batch, tasks));
             }
             // The shell handles blobs.
             Order::Keep { .. } | Order::Release { .. } => {}
@@ -133,14 +133,14 @@ impl Agent {
     /// Notes that no more ranges of a batch will come. The batch is dropped with its last attempt.
     pub(crate) fn forget_batch(&mut self, batch: BatchId) {
         if let Some(batch_state) = self.batches.get_mut(&batch) {
-            batch_state.forgotten = true;
-            if batch_state.is_over() {
+            batch_state.is_closed = true;
+            if batch_state.can_be_dropped() {
                 self.batches.remove(&batch);
             }
         }
     }
 
-    fn take_run(&mut self, now: Instant, run: Run, out: &mut Vec<AgentAction>) {
+    fn accept_run(&mut self, now: Instant, run: Run, out: &mut Vec<AgentAction>) {
         let Run {
             attempt: id,
             batch,
@@ -194,19 +194,19 @@ impl Agent {
                 open,
                 arguments,
                 fetching: Vec::new(),
-                width: 1,
+                slots: 1,
                 threads,
-                alone: is_isolated,
+                runs_alone: is_isolated,
                 chained,
                 cancelled: false,
                 had_cancel_grace: false,
                 had_long_grace: false,
-                wanted_back: 0,
+                tasks_to_return: 0,
                 task_ns,
-                given: Vec::new(),
-                earlier: previous_tries,
-                ends: deadlines,
-                since: now,
+                inputs: Vec::new(),
+                earlier_tries: previous_tries,
+                deadlines,
+                arrived_at: now,
             },
         );
         self.waiting.push_back(Piece { attempt: id, range });
@@ -217,11 +217,11 @@ impl Agent {
     /// Cuts a new attempt into a piece for each of its slots.
     fn spread(&mut self, id: AttemptId, slots: u32) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
-        attempt.width = slots.max(1);
+        attempt.slots = slots.max(1);
         let Some(Piece { mut range, .. }) = self.waiting.pop_back_if(|it| it.attempt == id) else {
             return;
         };
-        for left in (1..=attempt.width.min(range.len())).rev() {
+        for left in (1..=attempt.slots.min(range.len())).rev() {
             let piece = TaskRange::new(range.start, range.start + range.len() / left);
             self.waiting.push_back(Piece { attempt: id, range: piece });
             range.start = piece.end;
@@ -231,21 +231,21 @@ impl Agent {
     /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
     pub(crate) fn give_back(&mut self, id: AttemptId, tasks: u32, out: &mut Vec<AgentAction>) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
-        attempt.wanted_back = tasks;
+        attempt.tasks_to_return = tasks;
         self.unload(id);
         self.give_back_waiting(id);
-        let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.wanted_back);
-        let (all, fixed) = (tasks == ALL_TASKS, self.moves_whole(id));
+        let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.tasks_to_return);
+        let (all, fixed) = (tasks == ALL_TASKS, self.must_move_whole(id));
         let mut asked = false;
         for (executor, executor_state) in self.executors.iter().filter(|_| wanted > 0) {
-            for (place, Loaded { piece, .. }) in executor_state.loads().iter().enumerate() {
-                let next = place > 0;
-                if piece.attempt != id || fixed && !next && !all {
+            for (place, LoadedPiece { piece, .. }) in executor_state.loads().iter().enumerate() {
+                let is_queued = place > 0;
+                if piece.attempt != id || fixed && !is_queued && !all {
                     continue;
                 }
-                let whole = all || next && wanted >= piece.range.len();
+                let whole = all || is_queued && wanted >= piece.range.len();
                 let share = if whole { Share::All } else { Share::Half };
-                out.push(AgentAction::Take { executor: *executor, attempt: id, share });
+                out.push(AgentAction::TakeBack { executor: *executor, attempt: id, share });
                 asked = true;
             }
         }
@@ -256,39 +256,39 @@ impl Agent {
 
     /// Returns waiting pieces of an attempt, last first, until `wanted_back` is met.
     pub(crate) fn give_back_waiting(&mut self, id: AttemptId) {
-        let fixed = self.moves_whole(id);
-        while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back > 0) {
+        let fixed = self.must_move_whole(id);
+        while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return > 0) {
             let Some(at) = self.waiting.iter().rposition(|piece| piece.attempt == id) else {
                 return;
             };
             let piece = &mut self.waiting[at];
             let (all, tasks) =
-                (attempt.wanted_back == ALL_TASKS, attempt.wanted_back.min(piece.range.len()));
+                (attempt.tasks_to_return == ALL_TASKS, attempt.tasks_to_return.min(piece.range.len()));
             // A range of fixed length returns whole: otherwise the leader would cut the rest differently.
             if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
                 return;
             }
             let back = TaskRange::new(piece.range.end - tasks, piece.range.end);
             if !all {
-                attempt.wanted_back -= tasks;
+                attempt.tasks_to_return -= tasks;
             }
             piece.range.end = back.start;
             if piece.range.is_empty() {
                 self.waiting.remove(at);
             }
-            self.end(id, back, RangeEnd::Returned);
+            self.end_range(id, back, RangeEnd::Returned);
         }
     }
 
     /// Ends a retraction after an executor has responded. A retraction of all tasks continues, because other executors may still respond.
     pub(crate) fn end_retraction(&mut self, id: AttemptId) {
-        if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back != ALL_TASKS) {
-            attempt.wanted_back = 0;
+        if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.tasks_to_return != ALL_TASKS) {
+            attempt.tasks_to_return = 0;
         }
     }
 
     /// Whether an attempt may only be moved as a whole: it is a chain, or has a fixed `batch_size`.
-    pub(crate) fn moves_whole(&self, id: AttemptId) -> bool {
+    pub(crate) fn must_move_whole(&self, id: AttemptId) -> bool {
         let Some(attempt) = self.attempts.get(&id) else { return false };
         let batch = self.batches.get(&attempt.batch);
         attempt.chained
@@ -301,17 +301,17 @@ impl Agent {
             return;
         };
         attempt.cancelled = true;
-        self.kills.insert(id, now + UNNOTIFIED_GRACE);
+        self.kill_deadlines.insert(id, now + UNNOTIFIED_GRACE);
         self.unload(id);
         for range in self.take_waiting(id) {
-            self.end(id, range, RangeEnd::Cancelled);
+            self.end_range(id, range, RangeEnd::Cancelled);
         }
         for (executor, executor_state) in &self.executors {
             let executor = *executor;
             if executor_state.works_on(id) {
-                out.push(AgentAction::Take { executor, attempt: id, share: Share::All });
+                out.push(AgentAction::TakeBack { executor, attempt: id, share: Share::All });
             }
-            if executor_state.has_any(id) {
+            if executor_state.has_tasks_of(id) {
                 out.push(AgentAction::Cancel { executor, attempt: id });
             }
         }
@@ -327,29 +327,29 @@ impl Agent {
 
     /// Kills executors whose cancelled tasks have outlived their grace period.
     pub(crate) fn kill_overdue(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
-        let due = self.kills.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id);
+        let due = self.kill_deadlines.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id);
         let due: Vec<AttemptId> = due.collect();
         for id in due {
-            self.kills.remove(&id);
+            self.kill_deadlines.remove(&id);
             let Some(attempt) = self.attempts.get_mut(&id) else { continue };
             let is_notified = |executor_state: &Executor| {
-                executor_state.is_notified && executor_state.has_any(id)
+                executor_state.is_notified && executor_state.has_tasks_of(id)
             };
             if !attempt.had_cancel_grace && self.executors.values().any(is_notified) {
                 attempt.had_cancel_grace = true;
-                self.kills.insert(id, now + (CANCEL_GRACE - UNNOTIFIED_GRACE));
+                self.kill_deadlines.insert(id, now + (CANCEL_GRACE - UNNOTIFIED_GRACE));
                 continue;
             }
             let had_long_grace = core::mem::replace(&mut attempt.had_long_grace, true);
             let beside_others = |executor_state: &Executor| {
-                executor_state.has_any(id) && self.has_uncancelled_tasks(executor_state)
+                executor_state.has_tasks_of(id) && self.has_uncancelled_tasks(executor_state)
             };
             if !had_long_grace && self.executors.values().any(beside_others) {
-                self.kills.insert(id, now + (GRACE_BESIDE_OTHERS - CANCEL_GRACE));
+                self.kill_deadlines.insert(id, now + (SHARED_PROCESS_GRACE - CANCEL_GRACE));
                 continue;
             }
             let working =
-                self.executors.iter().filter(|(_, executor_state)| executor_state.has_any(id));
+                self.executors.iter().filter(|(_, executor_state)| executor_state.has_tasks_of(id));
             out.extend(working.map(|(executor, _)| AgentAction::Kill { executor: *executor }));
         }
     }
@@ -363,11 +363,11 @@ impl Agent {
     }
 
     /// Drops all work and kills all executors, after too long without a leader.
-    pub(crate) fn end_everything(&mut self, out: &mut Vec<AgentAction>) {
+    pub(crate) fn abandon_all_work(&mut self, out: &mut Vec<AgentAction>) {
         self.waiting.clear();
         self.attempts.clear();
         self.batches.clear();
-        self.kills.clear();
+        self.kill_deadlines.clear();
         self.reports.drop_outcomes();
         self.direct.drop_outcomes();
         self.residents.copies.clear();

@@ -21,8 +21,8 @@ use super::{Agent, AgentAction};
 impl Agent {
     /// Queues the report of outcomes.
     pub(crate) fn report(&mut self, id: AttemptId, outcomes: UnacknowledgedOutcomes) {
-        let waits = |attempt: &&Attempt| self.reports.is_gathering(id) || self.may_wait(attempt);
-        let attempt = self.attempts.get(&id).filter(|it| waits(it) && has_only_short_values(&outcomes));
+        let waits = |attempt: &&Attempt| self.reports.is_gathering(id) || self.may_delay_report(attempt);
+        let attempt = self.attempts.get(&id).filter(|it| waits(it) && has_only_small_values(&outcomes));
         match attempt {
             Some(attempt) => self.reports.gather(id, attempt, self.heartbeats.count(), outcomes),
             None => self.reports.push_outcomes(id, outcomes),
@@ -41,7 +41,7 @@ impl Agent {
             _ if !self.registration.is_accepted() => {}
             Observation::Call { task, .. } if Some(task.index) != first => {
                 // A message for each slot is what spreading is to save.
-                if self.attempts.get(&id).is_none_or(|attempt| attempt.width == 1) {
+                if self.attempts.get(&id).is_none_or(|attempt| attempt.slots == 1) {
                     self.reports.push_observation(id, what);
                 }
             }
@@ -62,24 +62,24 @@ impl Agent {
     }
 
     /// Whether the values of an attempt may wait for the next message. Those that tasks or a deadline wait for may not.
-    fn may_wait(&self, attempt: &Attempt) -> bool {
+    fn may_delay_report(&self, attempt: &Attempt) -> bool {
         let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
-        (run_ns > RANGE_MS * 1_000_000 || attempt.width > 1)
+        (run_ns > RANGE_MS * 1_000_000 || attempt.slots > 1)
             && !attempt.open.is_empty()
-            && attempt.ends.is_empty()
+            && attempt.deadlines.is_empty()
             && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.keeps_outcomes)
     }
 
     /// Sends the queued reports. Gathered outcomes go with another report of their attempt, at its end, or with `all`.
     pub(crate) fn flush_reports(&mut self, all: bool, out: &mut Vec<AgentAction>) {
-        self.reports.queue_gathered(|id, due| {
-            all && due <= self.heartbeats.count() || !self.attempts.contains_key(&id)
+        self.reports.queue_gathered(|id, due_heartbeat| {
+            all && due_heartbeat <= self.heartbeats.count() || !self.attempts.contains_key(&id)
         });
         self.reports.flush(all, &self.registration, out);
     }
 }
 
-fn has_only_short_values(outcomes: &UnacknowledgedOutcomes) -> bool {
+fn has_only_small_values(outcomes: &UnacknowledgedOutcomes) -> bool {
     let has_only_values = |segment: Segment| segment.runs().all(|(tag, _)| tag == DONE);
     outcomes.segment.len() < DIRECT_BYTES_MIN
         && Segment::parse(outcomes.segment.clone()).is_ok_and(has_only_values)

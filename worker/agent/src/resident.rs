@@ -25,7 +25,7 @@ use allhands_common::wire::worker::FromWorker;
 
 use self::copies::Copies;
 use self::inputs::Inputs;
-use self::value_store::Shelf;
+use self::value_store::ValueStore;
 use crate::{Agent, AgentAction, JobClient};
 
 /// Identifies a link that another worker has opened to this one.
@@ -47,7 +47,7 @@ pub(crate) struct Residents {
     is_allowed: bool,
     /// Whether a leader has said that nobody needs the values of this draining worker.
     pub(crate) may_leave: bool,
-    pub(crate) shelf: Shelf,
+    pub(crate) store: ValueStore,
     pub(crate) copies: Copies,
     pub(crate) inputs: Inputs,
     pub(crate) fetcher: Fetcher,
@@ -56,8 +56,8 @@ pub(crate) struct Residents {
 impl Residents {
     pub(crate) fn new(memory_bytes: u64) -> Self {
         let (copies, inputs, fetcher) = Default::default();
-        let shelf = Shelf::new(memory_bytes);
-        Self { is_allowed: false, may_leave: false, shelf, copies, inputs, fetcher }
+        let store = ValueStore::new(memory_bytes);
+        Self { is_allowed: false, may_leave: false, store, copies, inputs, fetcher }
     }
 
     /// Forgets what the last leader has said.
@@ -68,22 +68,22 @@ impl Residents {
 
     /// Whether a worker that has drained must stay for its values.
     pub(crate) fn are_needed(&self) -> bool {
-        !self.may_leave && self.shelf.keeps_any()
+        !self.may_leave && self.store.keeps_any()
     }
 }
 
 impl Agent {
     /// The bytes of resident values that this worker has in memory.
     pub const fn resident_bytes(&self) -> usize {
-        self.residents.shelf.bytes()
+        self.residents.store.bytes()
     }
 
     /// Whether there is a leader that knows the messages of this protocol.
-    pub(crate) const fn may_ask_leader(&self) -> bool {
+    pub(crate) const fn leader_supports_residents(&self) -> bool {
         self.registration.is_accepted() && self.residents.is_allowed
     }
 
-    pub(crate) fn hear_as_reader(
+    pub(crate) fn handle_reader_message(
         &mut self,
         now: Instant,
         message: ToReader,
@@ -93,14 +93,14 @@ impl Agent {
             ToReader::Allow => {
                 self.residents.is_allowed = true;
                 self.residents.fetcher.leader_changed();
-                self.residents.shelf.leader_changed();
+                self.residents.store.leader_changed();
             }
             ToReader::Address(worker, _) if self.residents.fetcher.is_up(worker) => {}
             ToReader::Address(worker, Some(address)) => {
                 out.push(AgentAction::DialReplica { worker, address });
             }
             ToReader::Address(worker, None) => self.residents.fetcher.link_down(now, worker),
-            ToReader::Value(value) => self.take_input(None, &value, out),
+            ToReader::Value(value) => self.receive_input(None, &value, out),
         }
     }
 
@@ -121,7 +121,7 @@ impl Agent {
             ReplicaEvent::Received(response) => {
                 fetcher.count_response(now, worker);
                 match response {
-                    FromReplica::Value(value) => self.take_input(Some(worker), &value, out),
+                    FromReplica::Value(value) => self.receive_input(Some(worker), &value, out),
                     FromReplica::Kept { id, by } => copies.handle_response(now, worker, id, by),
                 }
             }
@@ -144,10 +144,10 @@ impl Agent {
                 // The leader of an earlier term may not know the batch, and would have it forgotten.
                 let may_keep =
                     !self.draining.is_active() && value.id.attempt.term <= self.registration.term();
-                let shelf = &mut self.residents.shelf;
-                let bytes = value.bytes().filter(|bytes| may_keep && shelf.has_room(bytes.len()));
+                let store = &mut self.residents.store;
+                let bytes = value.bytes().filter(|bytes| may_keep && store.has_room(bytes.len()));
                 let by = bytes.map(|bytes| {
-                    shelf.keep(value.id, &owner, bytes);
+                    store.keep(value.id, &owner, bytes);
                     self.config.boot
                 });
                 out.push(respond(FromReplica::Kept { id: value.id, by }));
@@ -174,7 +174,7 @@ impl Agent {
     }
 
     fn values(&self, ids: Vec<ValueId>, owner: Option<&str>) -> impl Iterator<Item = Value> {
-        ids.into_iter().map(move |id| Value::new(id, self.residents.shelf.kept(&id, owner)))
+        ids.into_iter().map(move |id| Value::new(id, self.residents.store.get_kept(&id, owner)))
     }
 
     /// Sends the requests and the copies that are due.
@@ -183,7 +183,7 @@ impl Agent {
         self.residents.fetcher.poll(now, &mut requests);
         self.flush_copies(now, &mut requests, out);
         let to_leader = |message| {
-            self.may_ask_leader().then_some(AgentAction::Send(FromWorker::Reader(message)))
+            self.leader_supports_residents().then_some(AgentAction::Send(FromWorker::Reader(message)))
         };
         out.extend(requests.into_iter().filter_map(|request| match request {
             FetchAction::Link(worker) => to_leader(FromReader::WantAddress(worker)),
@@ -195,9 +195,9 @@ impl Agent {
     }
 
     /// Tells the leader of which further batches values are here, so that it has them dropped with their batch.
-    pub(crate) fn tell_batches(&mut self, out: &mut Vec<AgentAction>) {
-        if self.may_ask_leader() {
-            let batches = self.residents.shelf.take_untold();
+    pub(crate) fn report_held_batches(&mut self, out: &mut Vec<AgentAction>) {
+        if self.leader_supports_residents() {
+            let batches = self.residents.store.take_unreported_batches();
             let messages =
                 batches.chunks(WORKER_RESULTS_MAX).map(|some| FromWorker::HoldsResults(some.to_vec()));
             out.extend(messages.map(AgentAction::Send));

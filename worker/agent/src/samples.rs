@@ -23,10 +23,10 @@ use super::{Agent, AgentAction};
 const NEED_BYTES_MIN: u64 = 32 << 20;
 
 /// The period of an executor's processor share, and of the list of running tasks.
-const PERIOD: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a stack is kept for whoever has asked.
-const STACK_KEPT: Duration = Duration::from_secs(10);
+const STACK_RETENTION: Duration = Duration::from_secs(10);
 
 /// Descriptions of calls that an executor may collect between two samples.
 const CALLS_MAX: usize = 512;
@@ -57,48 +57,48 @@ pub struct ExecutorSample {
 
 /// What the leader has not been told yet.
 #[derive(Debug, Default)]
-pub(crate) struct Untold {
+pub(crate) struct UnreportedUsage {
     used: SortedMap<(JobId, String), FunctionUsage>,
     /// When the running tasks are listed next.
-    next_list: Instant,
+    next_task_list_at: Instant,
 }
 
 /// What is known of the tasks that an executor runs.
 #[derive(Debug, Default)]
-pub(crate) struct Watched {
+pub(crate) struct SampledTasks {
     /// Those of the last sample, each with the time at which a sample first showed it.
     tasks: SortedMap<TaskKey, Instant>,
-    calls: SortedMap<TaskKey, String>,
+    call_texts: SortedMap<TaskKey, String>,
     stacks: SortedMap<TaskKey, (Instant, String)>,
     /// The time and the processor time at the last sample, if it ran tasks then.
-    last: Option<(Instant, u64)>,
+    last_sample: Option<(Instant, u64)>,
     /// The same at the start of this period.
-    period: Option<(Instant, u64)>,
+    interval_start: Option<(Instant, u64)>,
     cpu_percent: Option<u32>,
 }
 
-impl Watched {
+impl SampledTasks {
     pub(crate) fn has(&self, task: TaskKey) -> bool {
         self.tasks.contains_key(&task)
     }
 
     /// When its oldest task began.
-    pub(crate) fn oldest(&self) -> Option<Instant> {
+    pub(crate) fn oldest_start(&self) -> Option<Instant> {
         self.tasks.values().min().copied()
     }
 
     pub(crate) fn note_call(&mut self, task: TaskKey, text: &str) {
-        if self.calls.len() == CALLS_MAX {
-            self.calls.pop_first();
+        if self.call_texts.len() == CALLS_MAX {
+            self.call_texts.pop_first();
         }
-        self.calls.insert(task, text.into());
+        self.call_texts.insert(task, text.into());
     }
 
     /// Returns what the executor has used since the last sample.
     fn update(&mut self, now: Instant, sample: &ExecutorSample) -> FunctionUsage {
         let since = |task: &TaskKey| (*task, self.tasks.get(task).copied().unwrap_or(now));
         self.tasks = sample.running.iter().map(since).collect();
-        self.stacks.retain(|_, (at, _)| now < *at + STACK_KEPT);
+        self.stacks.retain(|_, (at, _)| now < *at + STACK_RETENTION);
         let used_since = |(at, cpu_us): (Instant, u64)| FunctionUsage {
             cpu_us: sample.cpu_us.saturating_sub(cpu_us),
             run_us: now.since(at).as_micros() as u64,
@@ -106,14 +106,14 @@ impl Watched {
         };
         let here = (now, sample.cpu_us);
         // Samples pause while the worker is idle.
-        let last = self.last.filter(|(at, _)| now < *at + PERIOD * 5);
-        let start = last.and(self.period).unwrap_or(here);
-        let is_over = start.0 + PERIOD <= now;
+        let last = self.last_sample.filter(|(at, _)| now < *at + REPORT_INTERVAL * 5);
+        let start = last.and(self.interval_start).unwrap_or(here);
+        let is_over = start.0 + REPORT_INTERVAL <= now;
         if is_over || last.is_none() || self.cpu_percent.is_none() {
             self.cpu_percent = used_since(start).cpu_percent().map(|percent| percent as u32);
         }
-        self.period = Some(if is_over { here } else { start });
-        self.last = (!sample.running.is_empty()).then_some(here);
+        self.interval_start = Some(if is_over { here } else { start });
+        self.last_sample = (!sample.running.is_empty()).then_some(here);
         used_since(last.unwrap_or(here))
     }
 }
@@ -121,7 +121,7 @@ impl Watched {
 impl Executor {
     fn load(&self) -> Load {
         Load {
-            cpu_percent: self.watched.cpu_percent.unwrap_or(0),
+            cpu_percent: self.sampled.cpu_percent.unwrap_or(0),
             memory_bytes: self.footprint.bytes,
         }
     }
@@ -133,25 +133,25 @@ impl Agent {
         !self.attempts.is_empty()
     }
 
-    pub(crate) fn sampled(&mut self, now: Instant, sample: &Sample, out: &mut Vec<AgentAction>) {
+    pub(crate) fn handle_sample(&mut self, now: Instant, sample: &Sample, out: &mut Vec<AgentAction>) {
         for one in &sample.executors {
             let executor_state = self.executors.get_mut(&one.executor);
             let Some(executor) =
-                executor_state.filter(|executor_state| executor_state.footprint.end.is_none())
+                executor_state.filter(|executor_state| executor_state.footprint.kill_reason.is_none())
             else {
                 continue;
             };
-            let used = executor.watched.update(now, one);
+            let used = executor.sampled.update(now, one);
             let is_open = |(id, index): &TaskKey| {
                 self.attempts.get(id).is_some_and(|attempt| attempt.open.contains(*index))
             };
-            executor.watched.calls.retain(|task, _| is_open(task));
+            executor.sampled.call_texts.retain(|task, _| is_open(task));
             let batch = one.running.first().and_then(|(attempt, _)| self.batch_of(*attempt));
             if let Some(batch) = batch.filter(|_| {
                 self.registration.may_send_measurements() && self.registration.is_accepted()
             }) {
                 let function = (batch.shared.job, batch.shared.spec.label().into());
-                self.untold.used.entry(function).or_default().add(used);
+                self.unreported.used.entry(function).or_default().add(used);
             }
         }
         self.watch_memory(now, sample, out);
@@ -161,28 +161,28 @@ impl Agent {
     pub(crate) fn take_stacks(&self, job: JobId, out: &mut Vec<AgentAction>) {
         let is_of_job = |id| self.batch_of(id).is_some_and(|batch| batch.shared.job == job);
         let theirs = self.executors.iter().filter(|(_, executor)| {
-            executor.watched.tasks.keys().any(|(attempt, _)| is_of_job(*attempt))
+            executor.sampled.tasks.keys().any(|(attempt, _)| is_of_job(*attempt))
         });
         out.extend(theirs.map(|(id, _)| AgentAction::TakeStacks { executor: *id }));
     }
 
     pub(crate) fn note_stack(&mut self, now: Instant, id: ExecutorId, task: TaskKey, text: String) {
         if let Some(executor) = self.executors.get_mut(&id) {
-            executor.watched.stacks.insert(task, (now, text));
-            self.untold.next_list = now;
+            executor.sampled.stacks.insert(task, (now, text));
+            self.unreported.next_task_list_at = now;
         }
     }
 
     /// The outcome of a task that was killed by its timeout, if its stack was taken. `Cause` is released and has no room for a
     /// stack, but an outcome has a text beside it.
-    pub(crate) fn timed_out_at(
+    pub(crate) fn timeout_outcome_with_stack(
         &self,
-        watched: &Watched,
+        sampled: &SampledTasks,
         task: TaskKey,
         cause: &Cause,
     ) -> Option<Bytes> {
-        let (_, stack) = watched.stacks.get(&task)?;
-        let description = format!("{}\n{stack}", self.call_text(watched, task)?.lines().next()?);
+        let (_, stack) = sampled.stacks.get(&task)?;
+        let description = format!("{}\n{stack}", self.call_text(sampled, task)?.lines().next()?);
         let (worker, attempt) = (Some(self.config.worker), Some(task.0));
         let mut failed = Vec::new();
         codec::encode(&Failed { cause: cause.clone(), worker, attempt, tries: 1 }, &mut failed)
@@ -192,24 +192,24 @@ impl Agent {
         Some(builder.finish())
     }
 
-    fn call_text<'a>(&'a self, watched: &'a Watched, task: TaskKey) -> Option<&'a str> {
+    fn call_text<'a>(&'a self, sampled: &'a SampledTasks, task: TaskKey) -> Option<&'a str> {
         let function = self.batch_of(task.0)?.shared.spec.label();
-        Some(watched.calls.get(&task).map_or(function, String::as_str))
+        Some(sampled.call_texts.get(&task).map_or(function, String::as_str))
     }
 
     /// What the samples have shown since the last heartbeat.
-    pub(crate) fn sampled_news(&mut self, now: Instant) -> [Option<Measurement>; 3] {
-        let used = core::mem::take(&mut self.untold.used).into_iter();
+    pub(crate) fn take_measurements(&mut self, now: Instant) -> [Option<Measurement>; 3] {
+        let used = core::mem::take(&mut self.unreported.used).into_iter();
         let used: Vec<_> = used.map(|((job, function), used)| (job, function, used)).collect();
-        let running = (self.untold.next_list <= now).then(|| self.running(now)).flatten();
+        let running = (self.unreported.next_task_list_at <= now).then(|| self.running_tasks(now)).flatten();
         if running.is_some() {
-            self.untold.next_list = now + PERIOD;
+            self.unreported.next_task_list_at = now + REPORT_INTERVAL;
         }
-        [self.needs(), (!used.is_empty()).then_some(Measurement::Used(used)), running]
+        [self.memory_needs(), (!used.is_empty()).then_some(Measurement::Used(used)), running]
     }
 
     /// What the tasks of the batches here need, if any need much.
-    fn needs(&self) -> Option<Measurement> {
+    fn memory_needs(&self) -> Option<Measurement> {
         let least = NEED_BYTES_MIN.min(self.memory.reserve_bytes());
         // Thousands of blocked attempts would be looked up for each heartbeat.
         if self.memory.largest_need() <= least {
@@ -224,19 +224,19 @@ impl Agent {
     }
 
     /// The oldest running tasks, if any run.
-    fn running(&self, now: Instant) -> Option<Measurement> {
+    fn running_tasks(&self, now: Instant) -> Option<Measurement> {
         let (mut load, mut tasks) = (Load::default(), Vec::new());
         let age_ms = |at: Instant| now.since(at).as_millis() as u64;
         for executor in self.executors.values() {
-            let watched = &executor.watched;
+            let sampled = &executor.sampled;
             load.cpu_percent += executor.load().cpu_percent;
             load.memory_bytes += executor.load().memory_bytes;
-            tasks.extend(watched.tasks.iter().filter_map(|(&(attempt, index), since)| {
-                let stack = watched.stacks.get(&(attempt, index));
+            tasks.extend(sampled.tasks.iter().filter_map(|(&(attempt, index), since)| {
+                let stack = sampled.stacks.get(&(attempt, index));
                 Some(TaskSample {
                     task: TaskId { batch: self.attempts.get(&attempt)?.batch, index },
                     attempt,
-                    call: self.call_text(watched, (attempt, index))?.into(),
+                    call: self.call_text(sampled, (attempt, index))?.into(),
                     age_ms: age_ms(*since),
                     load: executor.load(),
                     stack: stack.map(|(at, text)| (age_ms(*at), text.clone())),

@@ -16,7 +16,7 @@ use super::holdings::{Attempt, Piece};
 use super::{Agent, AgentAction, Load, Spawn, gpus};
 
 /// Pieces queue at one executor up to this expected run time, which is about the cost of a few messages.
-const SHORT_NS: u64 = 1_000_000;
+const QUEUED_NS_MAX: u64 = 1_000_000;
 
 /// Warm executors allowed beyond one per slot, for programs that take turns.
 pub(crate) const SPARE_EXECUTORS: usize = 4;
@@ -38,7 +38,7 @@ impl Agent {
                 .get(&piece.attempt)
                 .is_some_and(|attempt| attempt.starts_mid_chain(piece.range))
             {
-                self.end(piece.attempt, piece.range, RangeEnd::Returned);
+                self.end_range(piece.attempt, piece.range, RangeEnd::Returned);
             } else if held_up.is_some() && held_up == batch {
                 kept.push_back(piece);
             } else if !self.has_memory_for(piece, out) {
@@ -66,22 +66,22 @@ impl Agent {
         {
             return false;
         }
-        if self.is_undivided(piece.attempt)
+        if self.needs_single_executor(piece.attempt)
             && self.executors.values().any(|e| e.works_on(piece.attempt))
         {
             return false;
         }
         let custom = !need.custom.is_empty();
-        if need.fits(&self.free) && !self.saves_up() {
+        if need.fits(&self.free) && !self.is_reserving_slots() {
             // A task with custom resources gets an executor to itself, so that it alone keeps them while it is blocked.
             let is_free = |e: &Executor| if custom { e.is_spare() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
-            let idle = idle.min_by_key(|(_, e)| (e.phase.lends(), !e.suspended.is_empty()));
+            let idle = idle.min_by_key(|(_, e)| (e.phase.lends_slots(), !e.suspended.is_empty()));
             // A timeout kills the process with all its blocked tasks. Any task may also crash beside one that
             // must not run twice.
             let may_be_killed = self.may_be_killed(piece);
             let spares = |e: &Executor| {
-                let is_at_risk = may_be_killed && !e.suspended.is_empty() || e.suspended.has_once();
+                let is_at_risk = may_be_killed && !e.suspended.is_empty() || e.suspended.has_non_idempotent();
                 is_at_risk && self.has_room_for_executors()
             };
             let idle = idle.filter(|(_, e)| !spares(e)).map(|(id, _)| *id);
@@ -90,25 +90,25 @@ impl Agent {
                     return false;
                 };
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.taken =
-                        if executor.phase.lends() { need.kept() } else { need.clone() };
-                    self.free.subtract(&executor.taken);
+                    executor.allocated =
+                        if executor.phase.lends_slots() { need.kept() } else { need.clone() };
+                    self.free.subtract(&executor.allocated);
                 }
                 self.load(now, id, piece, need, out);
                 return true;
             }
         }
-        if custom || self.attempts.get(&piece.attempt).is_some_and(|attempt| attempt.alone) {
+        if custom || self.attempts.get(&piece.attempt).is_some_and(|attempt| attempt.runs_alone) {
             return false;
         }
         // An executor that always has a next piece never gives its slots back.
         let slots_are_wanted = self.executors.values().any(Executor::is_parked);
         let busy = self.executors.iter().filter(|(_, e)| {
-            !e.ending
+            !e.is_stopping
                 && !e.is_reserved()
-                && (e.phase.lends() || e.taken.cpus > 0 && !slots_are_wanted)
+                && (e.phase.lends_slots() || e.allocated.cpus > 0 && !slots_are_wanted)
                 && e.kind == kind
-                && e.need == need
+                && e.required == need
                 && !e.works_on(piece.attempt)
                 && self.has_room(e, piece)
         });
@@ -126,7 +126,7 @@ impl Agent {
             _ if executor.kind.threads > 1 => true,
             _ => self
                 .expected_ns(piece)
-                .is_some_and(|ns| executor.expected_ns().saturating_add(ns) <= SHORT_NS),
+                .is_some_and(|ns| executor.expected_ns().saturating_add(ns) <= QUEUED_NS_MAX),
         }
     }
 
@@ -144,14 +144,14 @@ impl Agent {
     }
 
     /// The data common to all tasks of a piece's batch.
-    fn shared_by(&self, piece: Piece) -> Option<&Arc<WorkerBatch>> {
+    fn batch_data_of(&self, piece: Piece) -> Option<&Arc<WorkerBatch>> {
         let attempt = self.attempts.get(&piece.attempt)?;
         self.batches.get(&attempt.batch).map(|batch| &batch.shared)
     }
 
     /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs more than
     /// slots, because the leader then accounts per range.
-    pub(crate) fn is_undivided(&self, attempt: AttemptId) -> bool {
+    pub(crate) fn needs_single_executor(&self, attempt: AttemptId) -> bool {
         let batch = self
             .attempts
             .get(&attempt)
@@ -165,9 +165,9 @@ impl Agent {
     /// The kind of executor that a piece needs, and the resources that it occupies.
     pub(crate) fn kind_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
         let attempt = self.attempts.get(&piece.attempt)?;
-        let shared = self.shared_by(piece)?;
+        let shared = self.batch_data_of(piece)?;
         let policy = &shared.spec.policy;
-        let threads = if attempt.alone { 1 } else { attempt.threads };
+        let threads = if attempt.runs_alone { 1 } else { attempt.threads };
         let cpus = match policy.prefer {
             // One such executor at a time, even for a suspect that runs alone: `n_jobs` counts threads.
             Prefer::Threads => self.config.resources.cpus,
@@ -190,7 +190,7 @@ impl Agent {
 
     /// Whether the piece's program is in the store. If not, starts fetching it.
     fn has_program(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
-        let Some(program) = self.shared_by(piece).map(|shared| &shared.program) else {
+        let Some(program) = self.batch_data_of(piece).map(|shared| &shared.program) else {
             return false;
         };
         if self.programs.is_ready(program.id) {
@@ -205,7 +205,7 @@ impl Agent {
 
     /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their process.
     fn may_be_killed(&self, piece: Piece) -> bool {
-        self.shared_by(piece).is_some_and(|shared| {
+        self.batch_data_of(piece).is_some_and(|shared| {
             let policy = &shared.spec.policy;
             policy.timeout_ms.or(policy.task_deadline_ms).is_some()
         })
@@ -217,7 +217,7 @@ impl Agent {
     }
 
     fn has_room_for_executors(&self) -> bool {
-        let counts = |executor: &&Executor| !executor.ending && !executor.is_reserved();
+        let counts = |executor: &&Executor| !executor.is_stopping && !executor.is_reserved();
         self.executors.values().filter(counts).count() < self.executors_max()
     }
 
@@ -229,21 +229,21 @@ impl Agent {
         kind: ExecutorKind,
         out: &mut Vec<AgentAction>,
     ) -> Option<ExecutorId> {
-        let shared = self.shared_by(piece)?;
+        let shared = self.batch_data_of(piece)?;
         let (program, first_job) = (shared.program.clone(), shared.job);
         if !self.has_room_for_executors() {
             // If none is spare, exceed the limit if some have blocked tasks, which may be waiting for this piece, or have lent
             // the slots that it is to use.
-            let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends();
+            let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends_slots();
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
-            if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.since) {
-                executor.ending = true;
+            if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.changed_at) {
+                executor.is_stopping = true;
                 out.push(AgentAction::Stop { executor: *id });
             } else if !self.executors.values().any(is_in_the_way) {
                 return None;
             }
         }
-        let gpus = self.free_gpus(kind.gpus, out)?;
+        let gpus = self.pick_free_gpus(kind.gpus, out)?;
         let id = self.next_executor;
         self.next_executor.0 += 1;
         out.push(AgentAction::Spawn(Box::new(Spawn {
@@ -272,11 +272,11 @@ impl Agent {
     ) {
         let (expected_ns, memory_need) = (self.expected_ns(piece), self.memory_need(piece));
         let Some(executor) = self.executors.get_mut(&id) else { return };
-        executor.footprint.load(memory_need, !executor.is_busy());
+        executor.footprint.add_piece(memory_need, !executor.is_busy());
         if !executor.is_busy() {
-            executor.since = now;
+            executor.changed_at = now;
         }
-        executor.need = need;
+        executor.required = need;
         executor.push(piece, expected_ns);
         if executor.is_ready() {
             self.send_load(now, id, piece, out);
@@ -291,16 +291,16 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         let Some(attempt) = self.attempts.get(&piece.attempt) else { return };
-        let Some(shared) = self.shared_by(piece) else { return };
+        let Some(shared) = self.batch_data_of(piece) else { return };
         let load = Load {
             attempt: piece.attempt,
             range: piece.range,
             shared: shared.clone(),
             segments: attempt.slice(piece.range),
             chained: attempt.chained,
-            given: attempt.given.clone(),
-            earlier: attempt.earlier_of(piece.range),
-            ends: attempt.ends_in(now),
+            inputs: attempt.inputs.clone(),
+            earlier_tries: attempt.earlier_tries_of(piece.range),
+            deadlines: attempt.deadlines_from(now),
         };
         out.push(AgentAction::Load { executor: id, load });
     }

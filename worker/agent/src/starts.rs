@@ -17,14 +17,14 @@ use super::schedule::SPARE_EXECUTORS;
 use super::{Agent, AgentAction};
 
 /// A start keeps its slots for this long. An ordinary one is over by then, and has used their cores.
-const QUICK_START: Duration = Duration::from_millis(500);
+const START_SLOT_HOLD: Duration = Duration::from_millis(500);
 
 /// The same beside executors of another identity. Its calls may keep a lent slot for hours, and this one has waited its turn.
-const QUICK_START_IF_SHARED: Duration = Duration::from_secs(3);
+const SHARED_START_SLOT_HOLD: Duration = Duration::from_secs(3);
 
 /// How long free slots are saved up for an executor that needs several. Not for ever: the tasks on the other slots may poll for
 /// one that has yet to begin.
-const SAVE_UP: Duration = Duration::from_secs(10);
+const SLOT_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executors for each slot that may have pieces and not be ready. Beyond that, only a few kinds may start one each.
 const STARTS_PER_SLOT: usize = 2;
@@ -33,9 +33,9 @@ const STARTS_PER_SLOT: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// It starts, and keeps its slots until this time.
-    Quick(Instant),
+    Starting(Instant),
     /// It starts, without slots.
-    Slow,
+    StartingSlowly,
     /// It has started, and waits for slots. Free ones are saved up for it until this time, if there is one.
     Parked(Option<Instant>),
     /// It runs the pieces that it is given.
@@ -44,8 +44,8 @@ pub(crate) enum Phase {
 
 impl Phase {
     /// Whether the executor holds no slots, even if it has pieces.
-    pub(crate) const fn lends(self) -> bool {
-        matches!(self, Self::Slow | Self::Parked(_))
+    pub(crate) const fn lends_slots(self) -> bool {
+        matches!(self, Self::StartingSlowly | Self::Parked(_))
     }
 
     pub(crate) const fn has_started(self) -> bool {
@@ -57,16 +57,16 @@ impl Agent {
     /// The phase in which a new executor begins.
     pub(crate) fn first_phase(&self, now: Instant, kind: &ExecutorKind) -> Phase {
         let is_shared = self.executors.values().any(|other| other.kind.owner != kind.owner);
-        Phase::Quick(now + if is_shared { QUICK_START_IF_SHARED } else { QUICK_START })
+        Phase::Starting(now + if is_shared { SHARED_START_SLOT_HOLD } else { START_SLOT_HOLD })
     }
 
     /// Handles the end of an executor's handshake.
-    pub(crate) fn started(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
+    pub(crate) fn handle_executor_started(&mut self, now: Instant, id: ExecutorId, out: &mut Vec<AgentAction>) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         self.programs.reset_failed_starts(executor.kind.program);
         match executor.phase {
-            Phase::Quick(_) => self.make_ready(now, id, out),
-            Phase::Slow => executor.phase = Phase::Parked(Some(now + SAVE_UP)),
+            Phase::Starting(_) => self.make_ready(now, id, out),
+            Phase::StartingSlowly => executor.phase = Phase::Parked(Some(now + SLOT_RESERVATION_TIMEOUT)),
             Phase::Parked(_) | Phase::Ready => {}
         }
     }
@@ -82,21 +82,21 @@ impl Agent {
     pub(crate) fn advance_starts(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         for executor in self.executors.values_mut() {
             match executor.phase {
-                Phase::Quick(until) if until <= now => {
-                    executor.phase = Phase::Slow;
-                    self.free.cpus += core::mem::take(&mut executor.taken.cpus);
+                Phase::Starting(until) if until <= now => {
+                    executor.phase = Phase::StartingSlowly;
+                    self.free.cpus += core::mem::take(&mut executor.allocated.cpus);
                 }
                 Phase::Parked(Some(until)) if until <= now => executor.phase = Phase::Parked(None),
-                Phase::Quick(_) | Phase::Slow | Phase::Parked(_) | Phase::Ready => {}
+                Phase::Starting(_) | Phase::StartingSlowly | Phase::Parked(_) | Phase::Ready => {}
             }
         }
         loop {
             let mut parked =
                 self.executors.iter_mut().filter(|(_, executor_state)| executor_state.is_parked());
-            let fits = parked.find(|(_, executor_state)| executor_state.lent() <= self.free.cpus);
+            let fits = parked.find(|(_, executor_state)| executor_state.lent_slots() <= self.free.cpus);
             let Some((&id, executor)) = fits else { return };
-            executor.taken.cpus = executor.lent();
-            self.free.cpus -= executor.taken.cpus;
+            executor.allocated.cpus = executor.lent_slots();
+            self.free.cpus -= executor.allocated.cpus;
             drop(parked);
             self.make_ready(now, id, out);
         }
@@ -104,14 +104,14 @@ impl Agent {
 
     pub(crate) fn start_deadline(&self) -> Option<Instant> {
         let ends = self.executors.values().filter_map(|executor| match executor.phase {
-            Phase::Quick(until) | Phase::Parked(Some(until)) => Some(until),
-            Phase::Slow | Phase::Parked(None) | Phase::Ready => None,
+            Phase::Starting(until) | Phase::Parked(Some(until)) => Some(until),
+            Phase::StartingSlowly | Phase::Parked(None) | Phase::Ready => None,
         });
         ends.min()
     }
 
     /// Whether free slots are kept for an executor that has started.
-    pub(crate) fn saves_up(&self) -> bool {
+    pub(crate) fn is_reserving_slots(&self) -> bool {
         self.executors.values().any(|executor| matches!(executor.phase, Phase::Parked(Some(_))))
     }
 
@@ -120,13 +120,13 @@ impl Agent {
         let unready = || self.executors.values().filter(|one| !one.is_ready() && one.is_busy());
         let alike = || unready().filter(|one| one.kind == *kind);
         let spare = if alike().next().is_none() { SPARE_EXECUTORS } else { 0 };
-        alike().map(Executor::lent).sum::<u32>() + need.cpus <= self.free.cpus
+        alike().map(Executor::lent_slots).sum::<u32>() + need.cpus <= self.free.cpus
             && unready().count() < STARTS_PER_SLOT * self.config.resources.cpus as usize + spare
     }
 
     /// The attempts that only wait for a program, or for a slow start.
     pub(crate) fn starting_attempts(&self) -> Vec<AttemptId> {
-        let slow = || self.executors.values().filter(|executor| executor.phase == Phase::Slow);
+        let slow = || self.executors.values().filter(|executor| executor.phase == Phase::StartingSlowly);
         let is_slow = |kind: &ExecutorKind| slow().any(|executor| executor.kind == *kind);
         let waiting = self.waiting.iter().copied().filter(|piece| {
             self.kind_of(*piece)
@@ -134,8 +134,8 @@ impl Agent {
         });
         let loaded = slow().flat_map(Executor::loads).map(|loaded| loaded.piece);
         let all: SortedSet<AttemptId> = waiting.chain(loaded).map(|piece| piece.attempt).collect();
-        let others = || self.executors.values().filter(|executor| executor.phase != Phase::Slow);
-        all.into_iter().filter(|id| !others().any(|executor| executor.has_any(*id))).collect()
+        let others = || self.executors.values().filter(|executor| executor.phase != Phase::StartingSlowly);
+        all.into_iter().filter(|id| !others().any(|executor| executor.has_tasks_of(*id))).collect()
     }
 }
 
@@ -149,7 +149,7 @@ impl Executor {
     }
 
     /// The slots that its pieces need, and that it does not hold.
-    fn lent(&self) -> u32 {
-        if self.phase.lends() && self.is_busy() { self.need.cpus } else { 0 }
+    fn lent_slots(&self) -> u32 {
+        if self.phase.lends_slots() && self.is_busy() { self.required.cpus } else { 0 }
     }
 }

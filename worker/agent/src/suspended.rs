@@ -14,10 +14,10 @@ use super::executors::TaskKey;
 
 /// The blocked tasks of one executor.
 #[derive(Debug, Default)]
-pub(crate) struct Suspended {
+pub(crate) struct SuspendedTasks {
     tasks: BTreeMap<TaskKey, Wait>,
     /// The blocked tasks that must not run twice.
-    once: SortedSet<TaskKey>,
+    non_idempotent: SortedSet<TaskKey>,
     /// Index by outcome, so that an arriving outcome touches only its waiters.
     by_outcome: SortedSet<(Awaited, TaskKey)>,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Wait {
     pub(crate) since: Instant,
 }
 
-impl Suspended {
+impl SuspendedTasks {
     pub(crate) fn insert(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.remove(task);
         self.add(task, on, since);
@@ -44,18 +44,18 @@ impl Suspended {
     }
 
     /// Marks a blocked task as one that must not run twice.
-    pub(crate) fn runs_once(&mut self, task: TaskKey) {
-        self.once.insert(task);
+    pub(crate) fn mark_non_idempotent(&mut self, task: TaskKey) {
+        self.non_idempotent.insert(task);
     }
 
     /// Whether any blocked task must not run twice.
-    pub(crate) fn has_once(&self) -> bool {
-        !self.once.is_empty()
+    pub(crate) fn has_non_idempotent(&self) -> bool {
+        !self.non_idempotent.is_empty()
     }
 
     /// Removes a task. Returns whether it was blocked.
     pub(crate) fn remove(&mut self, task: TaskKey) -> bool {
-        self.once.remove(&task);
+        self.non_idempotent.remove(&task);
         let Some(wait) = self.tasks.remove(&task) else { return false };
         wait.on.iter().for_each(|awaited| _ = self.by_outcome.remove(&(*awaited, task)));
         true
@@ -69,7 +69,7 @@ impl Suspended {
     }
 
     /// Notes that an outcome has arrived. Returns whether any task waited for it.
-    pub(crate) fn give(&mut self, of: Awaited) -> bool {
+    pub(crate) fn mark_arrived(&mut self, of: Awaited) -> bool {
         let first = (of, (AttemptId::default(), 0));
         let theirs = self.by_outcome.range(first..).take_while(|(awaited, _)| *awaited == of);
         let theirs: Vec<TaskKey> = theirs.map(|(_, task)| *task).collect();
@@ -96,7 +96,7 @@ impl Suspended {
     }
 
     /// The distinct awaited outcomes after `last`, in order.
-    pub(crate) fn after(&self, last: Option<Awaited>) -> impl Iterator<Item = Awaited> {
+    pub(crate) fn awaited_after(&self, last: Option<Awaited>) -> impl Iterator<Item = Awaited> {
         let end = last.map(|last| (last, (AttemptId { term: Term(u64::MAX), number: 0 }, 0)));
         let from = end.map_or(Bound::Unbounded, Bound::Excluded);
         let mut before = None;
@@ -105,13 +105,13 @@ impl Suspended {
     }
 
     /// The blocked tasks of an attempt.
-    pub(crate) fn of(&self, attempt: AttemptId) -> impl Iterator<Item = (u32, &Wait)> {
+    pub(crate) fn of_attempt(&self, attempt: AttemptId) -> impl Iterator<Item = (u32, &Wait)> {
         let theirs = self.tasks.range((attempt, 0)..=(attempt, u32::MAX));
         theirs.map(|((_, index), wait)| (*index, wait))
     }
 
     /// Whether the index `by_outcome` agrees with `tasks`.
-    pub(crate) fn is_listed_right(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         let awaited =
             self.tasks.iter().flat_map(|(task, wait)| wait.on.iter().map(|of| (*of, *task)));
         awaited.collect::<SortedSet<_>>() == self.by_outcome

@@ -12,7 +12,7 @@ use super::executors::TaskKey;
 use super::{Agent, AgentAction};
 
 /// Watches repeated per heartbeat and executor: 5 KiB.
-const REPEATED_MAX: usize = 256;
+const RESENT_WATCHES_MAX: usize = 256;
 
 /// A poll is repeated after this many heartbeats without a response, because its task waits for that answer.
 const RESEND_HEARTBEATS: u64 = 2;
@@ -29,13 +29,13 @@ impl Agent {
     }
 
     /// Repeats overdue polls, or all polls if the leader is new.
-    pub(crate) fn resend_polls(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
+    pub(crate) fn resend_polls(&mut self, is_new_leader: bool, out: &mut Vec<AgentAction>) {
         let now = self.heartbeats.count();
         let executors = &self.executors;
         for (of, by) in self.polls.iter_mut() {
             by.retain(|id, _| executors.contains_key(id));
             for (id, sent) in by.iter_mut() {
-                let is_late = is_new || *sent + RESEND_HEARTBEATS <= now;
+                let is_late = is_new_leader || *sent + RESEND_HEARTBEATS <= now;
                 if let Some(executor) = executors.get(id).filter(|_| is_late) {
                     *sent = now;
                     let (owner, awaited) = (executor.kind.owner.clone(), *of);
@@ -64,16 +64,16 @@ impl Agent {
     }
 
     /// Repeats the next few watches, or all watches if the leader is new.
-    pub(crate) fn repeat_watches(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
+    pub(crate) fn resend_watches(&mut self, is_new_leader: bool, out: &mut Vec<AgentAction>) {
         for executor in self.executors.values_mut().filter(|executor| !executor.watching.is_empty())
         {
-            let (most, last) = match is_new {
+            let (most, last) = match is_new_leader {
                 true => (usize::MAX, None),
-                false => (REPEATED_MAX, executor.repeated),
+                false => (RESENT_WATCHES_MAX, executor.last_resent_watch),
             };
-            let of: Vec<Awaited> = executor.watching.after(last).take(most).collect();
+            let of: Vec<Awaited> = executor.watching.awaited_after(last).take(most).collect();
             // After the last watch, start again from the first.
-            executor.repeated = of.last().copied().filter(|_| !is_new);
+            executor.last_resent_watch = of.last().copied().filter(|_| !is_new_leader);
             let owner = &executor.kind.owner;
             let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), awaited: of.into() };
             out.extend(of.chunks(WATCHED_MAX).map(watch).map(AgentAction::Send));

@@ -120,7 +120,7 @@ impl ExecutorHandle {
     }
 
     pub(super) fn load(&self, load: Load) {
-        let Load { attempt, range, shared, segments, chained, given, earlier, ends } = load;
+        let Load { attempt, range, shared, segments, chained, inputs, earlier_tries, deadlines } = load;
         let (batch, timeout_ms) = (shared.batch, shared.spec.policy.timeout_ms);
         self.job.set(shared.job);
         let is_only_for_program = !shared.keeps_outcomes && shared.spec.policy.caching.is_none();
@@ -157,9 +157,9 @@ impl ExecutorHandle {
             segments,
             timed,
             chained,
-            input_outcomes: given,
-            previous_tries: earlier,
-            deadlines: ends,
+            input_outcomes: inputs,
+            previous_tries: earlier_tries,
+            deadlines,
         }));
         if timed {
             self.changed.notify_one();

@@ -181,9 +181,9 @@ impl Worker {
                 }
                 executor.loads.push_back((load.attempt, load.range));
             }
-            AgentAction::Take { executor, attempt, share } => {
+            AgentAction::TakeBack { executor, attempt, share } => {
                 let range = self.executors.get_mut(&executor)?.take(now, attempt, share);
-                let taken = ExecutorEvent::Taken { attempt, range: range.unwrap_or_default() };
+                let taken = ExecutorEvent::TakenBack { attempt, range: range.unwrap_or_default() };
                 return Some(AgentEvent::Executor(executor, taken));
             }
             _ => {}

@@ -233,7 +233,7 @@ fn blocked_task_lets_other_tasks_use_its_process_and_later_resumes() {
     order(&mut worker, 1, 4, vec![give("eve", &response)]);
     assert_eq!(worker.other, [], "nobody here may have that");
     order(&mut worker, 1, 5, vec![give("ann", &response)]);
-    let expected = AgentAction::Give { executor: EXECUTOR, given: response };
+    let expected = AgentAction::DeliverOutcome { executor: EXECUTOR, given: response };
     assert_eq!(worker.other, [expected]);
     hear(&mut worker, ExecutorEvent::Resumed { attempt: attempt(0), index: 0 });
     hear(&mut worker, outcome(0));
@@ -323,7 +323,7 @@ fn worker_waits_longer_before_killing_a_task_that_can_notice_its_cancellation() 
     for (hears, killed_at) in [(false, 60_000), (true, 1_100_000)] {
         let mut worker = working(Policy::default());
         if hears {
-            hear(&mut worker, ExecutorEvent::Hears);
+            hear(&mut worker, ExecutorEvent::SubscribedToCancel);
         }
         order(&mut worker, 1, 2, vec![Order::Cancel { attempt: attempt(0) }]);
         let mut is_killed_at = |at: u64| {
@@ -426,7 +426,7 @@ fn worker_keeps_requesting_results_for_a_task_until_they_arrive_or_the_task_ends
     let given = OutcomeReply { awaited: all[1], first: 1, outcome: Bytes::new().into() };
     worker.other.clear();
     order(&mut worker, 2, 1, vec![give("ann", &given)]);
-    assert_eq!(worker.other, [AgentAction::Give { executor: EXECUTOR, given }]);
+    assert_eq!(worker.other, [AgentAction::DeliverOutcome { executor: EXECUTOR, given }]);
     worker.step(Instant(1_000_000), AgentEvent::Tick);
     let few = watched(&mut worker);
     assert!(few.len() < WATCHED_MAX && few[..2] == [all[0], all[2]], "{}", few.len());
@@ -466,7 +466,7 @@ fn worker_ignores_results_for_a_child_call_until_the_leader_has_confirmed_the_ca
     assert_eq!(worker.other, [], "it is about an earlier try");
     let opened = Order::SubmitAcknowledged { batch: child(parent, 0).batch, attempt: attempt(0) };
     order(&mut worker, 1, 3, vec![opened, give("ann", &response)]);
-    assert!(worker.other.contains(&AgentAction::Give { executor: EXECUTOR, given: response }));
+    assert!(worker.other.contains(&AgentAction::DeliverOutcome { executor: EXECUTOR, given: response }));
 }
 
 /// A worker of two slots that has this as well; it runs the tasks of batch 0, one after the other, as attempt 0.

@@ -316,14 +316,14 @@ fn worker_hands_back_all_unstarted_tasks_at_their_queue_timeout() {
     let given = leader.wait(501);
     worker.take(&leader, given);
     let takes: Vec<_> = worker.other.drain(..).collect();
-    let take = |number| AgentAction::Take {
+    let take = |number| AgentAction::TakeBack {
         executor: ExecutorId(0),
         attempt: attempt(number),
         share: Share::All,
     };
     assert_eq!(takes, [take(0), take(1)], "a fixed length counts no more");
     let taken = |number, range| {
-        let taken = ExecutorEvent::Taken { attempt: attempt(number), range };
+        let taken = ExecutorEvent::TakenBack { attempt: attempt(number), range };
         AgentEvent::Executor(ExecutorId(0), taken)
     };
     worker.loads.clear();

@@ -28,12 +28,12 @@ pub(super) struct Gathered {
 impl Gathered {
     /// Starts to gather the outcomes of `attempt`, at the heartbeat with this number.
     pub(super) fn new(attempt: &Attempt, heartbeat: u64) -> Self {
-        let is_spread = attempt.width > 1;
+        let is_spread = attempt.slots > 1;
         let usual_us = if is_spread { attempt.task_ns.unwrap_or(0) / 1000 } else { 0 };
         Self {
             parts: SortedMap::new(),
             due: if is_spread { heartbeat + SPREAD_HEARTBEATS } else { heartbeat },
-            width: attempt.width,
+            width: attempt.slots,
             slow_us: 2 * usual_us.max(HEARTBEAT_MS * 1000),
         }
     }

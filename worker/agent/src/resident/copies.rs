@@ -21,7 +21,7 @@ use crate::holdings::UnacknowledgedOutcomes;
 use crate::{Agent, AgentAction, JobClient};
 
 /// How long values go through the log before the leader is asked for a partner again.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const PARTNER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The outcomes that wait for copies, by job.
 #[derive(Debug, Default)]
@@ -31,26 +31,26 @@ pub(crate) struct Copies(SortedMap<JobClient, Queue>);
 #[derive(Debug, Default)]
 struct Queue {
     partner: Partner,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingCopy>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Partner {
     #[default]
     Unknown,
-    Asked,
-    Is(WorkerId),
-    NoneUntil(Instant),
+    Requested,
+    Assigned(WorkerId),
+    UnavailableUntil(Instant),
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingCopy {
     attempt: AttemptId,
     outcomes: UnacknowledgedOutcomes,
     /// The large values, each with the replica that has its copy, once there is one.
     values: SortedMap<ValueId, (Bytes, Option<Replica>)>,
     sent_to: Option<WorkerId>,
-    unanswered: usize,
+    pending_responses: usize,
 }
 
 impl Copies {
@@ -64,7 +64,7 @@ impl Copies {
     }
 
     /// Forgets the partners of all other jobs.
-    pub(crate) fn keep_jobs(&mut self, jobs: &[JobId]) {
+    pub(crate) fn retain_jobs(&mut self, jobs: &[JobId]) {
         self.0.retain(|of, queue| !queue.waiting.is_empty() || jobs.contains(&of.job));
     }
 
@@ -74,7 +74,7 @@ impl Copies {
 
     pub(crate) fn set_partner(&mut self, now: Instant, job: JobId, worker: Option<WorkerId>) {
         for (_, queue) in self.0.iter_mut().filter(|(of, _)| of.job == job) {
-            queue.partner = worker.map_or(Partner::NoneUntil(now + ASK_EVERY), Partner::Is);
+            queue.partner = worker.map_or(Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL), Partner::Assigned);
         }
     }
 
@@ -90,9 +90,9 @@ impl Copies {
             for one in waiting.iter_mut().filter(|one| one.sent_to == Some(worker)) {
                 if let Some((_, replica)) = one.values.get_mut(&id) {
                     *replica = by.map(|boot| Replica { worker, boot });
-                    one.unanswered = one.unanswered.saturating_sub(1);
+                    one.pending_responses = one.pending_responses.saturating_sub(1);
                     if by.is_none() {
-                        *partner = Partner::NoneUntil(now + ASK_EVERY);
+                        *partner = Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL);
                     }
                     return;
                 }
@@ -103,13 +103,13 @@ impl Copies {
     /// Stops waiting for the responses of a partner.
     pub(super) fn give_up_on(&mut self, worker: WorkerId) {
         let all = self.0.values_mut().flat_map(|queue| &mut queue.waiting);
-        all.filter(|one| one.sent_to == Some(worker)).for_each(|one| one.unanswered = 0);
+        all.filter(|one| one.sent_to == Some(worker)).for_each(|one| one.pending_responses = 0);
     }
 }
 
 impl Agent {
     /// Queues outcomes that have values to copy, or that must not overtake such. Returns any others.
-    pub(crate) fn copy_first(&mut self, attempt: AttemptId, outcomes: UnacknowledgedOutcomes) -> Option<UnacknowledgedOutcomes> {
+    pub(crate) fn queue_for_copying(&mut self, attempt: AttemptId, outcomes: UnacknowledgedOutcomes) -> Option<UnacknowledgedOutcomes> {
         let shared = self.batches.get(&outcomes.batch).map(|batch| &batch.shared);
         let Some(shared) = shared.filter(|it| it.keeps_outcomes && it.spec.policy.may_bypass_log()) else {
             return Some(outcomes);
@@ -121,7 +121,7 @@ impl Agent {
             return Some(outcomes);
         }
         let of = JobClient { job: shared.job, owner: shared.owner.clone() };
-        let waiting = Waiting { attempt, outcomes, unanswered: values.len(), values, sent_to: None };
+        let waiting = PendingCopy { attempt, outcomes, pending_responses: values.len(), values, sent_to: None };
         copies.0.entry(of).or_default().waiting.push_back(waiting);
         None
     }
@@ -136,24 +136,24 @@ impl Agent {
         let mut all = core::mem::take(&mut self.residents.copies);
         for (of, Queue { partner, waiting }) in all.0.iter_mut() {
             let mut ahead_bytes = 0;
-            for one in waiting.iter_mut().filter(|one| one.unanswered > 0) {
+            for one in waiting.iter_mut().filter(|one| one.pending_responses > 0) {
                 ahead_bytes += one.outcomes.segment.len();
                 let has_room =
-                    !self.draining.is_active() && self.residents.shelf.has_room(ahead_bytes);
+                    !self.draining.is_active() && self.residents.store.has_room(ahead_bytes);
                 let reach = match one.sent_to {
                     Some(worker) if self.residents.fetcher.is_up(worker) => continue,
                     None if has_room => self.reach_partner(now, of.job, partner, requests, out),
                     Some(_) | None => Reachability::Unreachable,
                 };
                 match (reach, *partner) {
-                    (Reachability::Connected, Partner::Is(worker)) => {
+                    (Reachability::Connected, Partner::Assigned(worker)) => {
                         self.send_copies(now, worker, &of.owner, one, out)
                     }
-                    (Reachability::Unreachable, _) => one.unanswered = 0,
+                    (Reachability::Unreachable, _) => one.pending_responses = 0,
                     (Reachability::Connected | Reachability::Connecting, _) => {}
                 }
             }
-            while let Some(one) = waiting.pop_front_if(|one| one.unanswered == 0) {
+            while let Some(one) = waiting.pop_front_if(|one| one.pending_responses == 0) {
                 self.report_copied(&of.owner, one);
             }
         }
@@ -169,18 +169,18 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) -> Reachability {
         match *partner {
-            Partner::Is(worker) => {
+            Partner::Assigned(worker) => {
                 let reach = self.residents.fetcher.ensure_link(now, worker, requests);
                 if reach == Reachability::Unreachable {
-                    *partner = Partner::NoneUntil(now + ASK_EVERY);
+                    *partner = Partner::UnavailableUntil(now + PARTNER_RETRY_INTERVAL);
                 }
                 reach
             }
-            Partner::NoneUntil(until) if now < until => Reachability::Unreachable,
-            _ if !self.may_ask_leader() => Reachability::Unreachable,
-            Partner::Asked => Reachability::Connecting,
-            Partner::Unknown | Partner::NoneUntil(_) => {
-                *partner = Partner::Asked;
+            Partner::UnavailableUntil(until) if now < until => Reachability::Unreachable,
+            _ if !self.leader_supports_residents() => Reachability::Unreachable,
+            Partner::Requested => Reachability::Connecting,
+            Partner::Unknown | Partner::UnavailableUntil(_) => {
+                *partner = Partner::Requested;
                 out.push(AgentAction::Send(FromWorker::WantPartner(job)));
                 Reachability::Connecting
             }
@@ -192,7 +192,7 @@ impl Agent {
         now: Instant,
         worker: WorkerId,
         owner: &str,
-        one: &mut Waiting,
+        one: &mut PendingCopy,
         out: &mut Vec<AgentAction>,
     ) {
         one.sent_to = Some(worker);
@@ -208,7 +208,7 @@ impl Agent {
     fn report_copied(
         &mut self,
         owner: &str,
-        Waiting { attempt, mut outcomes, mut values, .. }: Waiting,
+        PendingCopy { attempt, mut outcomes, mut values, .. }: PendingCopy,
     ) {
         values.retain(|_, (_, partner)| partner.is_some());
         if !values.is_empty() {
@@ -222,7 +222,7 @@ impl Agent {
         }
         for (id, (bytes, _)) in values {
             // A part of the executor's message would keep all of it in memory.
-            self.residents.shelf.keep(id, owner, Bytes::copy_from_slice(&bytes));
+            self.residents.store.keep(id, owner, Bytes::copy_from_slice(&bytes));
         }
         self.report(attempt, outcomes);
     }

@@ -16,7 +16,7 @@ use crate::{Agent, AgentAction};
 /// The outcomes that wait for values.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
-    incomplete: BTreeMap<Receiver, Incomplete>,
+    incomplete: BTreeMap<Receiver, IncompleteOutcomes>,
     receivers: BTreeMap<ValueId, Vec<Receiver>>,
 }
 
@@ -29,8 +29,8 @@ enum Receiver {
 }
 
 #[derive(Debug)]
-struct Incomplete {
-    given: Vec<OutcomeReply>,
+struct IncompleteOutcomes {
+    outcomes: Vec<OutcomeReply>,
     found: BTreeMap<ValueId, Bytes>,
     missing: usize,
 }
@@ -62,20 +62,20 @@ impl Agent {
         self.supply(Receiver::Requesters(given.awaited, owner), alloc::vec![given], out);
     }
 
-    fn supply(&mut self, receiver: Receiver, given: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
-        let all = given.iter().flat_map(|given| Resident::all_in(&given.outcome.bytes));
+    fn supply(&mut self, receiver: Receiver, outcomes: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
+        let all = outcomes.iter().flat_map(|given| Resident::all_in(&given.outcome.bytes));
         let residents: Vec<Resident> = all.collect();
         if residents.is_empty() {
-            return self.hand_over(receiver, given, out);
+            return self.deliver_inputs(receiver, outcomes, out);
         }
-        let Residents { inputs, shelf, fetcher, .. } = &mut self.residents;
+        let Residents { inputs, store, fetcher, .. } = &mut self.residents;
         // The leader repeats its response as long as a task waits.
         if inputs.incomplete.contains_key(&receiver) {
             return;
         }
-        let mut incomplete = Incomplete { given, found: BTreeMap::new(), missing: 0 };
+        let mut incomplete = IncompleteOutcomes { outcomes, found: BTreeMap::new(), missing: 0 };
         for resident in residents {
-            if let Some(bytes) = shelf.get(&resident.id) {
+            if let Some(bytes) = store.get(&resident.id) {
                 incomplete.found.insert(resident.id, bytes);
             } else {
                 incomplete.missing += 1;
@@ -87,7 +87,7 @@ impl Agent {
     }
 
     /// Handles a value that a replica or the leader has sent.
-    pub(super) fn take_input(
+    pub(super) fn receive_input(
         &mut self,
         from: Option<WorkerId>,
         value: &Value,
@@ -98,7 +98,7 @@ impl Agent {
         else {
             return;
         };
-        value.bytes().into_iter().for_each(|bytes| self.residents.shelf.add_fetched(id, bytes));
+        value.bytes().into_iter().for_each(|bytes| self.residents.store.add_fetched(id, bytes));
         for receiver in self.residents.inputs.receivers.remove(&id).unwrap_or_default() {
             if let Some(mut incomplete) = self.residents.inputs.incomplete.remove(&receiver) {
                 incomplete.found.extend(value.bytes().map(|bytes| (id, bytes)));
@@ -111,29 +111,29 @@ impl Agent {
     fn complete_or_wait(
         &mut self,
         receiver: Receiver,
-        incomplete: Incomplete,
+        incomplete: IncompleteOutcomes,
         out: &mut Vec<AgentAction>,
     ) {
         if incomplete.missing > 0 {
             self.residents.inputs.incomplete.insert(receiver, incomplete);
             return;
         }
-        let Incomplete { mut given, found, .. } = incomplete;
-        for OutcomeReply { outcome, .. } in &mut given {
+        let IncompleteOutcomes { mut outcomes, found, .. } = incomplete;
+        for OutcomeReply { outcome, .. } in &mut outcomes {
             *outcome = inline_values(&outcome.bytes, |id| found.get(id).cloned()).into();
         }
-        self.hand_over(receiver, given, out);
+        self.deliver_inputs(receiver, outcomes, out);
     }
 
-    fn hand_over(&mut self, receiver: Receiver, given: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
+    fn deliver_inputs(&mut self, receiver: Receiver, given: Vec<OutcomeReply>, out: &mut Vec<AgentAction>) {
         match receiver {
             Receiver::Attempt(id) => {
                 if let Some(attempt) = self.attempts.get_mut(&id) {
-                    attempt.given = given;
+                    attempt.inputs = given;
                 }
             }
             Receiver::Requesters(_, owner) => {
-                given.iter().for_each(|given| self.give(owner.as_deref(), given, out))
+                given.iter().for_each(|given| self.deliver_outcome(owner.as_deref(), given, out))
             }
         }
     }

@@ -10,32 +10,32 @@ use allhands_common::resident::ValueId;
 use bytes::Bytes;
 
 /// Values get this part of the worker's memory.
-const MEMORY_SHARE: u64 = 16;
+const MEMORY_DIVISOR: u64 = 16;
 
 /// They get at least as much as outcomes that wait for the log.
-const ROOM_BYTES_MIN: u64 = 32 << 20;
+const CAPACITY_BYTES_MIN: u64 = 32 << 20;
 
 /// Most values that a worker keeps. Each costs every coordinator some 300 bytes.
 const KEPT_MAX: usize = 1 << 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
-    room_bytes: usize,
+pub(crate) struct ValueStore {
+    capacity_bytes: usize,
     /// Each value with its owner. It stays until the leader says otherwise.
     kept: BTreeMap<ValueId, (Bytes, String)>,
     kept_bytes: usize,
     /// Values that others keep, each with its key in `ages`. They use the room that is left, and the oldest goes first.
     fetched: BTreeMap<ValueId, (Bytes, u64)>,
     fetched_bytes: usize,
-    ages: BTreeMap<u64, ValueId>,
+    fetch_order: BTreeMap<u64, ValueId>,
     /// The batches of new values, since the leader was last told.
-    untold: Vec<BatchId>,
+    unreported_batches: Vec<BatchId>,
 }
 
-impl Shelf {
+impl ValueStore {
     pub(super) fn new(memory_bytes: u64) -> Self {
-        let room_bytes = (memory_bytes / MEMORY_SHARE).max(ROOM_BYTES_MIN);
-        Self { room_bytes: usize::try_from(room_bytes).unwrap_or(usize::MAX), ..Self::default() }
+        let capacity_bytes = (memory_bytes / MEMORY_DIVISOR).max(CAPACITY_BYTES_MIN);
+        Self { capacity_bytes: usize::try_from(capacity_bytes).unwrap_or(usize::MAX), ..Self::default() }
     }
 
     pub(super) const fn bytes(&self) -> usize {
@@ -47,43 +47,43 @@ impl Shelf {
     }
 
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.kept_bytes + bytes <= self.room_bytes && self.kept.len() < KEPT_MAX
+        self.kept_bytes + bytes <= self.capacity_bytes && self.kept.len() < KEPT_MAX
     }
 
     pub(super) fn keep(&mut self, id: ValueId, owner: &str, bytes: Bytes) {
         self.kept_bytes += bytes.len();
         let replaced = self.kept.insert(id, (bytes, owner.into()));
         self.kept_bytes -= replaced.map_or(0, |(bytes, _)| bytes.len());
-        self.added(id);
+        self.after_insert(id);
     }
 
     pub(super) fn add_fetched(&mut self, id: ValueId, bytes: Bytes) {
         if !self.fetched.contains_key(&id) {
-            let age = self.ages.last_key_value().map_or(0, |(age, _)| age + 1);
+            let age = self.fetch_order.last_key_value().map_or(0, |(age, _)| age + 1);
             self.fetched_bytes += bytes.len();
             self.fetched.insert(id, (bytes, age));
-            self.ages.insert(age, id);
-            self.added(id);
+            self.fetch_order.insert(age, id);
+            self.after_insert(id);
         }
     }
 
-    fn added(&mut self, id: ValueId) {
-        self.untold.push(id.task.batch);
-        while self.bytes() > self.room_bytes
-            && let Some((_, oldest)) = self.ages.pop_first()
+    fn after_insert(&mut self, id: ValueId) {
+        self.unreported_batches.push(id.task.batch);
+        while self.bytes() > self.capacity_bytes
+            && let Some((_, oldest)) = self.fetch_order.pop_first()
         {
             self.fetched_bytes -= self.fetched.remove(&oldest).map_or(0, |(bytes, _)| bytes.len());
         }
     }
 
     /// A kept value. With `owner`, only one of that identity.
-    pub(super) fn kept(&self, id: &ValueId, owner: Option<&str>) -> Option<Bytes> {
+    pub(super) fn get_kept(&self, id: &ValueId, owner: Option<&str>) -> Option<Bytes> {
         let (bytes, its_owner) = self.kept.get(id)?;
         owner.is_none_or(|owner| owner == its_owner).then(|| bytes.clone())
     }
 
     pub(super) fn get(&self, id: &ValueId) -> Option<Bytes> {
-        self.kept(id, None).or_else(|| self.fetched.get(id).map(|(bytes, _)| bytes.clone()))
+        self.get_kept(id, None).or_else(|| self.fetched.get(id).map(|(bytes, _)| bytes.clone()))
     }
 
     /// Drops the values of these tasks, of whichever attempt.
@@ -96,17 +96,17 @@ impl Shelf {
         }
         for (_, (bytes, age)) in self.fetched.extract_if(ids, |_, _| true) {
             self.fetched_bytes -= bytes.len();
-            self.ages.remove(&age);
+            self.fetch_order.remove(&age);
         }
     }
 
     pub(super) fn leader_changed(&mut self) {
-        self.untold = self.kept.keys().chain(self.fetched.keys()).map(|id| id.task.batch).collect();
+        self.unreported_batches = self.kept.keys().chain(self.fetched.keys()).map(|id| id.task.batch).collect();
     }
 
-    pub(super) fn take_untold(&mut self) -> Vec<BatchId> {
-        self.untold.sort_unstable();
-        self.untold.dedup();
-        core::mem::take(&mut self.untold)
+    pub(super) fn take_unreported_batches(&mut self) -> Vec<BatchId> {
+        self.unreported_batches.sort_unstable();
+        self.unreported_batches.dedup();
+        core::mem::take(&mut self.unreported_batches)
     }
 }

@@ -51,7 +51,7 @@ impl Supervisor {
                         self.emit(self.outcomes_event(batch, attempt, part)).await;
                     }
                     if !returned.is_empty() {
-                        self.emit(ExecutorEvent::Taken { attempt, range: returned }).await;
+                        self.emit(ExecutorEvent::TakenBack { attempt, range: returned }).await;
                     }
                     if finished {
                         self.emit(ExecutorEvent::Finished { attempt }).await;
@@ -118,11 +118,11 @@ impl Supervisor {
             }
             FromExecutor::Reserve { task, is_needed } => {
                 if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
-                    self.emit(ExecutorEvent::Reserves { attempt, index: task.index, is_needed })
+                    self.emit(ExecutorEvent::ReservesProcess { attempt, index: task.index, is_needed })
                         .await;
                 }
             }
-            FromExecutor::Listening => self.emit(ExecutorEvent::Hears).await,
+            FromExecutor::Listening => self.emit(ExecutorEvent::SubscribedToCancel).await,
             FromExecutor::Poll { awaited } => self.emit(ExecutorEvent::Polls { of: awaited }).await,
             FromExecutor::CancelJob { by, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
