@@ -31,7 +31,7 @@ use allhands_session::listeners;
 /// # assert!(render(3).is_some());
 /// ```
 pub fn context() -> Context {
-    Context { token: tasks::this() }
+    Context { token: tasks::current_token() }
 }
 
 /// A running task's view of itself. See [`context`].

@@ -13,7 +13,7 @@ pub(crate) enum Batch {
     Prefix(BatchPrefix),
 }
 
-/// `BATCH`, `BATCH:INDEX` or `BATCH:START..END`.
+/// `BATCH`, `BATCH:INDEX` or `BATCH:START..KILL_SIGNAL`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tasks {
     pub(crate) batch: Batch,

@@ -13,7 +13,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_executor as executor;
 use allhands_executor::calls;
-use allhands_executor::tasks::{self, Awaiting, TaskCallError};
+use allhands_executor::tasks::{self, AwaitGuard, TaskCallError};
 use allhands_session::thread::has_sessions;
 
 use crate::cluster::Cluster;
@@ -112,7 +112,7 @@ pub(crate) fn park(
 
 /// In a task, registers that a future awaits `promises`, so that the task can free its slot. The registration ends when
 /// the returned guard is dropped.
-pub(super) fn register_await<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
+pub(super) fn register_await<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<AwaitGuard> {
     let of = |promise: &'a Arc<Promise>| {
         promise.flattened_origin().into_iter().chain([promise]).map(|promise| promise.awaited())
     };
@@ -139,7 +139,7 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
 /// Call this before a non-blocking check of `promise`: a task has to ask for the outcome first.
 pub(super) fn refresh(promise: &Arc<Promise>) {
     if executor::is_executor() {
-        calls::glance(promise);
+        calls::poll_outcome(promise);
     }
 }
 

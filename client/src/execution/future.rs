@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use allhands_executor::tasks::Awaiting;
+use allhands_executor::tasks::AwaitGuard;
 use serde::de::DeserializeOwned;
 
 use super::outcome::{wait_error_kind, pending_outcome};
@@ -18,7 +18,7 @@ use crate::error::TaskError;
 pub struct Outcome<R> {
     of: Execution<R>,
     /// In a task: registers the wait while the outcome is pending.
-    awaiting: Option<Awaiting>,
+    awaiting: Option<AwaitGuard>,
 }
 
 impl<R> Outcome<R> {

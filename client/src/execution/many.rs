@@ -10,7 +10,7 @@ use allhands_calls::promise::wait_cell::Waiter;
 use allhands_calls::promise::{Promise, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_MAX;
-use allhands_executor::tasks::{Awaiting, TaskCallError};
+use allhands_executor::tasks::{AwaitGuard, TaskCallError};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
@@ -229,7 +229,7 @@ pub struct AsCompleted<R> {
     next: Option<usize>,
     cursor: WaitCursor,
     /// In a task: registers the wait, from the first pending poll on.
-    awaiting: Option<Awaiting>,
+    awaiting: Option<AwaitGuard>,
     /// Set when this thread's task turns out to be unable to wait.
     wait_error: Option<TaskCallError>,
     display: Option<ProgressDisplay>,

@@ -90,7 +90,7 @@ pub(super) fn send(call: &Call, cluster: Option<&Cluster>) -> Result<Arc<Promise
     let mut trees = base.map(|base| base.options.trees.clone()).unwrap_or_default();
     plane.map_or(Ok(()), |plane| plane.complete_trees(&mut trees))?;
     let spec = || {
-        let mut spec = call.spec(name, environment::environment(plane.is_some()));
+        let mut spec = call.spec(name, environment::executor_variables(plane.is_some()));
         spec.options.trees.clone_from(&trees);
         spec
     };

@@ -25,7 +25,7 @@ use std::sync::{Arc, LazyLock};
 
 use allhands_calls::promise;
 use allhands_common::function::FunctionName;
-use allhands_executor::program::{Begin, Callable};
+use allhands_executor::program::{FutureConstructor, Callable};
 use thiserror::Error;
 
 use crate::error::NotInExecutable;
@@ -226,12 +226,12 @@ impl Callable for Entry {
         self.call
     }
 
-    fn begin(&'static self) -> Option<Begin> {
+    fn future_constructor(&'static self) -> Option<FutureConstructor> {
         let begin = self.task()?.begin?()?;
         Some(Arc::new(move |codec, args| begin(self, codec, args)))
     }
 
-    fn text(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
+    fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         Self::text(self, codec, args, stand_ins)
     }
 }

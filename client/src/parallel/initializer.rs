@@ -118,7 +118,7 @@ impl Initializer {
             arrays.push(array.clone());
         }
         let place = match self.segment.len() {
-            ..=VARIABLE_BYTES_MAX => Place::Short(&self.segment),
+            ..=VARIABLE_BYTES_MAX => Place::Inline(&self.segment),
             _ => {
                 let mapping = store(&self.segment, cluster)?;
                 let blob = mapping.blob().map_err(Error::data)?;

@@ -160,7 +160,7 @@ impl Inline {
         status: &Result<CallStatus, Cause>,
     ) -> bool {
         let when = policy.retry_when.and_then(|name| Entry::resolve(name).ok());
-        when.is_none_or(|when| !predicates::is_for_good(when.call(), call.codec(), status, &self.last_result))
+        when.is_none_or(|when| !predicates::declines_retry(when.call(), call.codec(), status, &self.last_result))
     }
 
     fn call(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
@@ -195,7 +195,7 @@ impl Inline {
         self.arrays = handles::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
-            Some(recurs) => predicates::value_of(recurs.call(), call.codec(), status??, &mut self.last_result),
+            Some(recurs) => predicates::apply_recurrence(recurs.call(), call.codec(), status??, &mut self.last_result),
             None => status?,
         }
     }

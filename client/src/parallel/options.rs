@@ -246,7 +246,7 @@ impl Options {
             });
         }
         let names_files = !self.files.is_empty() || !self.outputs.is_empty();
-        if names_files && executor::environment::is_elsewhere() {
+        if names_files && executor::environment::is_remote() {
             WARNED[1].call_once(|| {
                 executor::tasks::notice(
                     "`files` and `outputs` have no effect inside a task, whose calls get those of \

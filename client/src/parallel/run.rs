@@ -171,7 +171,7 @@ impl Run {
         let mut batch_options =
             options.batch_options(backend.cluster(), &mut shared.arrays).map_err(unreadable)?;
         batch_options.env.extend(cached.env_variable().map_err(unreadable)?);
-        batch_options.env.splice(..0, environment::environment(is_remote));
+        batch_options.env.splice(..0, environment::executor_variables(is_remote));
         let name = options.name.clone();
         let defaults = Arc::new(PartDefaults { call_options, options: batch_options, name, shared });
         let mut expected_total = backend.cluster().map(|cluster| cluster.session().plan());

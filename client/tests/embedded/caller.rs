@@ -15,7 +15,7 @@ use allhands_common::id::ClusterId;
 use allhands_common::policy::{BatchSpec, Function, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::calls::{caller, park};
-use allhands_executor::program::{Begin, CallFn, CallStatus, Callable, Codec, Program};
+use allhands_executor::program::{FutureConstructor, CallFn, CallStatus, Callable, Codec, Program};
 use allhands_executor::{enter_if_executor, is_executor};
 use allhands_session::EmbeddedConfig;
 use allhands_session::thread::{SessionTimeouts, ClusterLocation, random_id, start};
@@ -55,11 +55,11 @@ impl Callable for Text {
         self.0
     }
 
-    fn begin(&'static self) -> Option<Begin> {
+    fn future_constructor(&'static self) -> Option<FutureConstructor> {
         None
     }
 
-    fn text(&'static self, _: Codec, args: &[&[u8]], _: u8) -> String {
+    fn format_arguments(&'static self, _: Codec, args: &[&[u8]], _: u8) -> String {
         format!("({})", String::from_utf8_lossy(args[0]))
     }
 }

@@ -22,12 +22,12 @@ use allhands_common::id::{BatchId, ClusterId, TaskId};
 use allhands_common::policy::BatchSpec;
 use bytes::Bytes;
 
-use crate::tasks::{self, Called, TaskCallError};
+use crate::tasks::{self, CallBatch, TaskCallError};
 use children::Children;
-pub use outcomes::{glance, park, when_done};
+pub use outcomes::{poll_outcome, park, when_done};
 
 /// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
-const TURN: Duration = Duration::from_millis(50);
+const YIELD_TIME: Duration = Duration::from_millis(50);
 
 /// The worker of this executor.
 #[derive(Debug)]
@@ -50,8 +50,8 @@ impl Caller for Worker {
         call: Submission<'_>,
         spec: &dyn Fn() -> BatchSpec,
     ) -> Result<Arc<Promise>, BatchEnd> {
-        let called = Called {
-            call: call.key.call_number().and_then(OnceLock::get).copied(),
+        let called = CallBatch {
+            call_number: call.key.call_number().and_then(OnceLock::get).copied(),
             spec: spec(),
             context: Bytes::new(),
             cut: call.to_segment(),
@@ -72,14 +72,14 @@ impl Caller for Worker {
 /// only briefly, and no call is reported as a dependency of the task.
 fn wait_for_calls() -> Result<(), TaskCallError> {
     loop {
-        let promises = tasks::crowding().into_iter().map(|batch| promise_of(batch, None));
+        let promises = tasks::take_calls_to_check().into_iter().map(|batch| promise_of(batch, None));
         let promises: Vec<Arc<Promise>> = promises.collect();
         if promises.is_empty() {
             return Ok(());
         }
         promises.iter().for_each(Promise::request);
         tasks::watch_all(promises.iter().map(|promise| promise.awaited()).collect())?;
-        let deadline = Some(Instant::now() + TURN);
+        let deadline = Some(Instant::now() + YIELD_TIME);
         Signal::with_current(|signal, waker| {
             let is_open = |promise: &Arc<Promise>| promise.poll(waker).is_none();
             // Calls usually run in order: when the last has ended, so have the others.
@@ -94,7 +94,7 @@ fn wait_for_calls() -> Result<(), TaskCallError> {
         })?;
         tasks::unwatch(promises.iter().map(|promise| promise.awaited()));
         let open: Vec<_> = promises.iter().filter(|promise| promise.settled().is_none()).collect();
-        tasks::still_open(open.iter().map(|promise| promise.awaited().task.batch));
+        tasks::requeue_unfinished(open.iter().map(|promise| promise.awaited().task.batch));
         if open.len() < promises.len() {
             return Ok(());
         }

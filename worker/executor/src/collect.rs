@@ -26,7 +26,7 @@ use crate::workspace::LookupLists;
 const FLUSH_BYTES: usize = 256 << 10;
 
 /// How long the outcomes of a finished load wait for those of the next: twice the cost of a send.
-const HOLD: Duration = Duration::from_micros(100);
+const HOLD_TIME: Duration = Duration::from_micros(100);
 
 /// How long an outcome may wait for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,9 +53,9 @@ impl Urgency {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Outcome<'a> {
     pub(super) tag: u16,
-    pub(super) string: &'a [u8],
+    pub(super) payload: &'a [u8],
     /// The encoded list of arrays that its value refers to; usually empty.
-    pub(super) names: &'a [u8],
+    pub(super) array_refs: &'a [u8],
     /// A readable description of the failure; empty if the task has a value.
     pub(super) description: &'a str,
 }
@@ -64,8 +64,8 @@ impl Outcome<'_> {
     /// Appends the outcome to a segment.
     #[inline]
     fn write(self, builder: &mut SegmentBuilder) {
-        let strings = [self.string, self.names, self.description.as_bytes()];
-        let arity = match (self.names, self.description) {
+        let strings = [self.payload, self.array_refs, self.description.as_bytes()];
+        let arity = match (self.array_refs, self.description) {
             ([], "") => 1,
             ([], _) => 3,
             _ => 2,
@@ -87,16 +87,16 @@ struct State {
     /// Running loads, in order; more than one only with several lanes.
     loads: Vec<LoadOutcomes>,
     /// Outcomes that are ready to be sent.
-    ended: Vec<Outcomes>,
-    ended_bytes: usize,
+    ready: Vec<Outcomes>,
+    ready_bytes: usize,
     /// They go before the next message, so that a warning precedes the result.
     lookups: LookupLists,
     /// When the oldest entry of `ended` was added.
-    since: Option<Instant>,
+    ready_since: Option<Instant>,
     /// The highest urgency among the buffered outcomes, and when the flushing thread must send them.
     due: Option<(Urgency, Instant)>,
     /// When that thread wakes by itself.
-    flusher_wakes: Option<Instant>,
+    flusher_wakes_at: Option<Instant>,
 }
 
 /// Outcomes of one load.
@@ -128,18 +128,18 @@ impl Collector {
         let state = State {
             writer,
             loads: Vec::new(),
-            ended: Vec::new(),
-            ended_bytes: 0,
+            ready: Vec::new(),
+            ready_bytes: 0,
             lookups: LookupLists::new(),
-            since: None,
+            ready_since: None,
             due: None,
-            flusher_wakes: None,
+            flusher_wakes_at: None,
         };
         let shared = Arc::new(Shared(Mutex::new(state)));
         let theirs = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("allhands-flush".into());
         let thread =
-            own_threads::spawn(thread.stack_size(256 << 10), move || flush_for_ever(&theirs))?;
+            own_threads::spawn(thread.stack_size(256 << 10), move || flush_loop(&theirs))?;
         Ok(Self { shared, flusher: thread.thread().clone() })
     }
 
@@ -148,7 +148,7 @@ impl Collector {
         let clock = if several_lanes { Clock::Sum(0) } else { Clock::Since(Instant::now()) };
         let mut state = self.shared.lock();
         state.loads.push(LoadOutcomes::new(sequence, range, clock));
-        if !state.ended.is_empty() {
+        if !state.ready.is_empty() {
             self.flush_later(&mut state, Urgency::Soon);
         }
     }
@@ -161,20 +161,20 @@ impl Collector {
         let own = Instant::now() + urgency.max_delay();
         let due = state.due.map_or(own, |(_, due)| due.min(own));
         state.due = Some((urgency, due));
-        if state.flusher_wakes.is_none_or(|at| at > due) {
-            state.flusher_wakes = Some(due);
+        if state.flusher_wakes_at.is_none_or(|at| at > due) {
+            state.flusher_wakes_at = Some(due);
             self.flusher.unpark();
         }
     }
 
     /// Called when a lane starts on load `sequence`, which may have been queued behind others.
-    pub(super) fn take_up(&self, sequence: u32) {
+    pub(super) fn restart_clock(&self, sequence: u32) {
         let mut state = self.shared.lock();
         state
             .loads
             .iter_mut()
             .filter(|load| load.sequence == sequence)
-            .for_each(LoadOutcomes::take_up);
+            .for_each(LoadOutcomes::restart_clock);
     }
 
     /// Adds the outcome of task `index` of load `sequence`. `run_us` is used only with several lanes.
@@ -197,11 +197,11 @@ impl Collector {
         };
         load.push(index, codec, outcome, run_us);
         if !named.is_empty() {
-            load.name(index, &named);
+            load.add_dependencies(index, &named);
         }
         // No other outcome would join that of a slow task, so waking the flush thread would only delay it.
         let is_slow =
-            state.due.is_none() && index + 1 < load.tasks && load.has_taken(urgency.max_delay());
+            state.due.is_none() && index + 1 < load.tasks && load.has_run_for(urgency.max_delay());
         if urgency == Urgency::AtOnce || is_slow || load.bytes + load.builder.bytes() >= FLUSH_BYTES
         {
             let part = load.take(false);
@@ -218,25 +218,25 @@ impl Collector {
     }
 
     /// Sends `message` now, after the outcomes that are ready.
-    pub(super) fn say(&self, message: FromExecutor) {
-        self.shared.lock().say(message);
+    pub(super) fn send_message(&self, message: FromExecutor) {
+        self.shared.lock().send_message(message);
     }
 
     /// Reports that a task blocks for the first time, after the buffered outcomes of its load.
-    pub(super) fn say_blocked(&self, task: StartedTaskRef, on: Vec<Awaited>) {
+    pub(super) fn send_blocked(&self, task: StartedTaskRef, on: Vec<Awaited>) {
         let mut state = self.shared.lock();
         let load = state.loads.iter_mut().find(|load| load.sequence == task.sequence);
         let mut run_us = None;
         if let Some(load) = load {
-            run_us = load.first_us();
+            run_us = load.current_task_us();
             let part = load.take(false);
             state.put(part);
         }
-        state.say(FromExecutor::Blocked { task, on, run_us });
+        state.send_message(FromExecutor::Blocked { task, on, run_us });
     }
 
     /// Sends the outcome of a task that had blocked. `index` is its index in the batch.
-    pub(super) fn late(
+    pub(super) fn send_late_outcome(
         &self,
         task: StartedTaskRef,
         index: u32,
@@ -250,7 +250,7 @@ impl Collector {
         let range = TaskRange::new(index, index + 1);
         // The elapsed time includes the wait, so the run time is unknown.
         let part = OutcomePart { range, segment: builder.finish().into(), run_us: 0, dependencies };
-        self.say(FromExecutor::LateOutcome { task, part });
+        self.send_message(FromExecutor::LateOutcome { task, part });
     }
 
     /// Marks load `sequence` as finished, with its last outcomes. With `may_wait` they may be held for those of the next load;
@@ -262,8 +262,8 @@ impl Collector {
         };
         let last = state.loads.remove(at).take(true);
         state.put(last);
-        let is_overdue = state.since.is_some_and(|since| since.elapsed() >= HOLD);
-        if !may_wait || is_overdue || state.ended_bytes >= FLUSH_BYTES {
+        let is_overdue = state.ready_since.is_some_and(|since| since.elapsed() >= HOLD_TIME);
+        if !may_wait || is_overdue || state.ready_bytes >= FLUSH_BYTES {
             state.send();
         } else if !state.loads.is_empty() {
             self.flush_later(&mut state, Urgency::Soon);
@@ -281,26 +281,26 @@ impl State {
         if outcomes.parts.is_empty() && !outcomes.finished {
             return;
         }
-        self.ended_bytes +=
+        self.ready_bytes +=
             outcomes.parts.iter().map(|part| part.segment.bytes.len()).sum::<usize>();
-        self.ended.push(outcomes);
-        self.since.get_or_insert_with(Instant::now);
+        self.ready.push(outcomes);
+        self.ready_since.get_or_insert_with(Instant::now);
     }
 
     fn send(&mut self) {
-        if self.ended.is_empty() {
+        if self.ready.is_empty() {
             return;
         }
-        (self.ended_bytes, self.since) = (0, None);
+        (self.ready_bytes, self.ready_since) = (0, None);
         if self.loads.iter().all(|load| load.open.is_empty() && load.parts.is_empty()) {
             self.due = None;
         }
-        let ended = std::mem::take(&mut self.ended);
+        let ended = std::mem::take(&mut self.ready);
         self.write(FromExecutor::Outcomes(ended));
     }
 
     /// Sends the outcomes that are ready, then `message`.
-    fn say(&mut self, message: FromExecutor) {
+    fn send_message(&mut self, message: FromExecutor) {
         self.send();
         self.write(message);
     }
@@ -309,7 +309,7 @@ impl State {
     fn write(&mut self, message: FromExecutor) {
         for mut message in std::iter::from_fn(|| self.lookups.take()).chain([message]) {
             if self.writer.write(&mut message).is_err() {
-                watch::end_group();
+                watch::kill_process_group();
             }
         }
     }
@@ -353,12 +353,12 @@ impl LoadOutcomes {
 
     /// Records the executions that the result of task `index`, the last one pushed, refers to.
     #[cold]
-    fn name(&mut self, index: u32, named: &[TaskId]) {
+    fn add_dependencies(&mut self, index: u32, named: &[TaskId]) {
         self.dependencies.extend(dependencies(self.first + index, named));
     }
 
     /// Restarts the clock, unless tasks have ended since it was started.
-    fn take_up(&mut self) {
+    fn restart_clock(&mut self) {
         if let Clock::Since(since) = &mut self.clock
             && self.open.is_empty()
         {
@@ -367,7 +367,7 @@ impl LoadOutcomes {
     }
 
     /// The run time of the current task so far. Known only with one lane, if the open part is empty.
-    fn first_us(&self) -> Option<u64> {
+    fn current_task_us(&self) -> Option<u64> {
         match self.clock {
             Clock::Since(before) if self.open.is_empty() => {
                 Some(before.elapsed().as_micros() as u64)
@@ -377,7 +377,7 @@ impl LoadOutcomes {
     }
 
     /// Whether a single lane has spent `time` on the open part.
-    fn has_taken(&self, time: Duration) -> bool {
+    fn has_run_for(&self, time: Duration) -> bool {
         matches!(self.clock, Clock::Since(before) if before.elapsed() >= time)
     }
 
@@ -405,7 +405,7 @@ impl LoadOutcomes {
     fn take(&mut self, finished: bool) -> Outcomes {
         self.close();
         self.bytes = 0;
-        let parts = contiguous(std::mem::take(&mut self.parts));
+        let parts = merge_adjacent(std::mem::take(&mut self.parts));
         Outcomes { sequence: self.sequence, parts, finished }
     }
 }
@@ -416,7 +416,7 @@ fn dependencies(index: u32, named: &[TaskId]) -> impl Iterator<Item = Dependency
 }
 
 /// Sorts `parts` and merges adjacent ones.
-fn contiguous(mut parts: Vec<OutcomePart>) -> Vec<OutcomePart> {
+fn merge_adjacent(mut parts: Vec<OutcomePart>) -> Vec<OutcomePart> {
     if parts.len() < 2 {
         return parts;
     }
@@ -440,7 +440,7 @@ fn join(neighbours: &[OutcomePart]) -> Vec<OutcomePart> {
     )
 }
 
-fn flush_for_ever(shared: &Shared) {
+fn flush_loop(shared: &Shared) {
     loop {
         let (mut state, now) = (shared.lock(), Instant::now());
         if state.due.take_if(|(_, due)| *due <= now).is_some() {
@@ -449,7 +449,7 @@ fn flush_for_ever(shared: &Shared) {
             state.send();
         }
         let wakes = state.due.map(|(_, due)| due);
-        state.flusher_wakes = wakes;
+        state.flusher_wakes_at = wakes;
         drop(state);
         match wakes {
             Some(at) => std::thread::park_timeout(at - now),
@@ -467,8 +467,8 @@ mod tests {
         let now = Instant::now();
         let mut load =
             LoadOutcomes::new(0, TaskRange::new(0, 1), Clock::Since(now - Duration::from_secs(1)));
-        load.take_up();
-        load.push(0, 1, Outcome { tag: 0, string: b"", names: b"", description: "" }, 0);
+        load.restart_clock();
+        load.push(0, 1, Outcome { tag: 0, payload: b"", array_refs: b"", description: "" }, 0);
         assert!(u128::from(load.take(true).parts[0].run_us) <= now.elapsed().as_micros());
     }
 
@@ -482,7 +482,7 @@ mod tests {
             OutcomePart { range, segment: builder.finish().into(), run_us: 1, dependencies }
         };
         let parts =
-            contiguous(vec![part(4, &[b"d", b"names"]), part(2, &[b"b"]), part(3, &[b"c"])]);
+            merge_adjacent(vec![part(4, &[b"d", b"names"]), part(2, &[b"b"]), part(3, &[b"c"])]);
         let [OutcomePart { range, segment, run_us, .. }] = &parts[..] else { panic!("{parts:?}") };
         assert_eq!((*range, *run_us), (TaskRange::new(2, 5), 3));
         let segment = Segment::parse(segment.bytes.clone()).unwrap();

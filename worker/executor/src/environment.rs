@@ -24,16 +24,16 @@ use rustix::process::{Resource, getrlimit};
 use crate::tasks;
 
 /// The most verbose log level that tasks forward to the program.
-const LOG: &str = "ALLHANDS_LOG";
+const LOG_VARIABLE: &str = "ALLHANDS_LOG";
 
 /// The size of the stack of the program's `main`, in bytes.
-const STACK: &str = "ALLHANDS_STACK";
+const STACK_VARIABLE: &str = "ALLHANDS_STACK";
 
 /// The stack where `ulimit -s` sets no limit, in bytes. Only the part that is used takes memory.
 const UNLIMITED_STACK_BYTES: usize = 64 << 20;
 
 /// Variables that follow the program. Any other may be a secret, and travels only if the program sets or names it.
-const FOLLOWING: [&str; 17] = [
+const FORWARDED_VARIABLES: [&str; 17] = [
     "LANG",
     "LANGUAGE",
     "LC_ADDRESS",
@@ -54,7 +54,7 @@ const FOLLOWING: [&str; 17] = [
 ];
 
 /// The time zone of this machine, such as `Europe/Berlin`.
-static ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new("/etc/localtime")));
+static TIME_ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new("/etc/localtime")));
 
 /// The `LD_LIBRARY_PATH` that the loader has read.
 static LOADER_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
@@ -63,7 +63,7 @@ static LOADER_PATH: LazyLock<Option<String>> = LazyLock::new(|| {
     std::env::join_paths(directories).ok()?.into_string().ok()
 });
 
-static STACK_OF_MAIN: LazyLock<usize> = LazyLock::new(|| {
+static MAIN_STACK_BYTES: LazyLock<usize> = LazyLock::new(|| {
     let limit = getrlimit(Resource::Stack).current;
     limit.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(UNLIMITED_STACK_BYTES)
 });
@@ -76,20 +76,20 @@ fn zone_of(link: &Path) -> Option<String> {
 
 /// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
-    let setting = [STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
-    setting.into_iter().flatten().fold(*STACK_OF_MAIN, usize::max)
+    let setting = [STACK_VARIABLE, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
+    setting.into_iter().flatten().fold(*MAIN_STACK_BYTES, usize::max)
 }
 
 /// The extra environment of executors. `elsewhere` means that they are not children of this process.
-pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
+pub fn executor_variables(is_remote: bool) -> Vec<(String, String)> {
     // A task's calls inherit the task's environment.
     if crate::is_executor() {
         return Vec::new();
     }
     let level = level();
-    let log = (level != LevelFilter::Off).then(|| (LOG, level.as_str().to_lowercase()));
+    let log = (level != LevelFilter::Off).then(|| (LOG_VARIABLE, level.as_str().to_lowercase()));
     let mut all: Vec<(&str, String)> = log.into_iter().collect();
-    if elsewhere {
+    if is_remote {
         if let Ok(path) = std::env::current_dir() {
             all.push(match path.to_str() {
                 Some(text) => (DIRECTORY, text.to_owned()),
@@ -99,28 +99,28 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
         }
         all.push((ECHO_VARIABLE, std::env::var(ECHO_VARIABLE).unwrap_or_else(|_| "1".into())));
         all.extend(LOADER_PATH.clone().map(|directories| (LIBRARY_PATH, directories)));
-        all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
+        all.extend(FORWARDED_VARIABLES.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
         if std::env::var_os("TZ").is_none() {
-            all.extend(ZONE.clone().map(|zone| ("TZ", zone)));
+            all.extend(TIME_ZONE.clone().map(|zone| ("TZ", zone)));
         }
-        all.push((STACK, STACK_OF_MAIN.to_string()));
+        all.push((STACK_VARIABLE, MAIN_STACK_BYTES.to_string()));
         all.extend(command_line::variable());
     } else {
         all.extend(SnapshotId::now().map(|now| (env_snapshot::VARIABLE, now.value())));
     }
     let all = all.into_iter().map(|(name, value)| (name.to_owned(), value));
     // An interpreter's calls bring their changes themselves.
-    let assigned = (elsewhere && env_snapshot::is_enabled()).then(assigned);
+    let assigned = (is_remote && env_snapshot::is_enabled()).then(assigned_variables);
     all.chain(assigned.into_iter().flatten()).collect()
 }
 
 /// The variables that the program has set, as far as a batch can hold them.
-fn assigned() -> impl Iterator<Item = (String, String)> {
-    static TOLD: Once = Once::new();
+fn assigned_variables() -> impl Iterator<Item = (String, String)> {
+    static WARNED: Once = Once::new();
     variables::assigned().into_iter().filter_map(|(name, value)| {
         let texts = name.to_str().map(str::to_owned).zip(value.into_string().ok());
         if texts.is_none() {
-            TOLD.call_once(|| {
+            WARNED.call_once(|| {
                 let name = name.display();
                 _ = writeln!(
                     io::stderr(),
@@ -133,8 +133,8 @@ fn assigned() -> impl Iterator<Item = (String, String)> {
 }
 
 /// Whether this executor was started by a worker of a real cluster.
-pub fn is_elsewhere() -> bool {
-    std::env::var_os(STACK).is_some()
+pub fn is_remote() -> bool {
+    std::env::var_os(STACK_VARIABLE).is_some()
 }
 
 /// The most verbose level that the program logs, with `log` or `tracing`.
@@ -181,25 +181,25 @@ pub fn install() {
         // Tasks that use no files can run without it.
         _ = std::env::set_current_dir(path);
     }
-    let level = std::env::var(LOG).ok().and_then(|level| level.parse().ok());
+    let level = std::env::var(LOG_VARIABLE).ok().and_then(|level| level.parse().ok());
     if let Some(level) = level
-        && log::set_logger(&ToProgram).is_ok()
+        && log::set_logger(&ForwardingLogger).is_ok()
     {
         log::set_max_level(level);
     }
 }
 
 /// Sends what tasks log to the program, as `Context::log` does.
-struct ToProgram;
+struct ForwardingLogger;
 
-impl Log for ToProgram {
+impl Log for ForwardingLogger {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.level() <= log::max_level()
     }
 
     fn log(&self, record: &Record<'_>) {
         let (target, text) = (record.target(), record.args());
-        let Some(task) = tasks::this() else {
+        let Some(task) = tasks::current_token() else {
             // A thread that a task has started cannot be attributed to that task.
             _ = writeln!(io::stderr(), "{} {target}: {text}", record.level());
             return;

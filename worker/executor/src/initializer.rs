@@ -28,14 +28,14 @@ use crate::{last_error, panics};
 pub(crate) const INITIALIZER: &str = "ALLHANDS_INITIALIZER";
 
 /// How it ended last, and for which batch. Other tasks wait for this lock while it runs.
-static ENDED: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);
+static LAST_RESULT: Mutex<Option<(BatchId, Result<(), Cause>)>> = Mutex::new(None);
 
 static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 
 /// The segment with the arguments of an initializer.
 #[derive(Debug, Clone, Copy)]
 pub enum Arguments<'a> {
-    Short(&'a [u8]),
+    Inline(&'a [u8]),
     Stored(BlobRef),
 }
 
@@ -47,7 +47,7 @@ pub fn variable(
     label: &str,
 ) -> (String, String) {
     let arguments = match arguments {
-        Arguments::Short(segment) => hex::encode(segment),
+        Arguments::Inline(segment) => hex::encode(segment),
         Arguments::Stored(blob) => format!("@{}", hex::encode(&blob.to_bytes())),
     };
     (INITIALIZER.into(), format!("{scope} {} {} {arguments} {label}", name.module, name.offset))
@@ -63,7 +63,7 @@ pub(crate) fn is_inherited(variable: &str) -> bool {
 /// # Errors
 /// It has failed.
 pub(crate) fn run(value: &str, batch: BatchId) -> Result<(), Cause> {
-    let mut ended = ENDED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut ended = LAST_RESULT.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, how)) = ended.as_ref().filter(|(of, how)| how.is_ok() || *of == batch) {
         return how.clone();
     }
@@ -104,7 +104,7 @@ fn call(module: &str, offset: &str, arguments: &str) -> Result<(), String> {
     let mut strings = [&[][..]; ARITY_MAX];
     let row = segment.row(0, &mut strings).zip(Codec::from_byte(segment.codec()));
     let ((_, arity), codec) = row.ok_or_else(damaged)?;
-    last_error::want(true);
+    last_error::set_wanted(true);
     let run = || panics::catch(|| function(codec, &strings[..arity], &mut Vec::new()));
     let is_refused = |ran: &_| matches!(ran, Ok(CallStatus::BadArgument { .. }));
     match task::run(Vec::new(), run, is_refused).flatten().map_err(text)? {

@@ -15,19 +15,19 @@ thread_local! {
 }
 
 /// Sets whether errors of this thread's next tasks are formatted.
-pub(super) fn want(wanted: bool) {
+pub(super) fn set_wanted(wanted: bool) {
     WANTED.set(wanted);
 }
 
 /// Records the error that a function returned. `text` is called only if the error is wanted.
-pub fn note(text: impl FnOnce() -> String) {
+pub fn record(text: impl FnOnce() -> String) {
     if WANTED.get() && !IS_FINAL.get() {
         ERROR.set(text());
     }
 }
 
 /// Sets the text of the error that the running task is about to return, in place of the encoded error's.
-pub fn note_verbatim(text: String) {
+pub fn record_verbatim(text: String) {
     ERROR.set(text);
     IS_FINAL.set(true);
 }

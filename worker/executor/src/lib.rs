@@ -50,9 +50,9 @@ use program::Program;
 use run::threads;
 
 /// Exit code of a program that a worker started and that used the cluster before `init()`.
-const NOT_ENTERED: i32 = 70;
+const EXIT_NOT_INITIALIZED: i32 = 70;
 
-static ENTERED: AtomicBool = AtomicBool::new(false);
+static IS_EXECUTOR: AtomicBool = AtomicBool::new(false);
 
 /// Runs as an executor, and never returns, if a worker started this process as one. Otherwise does nothing. Functions are
 /// looked up in `program`.
@@ -82,7 +82,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     if let Err(error) = command_line::reexec_if_needed() {
         exit_with(EXIT_CANNOT_RUN, &format!("cannot start the program with its command line: {error}"));
     }
-    ENTERED.store(true, Ordering::Relaxed);
+    IS_EXECUTOR.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
         exit_with(EXIT_LINK_FAILED, &format!("cannot tie this process's lifetime to the worker: {error}"));
     }
@@ -111,7 +111,7 @@ fn raise_oom_score() {
 
 /// Whether this process is an executor: tasks run in it, and it has no cluster of its own.
 pub fn is_executor() -> bool {
-    ENTERED.load(Ordering::Relaxed)
+    IS_EXECUTOR.load(Ordering::Relaxed)
 }
 
 /// Exits if this process was started as an executor but uses the cluster API without having entered: its `main` is running a
@@ -119,7 +119,7 @@ pub fn is_executor() -> bool {
 pub fn refuse_cluster_api() {
     if !is_executor() && parent_worker().is_some() {
         exit_with(
-            NOT_ENTERED,
+            EXIT_NOT_INITIALIZED,
             "this process was started to run tasks, but is running the program's main instead: \
              call allhands::init() first in main, before anything else, or put #[allhands::main] \
              on main",
@@ -145,12 +145,12 @@ fn parent_worker() -> Option<(Pid, PathBuf)> {
 
 #[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
 #[expect(clippy::print_stderr, reason = "the worker reads an executor's last words there")]
-fn exit_with(code: i32, words: &str) -> ! {
-    if !words.is_empty() {
-        eprintln!("allhands: {words}");
+fn exit_with(code: i32, message: &str) -> ! {
+    if !message.is_empty() {
+        eprintln!("allhands: {message}");
     }
     std::process::exit(code)
 }
 
 /// The signal that ends executors. User code cannot block it.
-const END: Signal = Signal::KILL;
+const KILL_SIGNAL: Signal = Signal::KILL;

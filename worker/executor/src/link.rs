@@ -23,7 +23,7 @@ use rustix::net::sockopt::set_socket_send_buffer_size;
 const READ_BYTES: usize = 16 << 10;
 
 /// Reads up to this size are copied. Otherwise each outcome that a task keeps would pin a whole buffer.
-const SHORT_BYTES: usize = 1 << 10;
+const COPIED_BYTES_MAX: usize = 1 << 10;
 
 /// The socket buffer holds a few flushes of large outcomes. The default holds less than one, so each flush would stop the tasks until the worker reads it.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
@@ -53,11 +53,11 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         return Err(io::Error::other("the handshake got no reply: see the worker's log"));
     };
     if version < OLDEST_WORKER_VERSION {
-        let words = format!(
+        let message = format!(
             "the worker speaks protocol version {version}, but this program needs at least \
              {OLDEST_WORKER_VERSION}: upgrade the worker"
         );
-        return Err(io::Error::other(words));
+        return Err(io::Error::other(message));
     }
     let mut files = files.into_iter();
     let (Some(cell), Some(blob_fd)) = (files.next(), files.next()) else {
@@ -69,11 +69,11 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let cell = Cell::open(cell).map_err(io::Error::other)?;
     let most = cell.lanes_max();
     if !(1..=most).contains(&lanes) {
-        let words = format!(
+        let message = format!(
             "the worker asks for {lanes} task threads, but this program supports 1 to \
              {most}: use the same release of allhands for both"
         );
-        return Err(io::Error::other(words));
+        return Err(io::Error::other(message));
     }
     blob_socket::open(blob_fd);
     let isolation = std::env::var(ISOLATION).ok().and_then(|value| variables::parse_isolation(&value));
@@ -140,7 +140,7 @@ impl Reader {
                 Err(error) => return Err(error.into()),
             }
         }
-        if more.len() <= SHORT_BYTES {
+        if more.len() <= COPIED_BYTES_MAX {
             self.ready = Bytes::copy_from_slice(&more);
             more.clear();
             self.buffer = more;

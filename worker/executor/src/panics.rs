@@ -19,9 +19,9 @@ const BACKTRACES_MAX: u32 = 32;
 /// Kept length of a backtrace and of a message, in bytes.
 const TEXT_BYTES_MAX: usize = 4 << 10;
 
-const NO_STRING: &str = "the panic payload is not a string";
+const NON_STRING_PAYLOAD: &str = "the panic payload is not a string";
 
-static BACKTRACES: AtomicU32 = AtomicU32::new(0);
+static BACKTRACE_COUNT: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
     static IN_TASK: Cell<bool> = const { Cell::new(false) };
@@ -41,9 +41,9 @@ pub fn install() {
         std::panic::set_hook(Box::new(move |info| {
             // On another thread of a task, a long backtrace may push the message out of the quoted output.
             if IN_TASK.get() || crate::is_executor() {
-                abort_message::record(&words(info), STDERR_TAIL_BYTES_MAX);
+                abort_message::record(&summary(info), STDERR_TAIL_BYTES_MAX);
             }
-            if IN_TASK.get() { note(info) } else { before(info) }
+            if IN_TASK.get() { record_site(info) } else { before(info) }
         }));
     });
 }
@@ -60,16 +60,16 @@ pub fn catch<T>(task: impl FnOnce() -> T) -> Result<T, Cause> {
 }
 
 /// The place and the message of a panic, short enough to be quoted whole.
-fn words(info: &PanicHookInfo<'_>) -> String {
+fn summary(info: &PanicHookInfo<'_>) -> String {
     let location = info.location().map(ToString::to_string).unwrap_or_default();
-    let message = info.payload_as_str().unwrap_or(NO_STRING);
+    let message = info.payload_as_str().unwrap_or(NON_STRING_PAYLOAD);
     let message = &message[..message.floor_char_boundary(STDERR_TAIL_BYTES_MAX / 2)];
     format!("a task panicked at {location}: {message}\n")
 }
 
-fn note(info: &PanicHookInfo<'_>) {
+fn record_site(info: &PanicHookInfo<'_>) {
     let location = info.location().map(ToString::to_string).unwrap_or_default();
-    let backtrace = if BACKTRACES.fetch_add(1, Ordering::Relaxed) < BACKTRACES_MAX {
+    let backtrace = if BACKTRACE_COUNT.fetch_add(1, Ordering::Relaxed) < BACKTRACES_MAX {
         shorten(&Backtrace::force_capture().to_string())
     } else {
         String::new()
@@ -83,18 +83,18 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .downcast_ref::<&str>()
         .map(ToString::to_string)
         .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| NO_STRING.to_owned());
+        .unwrap_or_else(|| NON_STRING_PAYLOAD.to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
     abort_message::clear();
-    let noted = PANIC_SITE.take();
+    let site = PANIC_SITE.take();
     let unknown = || {
         "an unknown place (on another thread, or the program has replaced the panic hook)"
             .to_owned()
     };
     let (location, backtrace) =
-        noted.map_or_else(|| (unknown(), String::new()), |noted| (noted.location, noted.backtrace));
-    Cause::Panicked { message: cut(text), location, backtrace }
+        site.map_or_else(|| (unknown(), String::new()), |site| (site.location, site.backtrace));
+    Cause::Panicked { message: truncate(text), location, backtrace }
 }
 
 /// Keeps only the user's frames: those between the panic machinery and the executor.
@@ -105,7 +105,7 @@ fn shorten(full: &str) -> String {
         begins(frame) || frame.starts_with("core::panicking::") || frame.starts_with("std::panic")
     };
     let first = frames.iter().position(begins).unwrap_or(0);
-    of_user(frames[first..].iter().skip_while(machinery))
+    format_user_frames(frames[first..].iter().skip_while(machinery))
 }
 
 /// The frames of a printed backtrace, each with its file if that is known.
@@ -126,17 +126,17 @@ pub(crate) fn frames(full: &str) -> Vec<String> {
 }
 
 /// The text of `frames`, up to the first of the executor.
-pub(crate) fn of_user<'a>(frames: impl Iterator<Item = &'a String>) -> String {
+pub(crate) fn format_user_frames<'a>(frames: impl Iterator<Item = &'a String>) -> String {
     // A release build names inlined frames without their path, but with their file.
     let ours = |frame: &&String| {
         let names = ["allhands_executor::", "allhands::function::", "client/src/function.rs"];
         names.iter().any(|name| frame.contains(name))
     };
     let users: Vec<&str> = frames.take_while(|frame| !ours(frame)).map(String::as_str).collect();
-    cut(users.join("\n"))
+    truncate(users.join("\n"))
 }
 
-fn cut(mut text: String) -> String {
+fn truncate(mut text: String) -> String {
     if text.len() > TEXT_BYTES_MAX {
         text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         text.push('…');
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn long_text_is_truncated_at_a_character_boundary() {
-        let text = cut("ä".repeat(TEXT_BYTES_MAX));
+        let text = truncate("ä".repeat(TEXT_BYTES_MAX));
         assert!(text.len() <= TEXT_BYTES_MAX + 3 && text.ends_with('…'));
     }
 }

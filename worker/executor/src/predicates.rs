@@ -12,8 +12,8 @@ pub const PANICKED: &[u8] = b"panicked";
 
 /// Whether the predicate `judge` declines to retry a failed task. A predicate that panics declines.
 #[cold]
-pub fn is_for_good(
-    judge: CallFn,
+pub fn declines_retry(
+    predicate: CallFn,
     codec: Codec,
     result: &Result<CallStatus, Cause>,
     out: &[u8],
@@ -23,7 +23,7 @@ pub fn is_for_good(
         Err(Cause::Panicked { message, .. }) => [PANICKED, message.as_bytes()],
         _ => return false,
     };
-    let verdict = panics::catch(|| judge(codec, &strings, &mut Vec::new()));
+    let verdict = panics::catch(|| predicate(codec, &strings, &mut Vec::new()));
     !matches!(verdict, Ok(CallStatus::Done))
 }
 
@@ -31,7 +31,7 @@ pub fn is_for_good(
 ///
 /// # Errors
 /// A user's `Deserialize` panicked.
-pub fn value_of(
+pub fn apply_recurrence(
     recurs: CallFn,
     codec: Codec,
     status: CallStatus,

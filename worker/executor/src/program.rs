@@ -46,7 +46,7 @@ pub type CallFn = fn(codec: Codec, args: &[&[u8]], out: &mut Vec<u8>) -> CallSta
 
 /// Creates the future of a call that any thread may poll. It reads one byte string per argument and does not poll. It does not
 /// catch panics.
-pub type Begin = Arc<dyn Fn(Codec, &[&[u8]]) -> CallFuture + Send + Sync>;
+pub type FutureConstructor = Arc<dyn Fn(Codec, &[&[u8]]) -> CallFuture + Send + Sync>;
 
 /// The future of a call. It yields the status and the encoded result.
 pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>>;
@@ -107,10 +107,10 @@ pub trait Callable: fmt::Debug + Sync {
     fn call(&self) -> CallFn;
 
     /// The constructor of the function's future, if that future may move between threads.
-    fn begin(&'static self) -> Option<Begin>;
+    fn future_constructor(&'static self) -> Option<FutureConstructor>;
 
     /// Formats a call's arguments for display, in parentheses. `stand_ins` has one bit for each argument that is a stand-in.
-    fn text(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
+    fn format_arguments(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 }
 
 static PROGRAM: OnceLock<&'static dyn Program> = OnceLock::new();

@@ -17,7 +17,7 @@ pub(crate) fn serve_requests(socket: &Path, describe: Option<FormatStack>) -> Op
 }
 
 /// Tells the worker which thread runs the tasks of `lane`.
-pub(crate) fn enter(cell: &Cell, lane: u32, thread: impl FnOnce() -> Pid) {
+pub(crate) fn register_thread(cell: &Cell, lane: u32, thread: impl FnOnce() -> Pid) {
     if stack::has_handlers() {
         cell.set_thread(lane, thread());
     }
@@ -30,5 +30,5 @@ pub(crate) fn describe() -> String {
         frame.contains("allhands_os::stack") || frame.contains("os/src/stack.rs")
     });
     // The frame after the handler's is the kernel's way back.
-    panics::of_user(frames.iter().skip(handler.map_or(0, |at| at + 2)))
+    panics::format_user_frames(frames.iter().skip(handler.map_or(0, |at| at + 2)))
 }

@@ -11,16 +11,16 @@ use std::time::Duration;
 use allhands_os::own_threads;
 
 /// How long a flush is waited for. After that, no other is asked for until it has ended.
-const FLUSH_MAX: Duration = Duration::from_millis(100);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 struct Flusher {
-    ask: SyncSender<()>,
+    request: SyncSender<()>,
     done: Receiver<()>,
-    is_late: bool,
+    has_timed_out: bool,
 }
 
 static FLUSHER: LazyLock<Mutex<Flusher>> = LazyLock::new(|| {
-    let ((ask, asked), (tell, done)) = (sync_channel(1), sync_channel(1));
+    let ((request, asked), (tell, done)) = (sync_channel(1), sync_channel(1));
     let flush = move || {
         for () in asked {
             _ = (io::stdout().flush(), tell.send(()));
@@ -28,13 +28,13 @@ static FLUSHER: LazyLock<Mutex<Flusher>> = LazyLock::new(|| {
     };
     // Without the thread, both channels are closed.
     _ = own_threads::spawn(thread::Builder::new().name("allhands-stdout".into()), flush);
-    Mutex::new(Flusher { ask, done, is_late: false })
+    Mutex::new(Flusher { request, done, has_timed_out: false })
 });
 
 pub(crate) fn flush() {
     let Ok(mut flusher) = FLUSHER.try_lock() else { return };
-    if !flusher.is_late || flusher.done.try_recv().is_ok() {
-        _ = flusher.ask.send(());
-        flusher.is_late = flusher.done.recv_timeout(FLUSH_MAX).is_err();
+    if !flusher.has_timed_out || flusher.done.try_recv().is_ok() {
+        _ = flusher.request.send(());
+        flusher.has_timed_out = flusher.done.recv_timeout(FLUSH_TIMEOUT).is_err();
     }
 }

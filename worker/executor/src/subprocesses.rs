@@ -12,7 +12,7 @@ use allhands_os::{children, machine};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Reading the count of kills takes up to this long.
-const COUNT_TIME: Duration = Duration::from_micros(100);
+const KILL_COUNT_READ_TIME: Duration = Duration::from_micros(100);
 
 /// Without a subprocess, the count is read this rarely. An old count can only make tasks run again needlessly.
 const RECOUNT_MS: i64 = 2000;
@@ -85,7 +85,7 @@ impl Subprocesses {
         let begun = Instant::now();
         let exists = children::exist();
         let took = begun.elapsed();
-        if took > COUNT_TIME {
+        if took > KILL_COUNT_READ_TIME {
             let pause_ms = i64::try_from((took * 100).as_millis()).unwrap_or(RECOUNT_MS);
             self.slow_until_ms.store(now_ms + pause_ms.min(RECOUNT_MS), Ordering::Relaxed);
         }

@@ -19,7 +19,7 @@ use rustix::process::{
     pidfd_open, set_parent_process_death_signal,
 };
 
-use crate::END;
+use crate::KILL_SIGNAL;
 
 /// The worker, and its file `status` in `/proc`, which is opened on first use.
 static WORKER: OnceLock<Pid> = OnceLock::new();
@@ -34,7 +34,7 @@ pub(super) fn is_worker_alive() -> bool {
     let read = STATUS.get_or_init(open).as_ref().map(|file| file.read_at(&mut status, 0));
     let status = String::from_utf8_lossy(&status[..read.and_then(Result::ok).unwrap_or(0)]);
     if is_being_killed(&status) {
-        end_group();
+        kill_process_group();
     }
     // An exiting process loses its memory before it closes any file.
     status.contains("\nVmSize:")
@@ -53,7 +53,7 @@ fn is_being_killed(status: &str) -> bool {
 
 /// Asks the kernel to end this process with the worker.
 pub(super) fn bind_to(worker: Pid) -> io::Result<()> {
-    set_parent_process_death_signal(Some(END))?;
+    set_parent_process_death_signal(Some(KILL_SIGNAL))?;
     _ = WORKER.set(worker);
     if getppid() != Some(worker) {
         return Err(io::Error::other("the worker has already exited"));
@@ -67,7 +67,7 @@ pub(super) fn watch(worker: Pid, socket: OwnedFd) -> io::Result<()> {
     let thread = std::thread::Builder::new().name("allhands-watch".into()).stack_size(64 << 10);
     own_threads::spawn(thread, move || {
         wait(&socket, process.as_ref());
-        end_group();
+        kill_process_group();
     })?;
     Ok(set_parent_process_death_signal(None)?)
 }
@@ -86,11 +86,11 @@ fn wait(socket: &OwnedFd, process: Option<&OwnedFd>) {
 }
 
 /// Kills everything that was started here, and this process.
-pub(super) fn end_group() -> ! {
+pub(super) fn kill_process_group() -> ! {
     if getpgrp() == getpid() {
-        _ = kill_current_process_group(END);
+        _ = kill_current_process_group(KILL_SIGNAL);
     }
-    _ = kill_process(getpid(), END);
+    _ = kill_process(getpid(), KILL_SIGNAL);
     loop {
         std::thread::park();
     }

@@ -42,15 +42,15 @@ use crate::environment;
 pub(crate) use lists::LookupLists;
 pub use lookups::skip_listing;
 use lookups::{Lookups, Owner};
-pub(crate) use outputs::Collected;
+pub(crate) use outputs::OutputArchive;
 use outputs::Outputs;
-use strays::Strays;
+use strays::StrayScanner;
 
 /// Set in an executor on a cluster.
-static OWN: OnceLock<Workspace> = OnceLock::new();
+static CURRENT: OnceLock<Workspace> = OnceLock::new();
 
 /// Where libraries keep what they can make again.
-const CACHES: [&str; 8] =
+const CACHE_DIRECTORIES: [&str; 8] =
     ["__pycache__", ".cache", ".config", ".keras", ".local", ".matplotlib", ".nv", ".triton"];
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct Workspace {
     site: Site,
     /// `None` if none are named.
     outputs: Option<Mutex<Outputs>>,
-    strays: Mutex<Strays>,
+    strays: Mutex<StrayScanner>,
     lookups: Lookups,
 }
 
@@ -72,14 +72,14 @@ struct Site {
     has_named_files: bool,
     outputs: Vec<PathBuf>,
     /// Why the program's files have other paths here, if so.
-    relocates: Option<String>,
+    relocation_reason: Option<String>,
 }
 
 /// Something that the program should be told once.
 #[derive(Debug)]
 pub(crate) struct Warning {
     /// Of warnings about the same, the program shows the first.
-    about: String,
+    subject: String,
     text: String,
 }
 
@@ -96,7 +96,7 @@ pub fn enter_view() -> io::Result<()> {
 /// # Errors
 /// It cannot be read.
 pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
-    let Some(directory) = environment::directory().filter(|_| environment::is_elsewhere()) else {
+    let Some(directory) = environment::directory().filter(|_| environment::is_remote()) else {
         return Ok(());
     };
     let outputs = hex::decode_paths(&std::env::var(OUTPUTS).unwrap_or_default());
@@ -114,15 +114,15 @@ pub(crate) fn open(program: &dyn Program) -> io::Result<()> {
     ];
     let owners =
         owners.into_iter().flat_map(|(all, owner)| all.into_iter().map(move |it| (it, owner)));
-    let (root, relocates) =
+    let (root, relocation_reason) =
         (workspace_dir.map(|it| it.join(WORKSPACE_ROOT)), std::env::var(RELOCATES).ok());
-    let site = Site { root, directory, has_named_files, outputs, relocates };
+    let site = Site { root, directory, has_named_files, outputs, relocation_reason };
     let outputs = (!site.outputs.is_empty()).then(|| Outputs::new(&site).map(Mutex::new));
-    let (outputs, strays) = (outputs.transpose()?, Mutex::new(Strays::new(&site, private)));
+    let (outputs, strays) = (outputs.transpose()?, Mutex::new(StrayScanner::new(&site, private)));
     let lookups = Lookups::new(&site, owners.collect(), program.installation())?;
-    let own = OWN.get_or_init(|| Workspace { site, outputs, strays, lookups });
-    if !observe::start(note, own.site.root.is_some()) {
-        own.lookups.note_unseen(&own.site, "the program is linked statically");
+    let own = CURRENT.get_or_init(|| Workspace { site, outputs, strays, lookups });
+    if !observe::start(observe_call, own.site.root.is_some()) {
+        own.lookups.note_unobservable(&own.site, "the program is linked statically");
     }
     Ok(())
 }
@@ -134,33 +134,33 @@ fn read_paths(file: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// `None` in an embedded cluster.
-pub(crate) fn own() -> Option<&'static Workspace> {
-    OWN.get()
+pub(crate) fn current() -> Option<&'static Workspace> {
+    CURRENT.get()
 }
 
-fn note(call: Call<'_>) {
-    own().into_iter().for_each(|own| own.lookups.observe(&own.site, call));
+fn observe_call(call: Call<'_>) {
+    current().into_iter().for_each(|own| own.lookups.observe(&own.site, call));
 }
 
 /// For an interpreter: a task has read a variable that is not set.
 pub fn note_variable(name: &[u8]) {
-    note(Call::ReadsUnsetVariable(name));
+    observe_call(Call::ReadsUnsetVariable(name));
 }
 
 /// For an interpreter: the program's own code depends on whether this file exists.
 pub fn note_miss(path: &Path) {
     let path = path.as_os_str().as_bytes();
-    (!path.contains(&0)).then(|| note(Call::Reads(path)));
+    (!path.contains(&0)).then(|| observe_call(Call::Reads(path)));
 }
 
 /// For an interpreter: a task searches for a pattern of `glob`, which begins in `directory` unless it is absolute.
 pub fn note_pattern(directory: &Path, pattern: &Path) {
-    own().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, directory, pattern));
+    current().into_iter().for_each(|own| own.lookups.note_pattern(&own.site, directory, pattern));
 }
 
 /// For an interpreter: the program's own code starts a command.
 pub fn note_command() {
-    own().into_iter().for_each(|own| own.lookups.note_command(&own.site));
+    current().into_iter().for_each(|own| own.lookups.note_command(&own.site));
 }
 
 /// Writes a module of the program to its path, if that is in a private directory and does not exist yet. The file is not attributed to any task.
@@ -172,7 +172,7 @@ pub fn add_module(path: &Path, text: &[u8]) -> io::Result<()> {
 }
 
 fn write_module(path: &Path, text: &[u8]) -> io::Result<()> {
-    let Some((own, root)) = own().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
+    let Some((own, root)) = current().and_then(|own| Some((own, own.site.root.as_ref()?))) else {
         return Ok(());
     };
     let missing = path.ancestors().take_while(|one| under_root(root, one).symlink_metadata().is_err());
@@ -208,7 +208,7 @@ impl Site {
     }
 
     /// A path as the program would write it.
-    fn shown<'a>(&self, path: &'a Path) -> &'a Path {
+    fn display_path<'a>(&self, path: &'a Path) -> &'a Path {
         path.strip_prefix(&self.directory).ok().filter(|rest| *rest != "").unwrap_or(path)
     }
 }
@@ -217,7 +217,7 @@ impl Workspace {
     /// Whether something is to be done at the end of the running task, even if others follow at once.
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
-        self.outputs.is_some() || self.lookups.has_news()
+        self.outputs.is_some() || self.lookups.has_new_records()
     }
 
     /// Notes that tasks of `batch` run now.
@@ -226,8 +226,8 @@ impl Workspace {
     }
 
     /// Notes that the running task makes calls. `is_single`: it need not wait for them.
-    pub(crate) fn calls(&self, batch: BatchId, is_single: bool) {
-        self.outputs.iter().for_each(|outputs| lock(outputs).calls(batch, is_single));
+    pub(crate) fn record_calls(&self, batch: BatchId, is_single: bool) {
+        self.outputs.iter().for_each(|outputs| lock(outputs).record_calls(batch, is_single));
     }
 
     /// Puts the outputs in place that come with the outcomes of a task's calls. Returns the outcomes if that changes them.
@@ -241,12 +241,12 @@ impl Workspace {
         end: TaskEnd<'_>,
         lookups: &mut Vec<Lookup>,
         lines: &mut Vec<Line>,
-    ) -> Result<Option<Collected>, Cause> {
+    ) -> Result<Option<OutputArchive>, Cause> {
         let mut warnings = Vec::new();
         let collected = unobserved(|| {
             let outputs = self.outputs.as_ref();
             let is_new = |path: &Path| {
-                self.site.is_output(path) && outputs.is_some_and(|it| !lock(it).knows(path))
+                self.site.is_output(path) && outputs.is_some_and(|it| !lock(it).is_in_baseline(path))
             };
             lookups.extend(self.lookups.take(&self.site, is_new));
             let collected = outputs.map(|it| lock(it).collect(&self.site, &end, &mut warnings));
@@ -254,9 +254,9 @@ impl Workspace {
             collected
         });
         observe::observe_new_libraries();
-        lines.extend(warnings.into_iter().map(|Warning { about, text }| {
+        lines.extend(warnings.into_iter().map(|Warning { subject, text }| {
             // The field comes last, and must not be cut off.
-            Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(WARNING_TOPIC_FIELD, &about)])
+            Line::new(Level::Warn, &text[..text.floor_char_boundary(3000)], &[(WARNING_TOPIC_FIELD, &subject)])
         }));
         collected.unwrap_or(Ok(None))
     }
@@ -273,7 +273,7 @@ pub(crate) struct TaskEnd<'a> {
     /// Whether its result is an execution, which takes its place.
     pub(crate) forwards: bool,
     /// The executions in its result.
-    pub(crate) named: &'a [TaskId],
+    pub(crate) executions: &'a [TaskId],
     /// Whether no task follows at once.
     pub(crate) is_last: bool,
     /// Whether the program is no interpreter.

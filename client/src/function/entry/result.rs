@@ -57,7 +57,7 @@ pub(crate) fn write<R: Serialize>(
     }
     let status = call_status_of(value);
     match (&status, cached) {
-        (CallStatus::Failed, _) => last_error::note(|| error_text(codec, value, &out[start..])),
+        (CallStatus::Failed, _) => last_error::record(|| error_text(codec, value, &out[start..])),
         (CallStatus::Done, Some(entry)) => normalize_for_cache(entry, start, out),
         _ => {}
     }

@@ -25,7 +25,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
 use bytes::Bytes;
 
-use crate::tasks::{self, Awaiting, Called};
+use crate::tasks::{self, AwaitGuard, CallBatch};
 
 /// The calls that a task has made with one `Parallel`.
 #[derive(Debug)]
@@ -36,25 +36,25 @@ pub(super) struct Children {
 
 #[derive(Debug, Default)]
 struct State {
-    parts: BTreeMap<u32, CallsOfPolicy>,
+    parts: BTreeMap<u32, PartCalls>,
     /// Batches with missing outcomes.
     open: BTreeMap<BatchId, Child>,
     /// The number under which the cluster counts these batches together, for `n_jobs`.
-    call: Option<u32>,
+    call_number: Option<u32>,
     /// Woken when the next segment arrives.
     waker: Option<Waker>,
 }
 
 /// Calls of one policy.
 #[derive(Debug)]
-struct CallsOfPolicy {
+struct PartCalls {
     spec: BatchSpec,
     context: Bytes,
-    begun: Instant,
+    started_at: Instant,
     /// Number of calls submitted.
-    given: u32,
+    submitted: u32,
     /// Number of batches with missing outcomes.
-    open: u32,
+    open_batches: u32,
     sealed: bool,
     ended: bool,
 }
@@ -66,24 +66,24 @@ struct Child {
     /// Its calls, as indices within the part.
     range: TaskRange,
     /// Number of calls without an outcome.
-    left: u32,
+    remaining: u32,
     /// The index of the next segment. `asked` is set once that segment has been requested.
-    next: u32,
-    asked: Option<Awaiting>,
+    next_segment: u32,
+    request: Option<AwaitGuard>,
 }
 
-impl CallsOfPolicy {
+impl PartCalls {
     /// The spec of the next batch. The deadline covers the whole `Parallel`, so the elapsed time is subtracted.
     fn spec(&self) -> BatchSpec {
-        let passed = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let passed = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let deadline_ms = self.spec.policy.deadline_ms.map(|limit| limit.saturating_sub(passed));
         let policy = Policy { deadline_ms, ..self.spec.policy.clone() };
         BatchSpec { policy, ..self.spec.clone() }
     }
 
     /// Returns `true` once, when the part is sealed and has all its outcomes.
-    fn is_over(&mut self) -> bool {
-        let over = self.sealed && self.open == 0 && !self.ended;
+    fn try_finish(&mut self) -> bool {
+        let over = self.sealed && self.open_batches == 0 && !self.ended;
         self.ended |= over;
         over
     }
@@ -103,15 +103,15 @@ impl Children {
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
-    fn call(&self, outbox: &Outbox, mut cut: CallSegment) -> Result<(), BatchEnd> {
+    fn submit_cut(&self, outbox: &Outbox, mut cut: CallSegment) -> Result<(), BatchEnd> {
         let tasks = cut.tasks;
         let part = outbox.part;
         let state = self.state();
         let Some(calls) = state.parts.get(&part) else { return Ok(()) };
-        let (call, spec, context) = (state.call, calls.spec(), calls.context.clone());
+        let (call_number, spec, context) = (state.call_number, calls.spec(), calls.context.clone());
         // Dependencies are indexed from the part's first call; a batch indexes from its own.
-        cut.dependencies.iter_mut().for_each(|dependency| dependency.index -= calls.given);
-        let range = TaskRange::new(calls.given, calls.given + tasks);
+        cut.dependencies.iter_mut().for_each(|dependency| dependency.index -= calls.submitted);
+        let range = TaskRange::new(calls.submitted, calls.submitted + tasks);
         drop(state);
         let arrays = outbox.arrays_of(range);
         // The worker keeps the arrays until the task has ended, and after that for the task's calls.
@@ -125,13 +125,13 @@ impl Children {
                  sent at once: store large values with `allhands::put`"
             )));
         }
-        let called = Called { call, spec, context, cut, arrays };
+        let called = CallBatch { call_number, spec, context, cut, arrays };
         let (batch, call) = tasks::submit(called).map_err(|why| BatchEnd::InTask(why.to_string()))?;
         let mut state = self.state();
-        state.call = Some(call);
+        state.call_number = Some(call);
         let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
-        (calls.given, calls.open) = (range.end, calls.open + 1);
-        state.open.insert(batch, Child { part, range, left: tasks, next: 0, asked: None });
+        (calls.submitted, calls.open_batches) = (range.end, calls.open_batches + 1);
+        state.open.insert(batch, Child { part, range, remaining: tasks, next_segment: 0, request: None });
         drop(state);
         self.inbox.commit(part, tasks);
         Ok(())
@@ -143,12 +143,12 @@ impl Children {
     }
 
     /// Requests the next segment of each open batch. Returns the segments that the task has to wait for.
-    fn ask(self: &Arc<Self>) -> Vec<Awaited> {
+    fn request_segments(self: &Arc<Self>) -> Vec<Awaited> {
         let (mut on, mut new) = (Vec::new(), Vec::new());
         for (batch, child) in &mut self.state().open {
-            let of = Awaited::segment(*batch, child.next);
-            if child.asked.is_none() {
-                child.asked = Some(tasks::awaiting([of]));
+            let of = Awaited::segment(*batch, child.next_segment);
+            if child.request.is_none() {
+                child.request = Some(tasks::awaiting([of]));
                 new.push(of);
             }
             on.push(of);
@@ -160,7 +160,7 @@ impl Children {
                     children.receive(given);
                 }
             };
-            tasks::ask(self.waiter_id(), of, Box::new(receive));
+            tasks::subscribe(self.waiter_id(), of, Box::new(receive));
         }
         on
     }
@@ -174,15 +174,15 @@ impl Children {
         let Some(child) = open.get_mut(&batch) else { return };
         let (part, first) = (child.part, child.range.start + given.first.min(child.range.len()));
         let Some(calls) = parts.get_mut(&part) else { return };
-        (child.next, child.asked) = (child.next + 1, None);
+        (child.next_segment, child.request) = (child.next_segment + 1, None);
         let range = TaskRange::new(first, first + outcomes.tasks());
         let rest = (!child.range.covers(range)).then(|| failure_of(&outcomes));
-        child.left = child.left.saturating_sub(range.len());
-        if child.left == 0 || rest.is_some() {
+        child.remaining = child.remaining.saturating_sub(range.len());
+        if child.remaining == 0 || rest.is_some() {
             open.remove(&batch);
-            calls.open -= 1;
+            calls.open_batches -= 1;
         }
-        let is_over = calls.is_over();
+        let is_over = calls.try_finish();
         let stops = rest.is_some() && !std::mem::replace(&mut calls.ended, true);
         if stops {
             state.cancel(part, self.waiter_id());
@@ -205,7 +205,7 @@ impl Children {
     fn wait_for(self: &Arc<Self>, wanted: WaitCondition, timeout: Option<Duration>) {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Signal::with_current(|signal, waker| {
-            let Some(on) = self.wants(wanted, waker) else { return };
+            let Some(on) = self.poll_wanted(wanted, waker) else { return };
             if on.is_empty() {
                 // Outcomes already on their way arrive without a request.
                 signal.wait(deadline);
@@ -213,7 +213,7 @@ impl Children {
             }
             let wakes = Arc::clone(signal);
             let wait = || {
-                let further = signal.wait(deadline).then(|| self.wants(wanted, waker));
+                let further = signal.wait(deadline).then(|| self.poll_wanted(wanted, waker));
                 further.flatten().filter(|on| !on.is_empty())
             };
             if let Err(error) = tasks::block_while(on, Box::new(move || wakes.notify()), wait) {
@@ -223,11 +223,11 @@ impl Children {
     }
 
     /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the segments to wait for.
-    fn wants(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
+    fn poll_wanted(self: &Arc<Self>, wanted: WaitCondition, waker: &Waker) -> Option<Vec<Awaited>> {
         // Register before checking, so that a later arrival wakes it.
         self.state().waker = Some(waker.clone());
         let is_there = self.inbox.state().can_stop_waiting(wanted, self.inbox.rules());
-        (!is_there).then(|| self.ask())
+        (!is_there).then(|| self.request_segments())
     }
 }
 
@@ -237,23 +237,23 @@ impl Carrier for Children {
         let part = outbox.part;
         let OutboxChanges { open, segments, sealed, cancel, .. } = outbox.take_without_cutting();
         if let Some((spec, context)) = open {
-            let (given, open, sealed, ended) = (0, 0, false, false);
-            let begun = Instant::now();
-            let opened = CallsOfPolicy { spec, context, begun, given, open, sealed, ended };
+            let (submitted, open_batches, sealed, ended) = (0, 0, false, false);
+            let started_at = Instant::now();
+            let opened = PartCalls { spec, context, started_at, submitted, open_batches, sealed, ended };
             self.state().parts.insert(part, opened);
         }
         if cancel.is_some() {
             return self.state().cancel(part, self.waiter_id());
         }
         for cut in segments {
-            if let Err(end) = self.call(outbox, cut) {
+            if let Err(end) = self.submit_cut(outbox, cut) {
                 return self.inbox.end(part, end);
             }
         }
         let mut state = self.state();
         let Some(calls) = state.parts.get_mut(&part) else { return };
         calls.sealed |= sealed;
-        let is_over = calls.is_over();
+        let is_over = calls.try_finish();
         drop(state);
         if is_over {
             self.inbox.end(part, BatchEnd::Complete { rest: None });
@@ -271,7 +271,7 @@ impl Carrier for Children {
     }
 
     fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: WaitCondition, waker: &Waker) -> bool {
-        while self.wants(wanted, waker).is_some() {
+        while self.poll_wanted(wanted, waker).is_some() {
             match tasks::is_polled() {
                 Ok(true) => return true,
                 Ok(false) => self.wait_for(wanted, None),
@@ -288,8 +288,8 @@ impl State {
         let theirs = self.open.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {
             tasks::cancel(batch, TaskRange::new(0, child.range.len()));
-            if child.asked.is_some() {
-                tasks::unask(waiter, Awaited::segment(batch, child.next));
+            if child.request.is_some() {
+                tasks::unsubscribe(waiter, Awaited::segment(batch, child.next_segment));
             }
         }
     }

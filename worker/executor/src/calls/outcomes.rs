@@ -16,12 +16,12 @@ use allhands_common::execution::{Awaited, OutcomeReply};
 use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
 
-use super::{TURN, Worker, prefetch};
+use super::{YIELD_TIME, Worker, prefetch};
 use crate::tasks::{self, TaskCallError};
 
 impl OutcomeSource for Worker {
     fn request(&self, promise: &Arc<Promise>) {
-        ask(promise);
+        request_outcome(promise);
     }
 
     fn find(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
@@ -29,7 +29,7 @@ impl OutcomeSource for Worker {
     }
 
     fn forget(&self, promise: &Promise) {
-        unask(promise);
+        withdraw_request(promise);
     }
 
     fn release(&self, _: TaskId) {}
@@ -52,24 +52,24 @@ impl OutcomeSource for Worker {
 }
 
 /// Arranges for `promise` to be settled when its outcome arrives.
-fn ask(promise: &Arc<Promise>) {
+fn request_outcome(promise: &Arc<Promise>) {
     let (by, of) = (Arc::as_ptr(promise).addr(), promise.awaited());
-    if let Some(outcome) = tasks::given_ahead(of.task).as_ref().and_then(outcome_of) {
+    if let Some(outcome) = tasks::outcome_sent_with_load(of.task).as_ref().and_then(outcome_of) {
         return promise.settle(Settled::Outcome(outcome));
     }
     let promise: Weak<Promise> = Arc::downgrade(promise);
-    let told = move |given: &OutcomeReply| {
+    let on_arrival = move |given: &OutcomeReply| {
         let outcome = outcome_of(&given.outcome.bytes);
         if let (Some(promise), Some(outcome)) = (promise.upgrade(), outcome) {
             promise.settle(Settled::Outcome(outcome));
         }
     };
-    tasks::ask(by, of, Box::new(told));
+    tasks::subscribe(by, of, Box::new(on_arrival));
 }
 
 /// Withdraws the request of `promise`, which is being dropped.
-fn unask(promise: &Promise) {
-    tasks::unask(std::ptr::from_ref(promise).addr(), promise.awaited());
+fn withdraw_request(promise: &Promise) {
+    tasks::unsubscribe(std::ptr::from_ref(promise).addr(), promise.awaited());
 }
 
 /// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes. The task gives up its slot
@@ -108,7 +108,7 @@ pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
 
 /// Asks whether the outcome of `promise` exists, and waits for the response. The task keeps its slot. A task that only polls could
 /// starve the call that it polls, so it yields now and then.
-pub fn glance(promise: &Arc<Promise>) {
+pub fn poll_outcome(promise: &Arc<Promise>) {
     Signal::with_current(|signal, waker| {
         if promise.poll(waker).is_some() {
             return;
@@ -129,7 +129,7 @@ pub fn glance(promise: &Arc<Promise>) {
             signal.wait(None);
         }
         if is_open() && tasks::record_failed_poll() {
-            _ = park(signal, vec![promise.awaited()], Some(Instant::now() + TURN));
+            _ = park(signal, vec![promise.awaited()], Some(Instant::now() + YIELD_TIME));
         }
     });
 }

@@ -12,15 +12,15 @@ use allhands_common::wire::executor::StartedTaskRef;
 use crate::tasks;
 
 /// The most outcomes that are prefetched.
-const AHEAD: usize = 32;
+const PREFETCH_MAX: usize = 32;
 
 /// The most calls that are remembered: a task may make a million, and wait for none.
-const CALLED_MAX: usize = 1 << 12;
+const TRACKED_CALLS_MAX: usize = 1 << 12;
 
 /// The calls of this thread's task.
 #[derive(Default)]
 struct Calls {
-    by: Option<StartedTaskRef>,
+    task: Option<StartedTaskRef>,
     /// In call order, starting at the first call that still has a handle and no outcome.
     open: VecDeque<Weak<Promise>>,
 }
@@ -35,9 +35,9 @@ fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Promise>>) -> R) -> R {
         promise.upgrade().is_none_or(|promise| promise.settled().is_some())
     };
     CALLED.with_borrow_mut(|calls| {
-        let by = tasks::number();
-        if calls.by != by {
-            *calls = Calls { by, open: VecDeque::new() };
+        let task = tasks::current_id();
+        if calls.task != task {
+            *calls = Calls { task, open: VecDeque::new() };
         }
         while calls.open.pop_front_if(is_over).is_some() {}
         with(&mut calls.open)
@@ -47,7 +47,7 @@ fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Promise>>) -> R) -> R {
 /// Records a call of this thread's task.
 pub(super) fn record(promise: &Arc<Promise>) {
     with_open(|open| {
-        if open.len() == CALLED_MAX {
+        if open.len() == TRACKED_CALLS_MAX {
             open.pop_front();
         }
         open.push_back(Arc::downgrade(promise));
@@ -60,13 +60,13 @@ pub(super) fn before_wait(on: &[Awaited]) {
     let next = with_open(|open| {
         let is_it =
             |promise: &Weak<Promise>| promise.upgrade().is_some_and(|promise| promise.awaited() == *on);
-        let Some(at) = open.iter().take(AHEAD).position(is_it) else { return Vec::new() };
+        let Some(at) = open.iter().take(PREFETCH_MAX).position(is_it) else { return Vec::new() };
         // Earlier calls are not being read in order.
         open.drain(..at);
-        let near = open.iter().take(AHEAD).filter_map(Weak::upgrade);
+        let near = open.iter().take(PREFETCH_MAX).filter_map(Weak::upgrade);
         let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.will_arrive()).collect();
         // Request many at once, unless these are the last.
-        let due = unasked.len() >= AHEAD / 2 || open.len() <= AHEAD;
+        let due = unasked.len() >= PREFETCH_MAX / 2 || open.len() <= PREFETCH_MAX;
         if due { unasked } else { Vec::new() }
     });
     if !next.is_empty() {

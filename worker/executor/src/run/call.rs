@@ -19,17 +19,17 @@ use allhands_common::segment::{
 };
 use allhands_common::wire::executor::BatchData;
 
-use super::stand_ins::{Filled, GivenOutcomes};
+use super::stand_ins::{ResolvedArguments, InputOutcomes};
 use super::tasks;
-use crate::program::{self, Begin, CallFn, CallStatus, Callable, Codec};
-use crate::workspace::Collected;
+use crate::program::{self, FutureConstructor, CallFn, CallStatus, Callable, Codec};
+use crate::workspace::OutputArchive;
 use crate::{predicates, panics};
 
 /// Longest encoded result, in bytes, that goes through the log: an outcome segment of one task must fit an entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 
 /// A longer result is stored with the worker as a blob, if the worker accepts it.
-const RESULT_BYTES_SENT: usize = 1 << 20;
+const INLINE_RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// How long a result waits for space in its worker's store.
 const STORE_SPACE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,11 +40,11 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// The functions of a batch, found in this program.
 pub(super) struct Functions {
-    all: Vec<Result<CallFn, Cause>>,
+    entry_points: Vec<Result<CallFn, Cause>>,
     /// Each with its display name.
     callables: Vec<Option<(&'static dyn Callable, String)>>,
     /// Constructors of the futures that may move between threads. Empty if no function has one.
-    begin: Vec<Option<Begin>>,
+    future_constructors: Vec<Option<FutureConstructor>>,
     /// The predicate that decides which failures are retried.
     retry_when: Option<Result<CallFn, Cause>>,
     /// The function that decides whether a result is final or the task runs again.
@@ -61,14 +61,14 @@ impl Functions {
         let find_call = |name, label| find(name, label).map(Callable::call);
         let found = common.functions.iter().map(|function| find(function.name, &function.label));
         let found: Vec<_> = found.collect();
-        let begin: Vec<_> = found.iter().map(|found| found.as_ref().ok()?.begin()).collect();
+        let begin: Vec<_> = found.iter().map(|found| found.as_ref().ok()?.future_constructor()).collect();
         let any_begins = begin.iter().any(Option::is_some);
         Self {
             callables: (found.iter().zip(&common.functions))
                 .map(|(found, function)| Some((*found.as_ref().ok()?, function.label.clone())))
                 .collect(),
-            all: found.into_iter().map(|found| found.map(Callable::call)).collect(),
-            begin: if any_begins { begin } else { Vec::new() },
+            entry_points: found.into_iter().map(|found| found.map(Callable::call)).collect(),
+            future_constructors: if any_begins { begin } else { Vec::new() },
             retry_when: common.retry_when.map(|name| find_call(name, "the retry predicate")),
             recurs: common
                 .recurs
@@ -77,7 +77,7 @@ impl Functions {
     }
 
     fn get(&self, function: u8) -> Result<CallFn, Cause> {
-        self.all.get(usize::from(function)).cloned().unwrap_or_else(|| {
+        self.entry_points.get(usize::from(function)).cloned().unwrap_or_else(|| {
             let message = format!(
                 "the task calls function number {function}, which was not sent with it; this is a \
                  bug in allhands"
@@ -87,20 +87,20 @@ impl Functions {
     }
 
     /// Formats the `row`-th call of `segment` for display. Returns `None` if its arguments exceed `bytes_max`.
-    pub(super) fn text(&self, segment: &Segment, row: u32, bytes_max: usize) -> Option<String> {
+    pub(super) fn format_call(&self, segment: &Segment, row: u32, bytes_max: usize) -> Option<String> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
         let (function, stand_ins) = split_argument_tag(tag);
         let (callable, label) = self.callables.get(usize::from(function))?.as_ref()?;
         let codec = Codec::from_byte(segment.codec())?;
         let bytes: usize = strings.iter().map(|string| string.len()).sum();
-        let text = || panics::catch(|| callable.text(codec, &strings[..arity], stand_ins)).ok();
+        let text = || panics::catch(|| callable.format_arguments(codec, &strings[..arity], stand_ins)).ok();
         Some(format!("{label}{}", (bytes <= bytes_max).then(text)??))
     }
 
     /// Applies `recurs`, if the batch has one, to a task's result.
     #[inline]
-    pub(super) fn value_of(
+    pub(super) fn apply_recurrence(
         &self,
         codec: Codec,
         status: CallStatus,
@@ -108,15 +108,15 @@ impl Functions {
     ) -> Result<CallStatus, Cause> {
         match &self.recurs {
             None => Ok(status),
-            Some(recurs) => predicates::value_of(recurs.clone()?, codec, status, out),
+            Some(recurs) => predicates::apply_recurrence(recurs.clone()?, codec, status, out),
         }
     }
 
     /// Whether the batch's predicate declines to retry a task that ended with `result`.
     #[inline]
-    fn is_for_good(&self, codec: u8, result: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
+    fn declines_retry(&self, codec: u8, result: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
         match (&self.retry_when, Codec::from_byte(codec)) {
-            (Some(Ok(when)), Some(codec)) => predicates::is_for_good(*when, codec, result, out),
+            (Some(Ok(when)), Some(codec)) => predicates::declines_retry(*when, codec, result, out),
             _ => false,
         }
     }
@@ -132,7 +132,7 @@ pub(super) struct Identity {
 /// How a task ended: the tag of its outcome, and the executions that its result refers to.
 pub(super) struct Completion {
     pub(super) tag: u16,
-    pub(super) named: Vec<TaskId>,
+    pub(super) executions: Vec<TaskId>,
 }
 
 /// Runs the `row`-th task of `segment`. Writes the outcome to `out`, and the list of arrays that it refers to to `names`.
@@ -142,7 +142,7 @@ pub(super) fn run(
     segment: &Segment,
     row: u32,
     identity: Identity,
-    given: &GivenOutcomes,
+    given: &InputOutcomes,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
@@ -165,13 +165,13 @@ pub(super) fn run(
             0 => task::run(
                 Vec::new(),
                 || panics::catch(|| call(codec, &strings[..arity], out)),
-                is_refused,
+                is_bad_argument,
             )??,
-            _ => run_filled(call, codec, stand_ins, &strings[..arity], given, out)?,
+            _ => run_with_stand_ins(call, codec, stand_ins, &strings[..arity], given, out)?,
         };
-        functions.value_of(codec, status, out)
+        functions.apply_recurrence(codec, status, out)
     });
-    conclude(functions, segment.codec(), identity, result, named, out, names)
+    build_outcome(functions, segment.codec(), identity, result, named, out, names)
 }
 
 /// Ends a task that cannot be called.
@@ -183,23 +183,23 @@ pub(super) fn fail(
     names: &mut Vec<u8>,
 ) -> Completion {
     names.clear();
-    Completion { tag: write_failure(Err(cause), identity, out), named: Vec::new() }
+    Completion { tag: write_failure(Err(cause), identity, out), executions: Vec::new() }
 }
 
 /// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path short.
 #[inline(never)]
-fn run_filled(
+fn run_with_stand_ins(
     call: CallFn,
     codec: Codec,
     stand_ins: u8,
     strings: &[&[u8]],
-    given: &GivenOutcomes,
+    given: &InputOutcomes,
     out: &mut Vec<u8>,
 ) -> Result<CallStatus, Cause> {
-    let filled = Filled::of(strings, stand_ins, codec, given)?;
+    let filled = ResolvedArguments::resolve(strings, stand_ins, codec, given)?;
     let whole = filled.strings(strings);
     let run = || panics::catch(|| call(codec, &whole[..strings.len()], out));
-    task::run(filled.blobs(), run, is_refused)?
+    task::run(filled.blobs(), run, is_bad_argument)?
 }
 
 /// Returns the `row`-th call of `segment` if it is a future that may move between threads.
@@ -208,21 +208,21 @@ pub(super) fn as_future<'a>(
     functions: &'a Functions,
     segment: &'a Segment,
     row: u32,
-) -> Option<Call<'a>> {
-    if functions.begin.is_empty() {
+) -> Option<AsyncCall<'a>> {
+    if functions.future_constructors.is_empty() {
         return None;
     }
     let mut strings = [&[][..]; ARITY_MAX];
     let (tag, arity) = segment.row(row, &mut strings)?;
     let codec = Codec::from_byte(segment.codec())?;
     let (function, stand_ins) = split_argument_tag(tag);
-    let begin = functions.begin.get(usize::from(function))?.as_ref()?;
-    Some(Call { begin, codec, strings, arity, stand_ins })
+    let constructor = functions.future_constructors.get(usize::from(function))?.as_ref()?;
+    Some(AsyncCall { constructor, codec, strings, arity, stand_ins })
 }
 
 /// An `async` call whose future has not been created yet.
-pub(super) struct Call<'a> {
-    pub(super) begin: &'a Begin,
+pub(super) struct AsyncCall<'a> {
+    pub(super) constructor: &'a FutureConstructor,
     pub(super) codec: Codec,
     pub(super) strings: [&'a [u8]; ARITY_MAX],
     pub(super) arity: usize,
@@ -231,13 +231,13 @@ pub(super) struct Call<'a> {
 }
 
 /// Whether a task was not run, because an argument could not be read.
-pub(super) const fn is_refused(result: &Result<CallStatus, Cause>) -> bool {
+pub(super) const fn is_bad_argument(result: &Result<CallStatus, Cause>) -> bool {
     matches!(result, Ok(CallStatus::BadArgument { .. }))
 }
 
 /// Builds a task's outcome from its status, its result in `out`, and the executions that the result refers to.
 #[inline(always)]
-pub(super) fn conclude(
+pub(super) fn build_outcome(
     functions: &Functions,
     codec: u8,
     identity: Identity,
@@ -249,22 +249,22 @@ pub(super) fn conclude(
     let arrays = handles::take();
     // This is the common case. `result` is large, so inspecting it in place is faster than moving it.
     let is_plain = matches!(result, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
-    if is_plain && out.len() <= RESULT_BYTES_SENT {
-        return Completion { tag: DONE, named: Vec::new() };
+    if is_plain && out.len() <= INLINE_RESULT_BYTES_MAX {
+        return Completion { tag: DONE, executions: Vec::new() };
     }
     let result = match arrays.is_empty() {
         true => result,
         false => result.and_then(|status| write_arrays(&arrays, status, identity, names)),
     };
-    let for_good = functions.is_for_good(codec, &result, out);
+    let is_final = functions.declines_retry(codec, &result, out);
     let tag = match result {
         Ok(CallStatus::Again) => {
             out.clear();
             RUN_AGAIN
         }
-        Ok(CallStatus::Done) if out.len() > RESULT_BYTES_SENT => store_result(identity, out, names),
+        Ok(CallStatus::Done) if out.len() > INLINE_RESULT_BYTES_MAX => store_result(identity, out, names),
         Ok(CallStatus::Done) => DONE,
-        Ok(CallStatus::Stored) => stored(identity, names),
+        Ok(CallStatus::Stored) => stored_tag(identity, names),
         Ok(CallStatus::Failed) if out.len() <= RESULT_BYTES_MAX => FAILED,
         Ok(CallStatus::Forwarded(task)) if out.len() <= RESULT_BYTES_MAX => {
             out.splice(..0, task.to_bytes());
@@ -273,11 +273,11 @@ pub(super) fn conclude(
         other => write_failure(other, identity, out),
     };
     let tag = match tag {
-        FAILED if for_good => FAILED_NO_RETRY,
-        ERROR if for_good => ERROR_NO_RETRY,
+        FAILED if is_final => FAILED_NO_RETRY,
+        ERROR if is_final => ERROR_NO_RETRY,
         tag => tag,
     };
-    Completion { tag, named: named.iter().map(|named| named.promise.awaited().task).collect() }
+    Completion { tag, executions: named.iter().map(|named| named.promise.awaited().task).collect() }
 }
 
 /// Encodes the list of arrays that a result refers to.
@@ -317,11 +317,11 @@ fn write_names(
 
 /// Adds a task's outputs to the `names` of its outcome.
 #[cold]
-pub(super) fn add_outputs(identity: Identity, collected: &Collected, names: &mut Vec<u8>) {
+pub(super) fn add_outputs(identity: Identity, collected: &OutputArchive, names: &mut Vec<u8>) {
     let mut contents = ResultRefs::read(names).map(|names| names.contents).unwrap_or_default();
     let outputs = match collected {
-        Collected::Inline(archive) => Outputs::Inline(archive),
-        Collected::Stored(blob) => {
+        OutputArchive::Inline(archive) => Outputs::Inline(archive),
+        OutputArchive::Stored(blob) => {
             contents.push((blob.content(), true));
             Outputs::Stored(*blob)
         }
@@ -338,7 +338,7 @@ fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u
     match deposit(&[out]) {
         Ok(reference) => {
             *out = reference.to_bytes().to_vec();
-            stored(identity, names)
+            stored_tag(identity, names)
         }
         Err(_) if out.len() <= RESULT_BYTES_MAX => DONE,
         Err(cause) => write_failure(Err(cause), identity, out),
@@ -348,7 +348,7 @@ fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u
 /// Writes the result of this thread's task, which consists of `pieces`. A large result goes to the worker without a copy in `out`.
 pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
     let bytes = pieces.iter().map(|piece| piece.len()).sum();
-    if bytes > RESULT_BYTES_SENT
+    if bytes > INLINE_RESULT_BYTES_MAX
         && let Ok(reference) = deposit(pieces)
     {
         out.extend(reference.to_bytes());
@@ -360,7 +360,7 @@ pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
 }
 
 /// The tag of a stored result. Ensures that `names` identifies the worker.
-fn stored(identity: Identity, names: &mut Vec<u8>) -> u16 {
+fn stored_tag(identity: Identity, names: &mut Vec<u8>) -> u16 {
     if names.is_empty() {
         // Encoding plain numbers cannot fail.
         _ = write_names(identity, Vec::new(), names);
@@ -372,12 +372,12 @@ fn stored(identity: Identity, names: &mut Vec<u8>) -> u16 {
 /// room, and this lane starts no task that would need more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
-    tasks::has_returned();
+    tasks::stop_timeout();
     let no_task = || Cause::BadResult {
         message: "the executor has lost track of the running task; this is a bug in allhands"
             .into(),
     };
-    let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
+    let (task, begun) = (tasks::current_token().ok_or_else(no_task)?.begun, Instant::now());
     loop {
         match blob_socket::deposit_result(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < STORE_SPACE_TIMEOUT => {

@@ -19,10 +19,10 @@ use allhands_calls::promise::referenced::{self, ReferencedExecution};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 
-use super::call::{self, Call, Completion};
-use super::stand_ins::Filled;
+use super::call::{self, AsyncCall, Completion};
+use super::stand_ins::ResolvedArguments;
 use super::lanes::ActiveLoad;
-use super::tasks::{Current, Handle, TaskCallError};
+use super::tasks::{CurrentTask, Handle, TaskCallError};
 use super::threads::Executor;
 use super::waiters::WaitId;
 use crate::program::{CallFuture, CallStatus, Codec};
@@ -57,8 +57,8 @@ enum FutureState {
 
 /// Starts a task on this thread. Returns `None` if it was suspended; this thread is then done with it.
 pub(super) fn begin(
-    current: &Current,
-    call: Call<'_>,
+    current: &CurrentTask,
+    call: AsyncCall<'_>,
     executor: &Arc<Executor>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
@@ -68,12 +68,12 @@ pub(super) fn begin(
     drop(handles::take());
     match FutureTask::new(current, call, executor) {
         Ok(future) => Box::new(future).drive(current, out, names),
-        Err(cause) => Some(conclude(current, codec, Err(cause), Vec::new(), out, names)),
+        Err(cause) => Some(build_outcome(current, codec, Err(cause), Vec::new(), out, names)),
     }
 }
 
-fn conclude(
-    current: &Current,
+fn build_outcome(
+    current: &CurrentTask,
     codec: Codec,
     result: Result<CallStatus, Cause>,
     named: Vec<ReferencedExecution>,
@@ -82,17 +82,17 @@ fn conclude(
 ) -> Completion {
     let load = &current.active().load;
     names.clear();
-    call::conclude(load.functions(), codec.byte(), load.identity(), result, named, out, names)
+    call::build_outcome(load.functions(), codec.byte(), load.identity(), result, named, out, names)
 }
 
 impl FutureTask {
-    fn new(current: &Current, call: Call<'_>, executor: &Arc<Executor>) -> Result<Self, Cause> {
-        let Call { begin, codec, strings, arity, stand_ins } = call;
+    fn new(current: &CurrentTask, call: AsyncCall<'_>, executor: &Arc<Executor>) -> Result<Self, Cause> {
+        let AsyncCall { constructor, codec, strings, arity, stand_ins } = call;
         let filled = match stand_ins {
             0 => None,
             _ => {
-                let given = current.active().load.given();
-                Some(Filled::of(&strings[..arity], stand_ins, codec, given)?)
+                let given = current.active().load.inputs();
+                Some(ResolvedArguments::resolve(&strings[..arity], stand_ins, codec, given)?)
             }
         };
         let (blobs, strings) = match &filled {
@@ -100,7 +100,7 @@ impl FutureTask {
             Some(filled) => (filled.blobs(), filled.strings(&strings[..arity])),
         };
         let mut arrays = MovableTaskArrays::new(blobs);
-        let begin = || panics::catch(|| begin(codec, &strings[..arity]));
+        let begin = || panics::catch(|| constructor(codec, &strings[..arity]));
         Ok(Self {
             future: arrays.enter(begin)?,
             waker: Arc::new(FutureWaker {
@@ -125,14 +125,14 @@ impl FutureTask {
     }
 
     /// Makes this the current task of this thread, which holds `lane`.
-    pub(super) fn enter(&self, lane: u32) -> Rc<Current> {
-        Current::restore(&self.task, lane)
+    pub(super) fn enter(&self, lane: u32) -> Rc<CurrentTask> {
+        CurrentTask::restore(&self.task, lane)
     }
 
     /// Resumes the task. Returns like [`begin`].
     pub(super) fn resume(
         self: Box<Self>,
-        current: &Current,
+        current: &CurrentTask,
         out: &mut Vec<u8>,
         names: &mut Vec<u8>,
     ) -> Option<Completion> {
@@ -143,18 +143,18 @@ impl FutureTask {
     /// Polls the future until it ends or is suspended.
     fn drive(
         mut self: Box<Self>,
-        current: &Current,
+        current: &CurrentTask,
         out: &mut Vec<u8>,
         names: &mut Vec<u8>,
     ) -> Option<Completion> {
         let codec = self.codec;
-        self.waker.hold();
-        let mut was_told = false;
+        self.waker.bind_to_this_thread();
+        let mut saw_cancel = false;
         loop {
             if let Some((result, named)) = self.poll(current, out) {
-                return Some(conclude(current, codec, result, named, out, names));
+                return Some(build_outcome(current, codec, result, named, out, names));
             }
-            let on = current.awaits(&self.waker.executor);
+            let on = current.awaited_outcomes(&self.waker.executor);
             if on.is_empty() {
                 self.waker.wait();
                 continue;
@@ -162,23 +162,23 @@ impl FutureTask {
             if self.waker.was_woken() {
                 continue;
             }
-            let (future, why) = match self.set_aside(current, on) {
+            let (future, why) = match self.suspend(current, on) {
                 Ok(()) => return None,
                 Err(refused) => refused,
             };
             // Poll once more, so that the task can handle the cancellation itself.
-            if why == TaskCallError::Cancelled && !was_told {
-                (self, was_told) = (future, true);
+            if why == TaskCallError::Cancelled && !saw_cancel {
+                (self, saw_cancel) = (future, true);
                 continue;
             }
-            let result = Err(future.end(why));
-            return Some(conclude(current, codec, result, Vec::new(), out, names));
+            let result = Err(future.abort(why));
+            return Some(build_outcome(current, codec, result, Vec::new(), out, names));
         }
     }
 
     fn poll(
         &mut self,
-        current: &Current,
+        current: &CurrentTask,
         out: &mut Vec<u8>,
     ) -> Option<(Result<CallStatus, Cause>, Vec<ReferencedExecution>)> {
         let waker = Waker::from(Arc::clone(&self.waker));
@@ -198,8 +198,8 @@ impl FutureTask {
                 }
                 Err(cause) => Err(cause),
             };
-            let ended = arrays.end(ended, call::is_refused);
-            Some(ended.flatten().and_then(|status| functions.value_of(*codec, status, out)))
+            let ended = arrays.end(ended, call::is_bad_argument);
+            Some(ended.flatten().and_then(|status| functions.apply_recurrence(*codec, status, out)))
         });
         Some((result?, named))
     }
@@ -208,24 +208,24 @@ impl FutureTask {
     ///
     /// # Errors
     /// The task was cancelled, or the reader thread cannot be started.
-    fn set_aside(
+    fn suspend(
         mut self: Box<Self>,
-        current: &Current,
+        current: &CurrentTask,
         on: Vec<Awaited>,
     ) -> Result<(), (Box<Self>, TaskCallError)> {
         let waker = Arc::clone(&self.waker);
         let executor = &waker.executor;
         let wakes = Arc::clone(&waker);
-        match current.set_aside(executor, on, Box::new(move || wakes.wake_by_ref())) {
+        match current.suspend_future(executor, on, Box::new(move || wakes.wake_by_ref())) {
             Ok(wait) => self.wait = wait,
             Err(why) => return Err((self, why)),
         }
-        waker.leave(self);
+        waker.take_over(self);
         Ok(())
     }
 
     /// Drops the pending future, and returns the cause of its failure.
-    fn end(self: Box<Self>, why: TaskCallError) -> Cause {
+    fn abort(self: Box<Self>, why: TaskCallError) -> Cause {
         let drops = || {
             let _runtime = driver::runtime().enter();
             drop(self);
@@ -251,7 +251,7 @@ impl FutureWaker {
     }
 
     /// Marks the future as owned by this thread.
-    fn hold(&self) {
+    fn bind_to_this_thread(&self) {
         *self.state() = FutureState::OnThread { thread: thread::current(), woken: false };
     }
 
@@ -271,7 +271,7 @@ impl FutureWaker {
     }
 
     /// Takes the future over from its thread. Queues it at once if it was woken meanwhile.
-    fn leave(&self, future: Box<FutureTask>) {
+    fn take_over(&self, future: Box<FutureTask>) {
         let mut state = self.state();
         if matches!(*state, FutureState::OnThread { woken: true, .. }) {
             *state = FutureState::Queued;

@@ -27,7 +27,7 @@ const SPARE_THREADS: u32 = 4;
 const EXTRA_LANE_DELAY: Duration = Duration::from_millis(2);
 
 /// If tasks keep resuming, a new task still starts after this long: they may be waiting for it.
-const TURN: Duration = Duration::from_millis(50);
+const NEW_TASK_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Hands out lanes, and work to do in them, to threads.
 pub(super) struct Lanes {
@@ -35,7 +35,7 @@ pub(super) struct Lanes {
     /// Signalled when a task may start or resume.
     changed: Condvar,
     /// Tasks waiting for a lane to resume in, plus extra lanes in use. No new task starts while this is above zero.
-    ahead: AtomicU32,
+    resume_backlog: AtomicU32,
     lanes: u32,
     main: Option<ThreadId>,
 }
@@ -44,21 +44,21 @@ struct State {
     /// Loads that have room for another lane.
     waiting: VecDeque<Arc<ActiveLoad>>,
     /// Woken futures, in order.
-    awake: VecDeque<Box<FutureTask>>,
+    woken_futures: VecDeque<Box<FutureTask>>,
     /// Number of threads waiting for a lane to resume their task.
     resuming: u32,
     /// Free lanes, including the extra ones. `EXTRA_LANES` are left when all regular lanes are taken.
     free: Vec<u32>,
     /// When a lane was last returned, an extra lane was granted, or the first resuming task began to wait.
-    moved: Instant,
+    last_handover: Instant,
     /// Whether one of the resuming threads waits with a timeout.
-    watched: bool,
+    has_timed_waiter: bool,
     /// When a load was last entered.
-    began: Instant,
+    last_load_entered: Instant,
     /// Threads that run a task or look for one.
     threads: u32,
     /// Whether any thread may start a task: there is no main thread, or its task is blocked.
-    any_begins: bool,
+    any_thread_may_start: bool,
     /// Whether the executor is ending.
     is_stopped: bool,
 }
@@ -112,7 +112,7 @@ impl ActiveLoad {
 
 impl State {
     /// Number of threads without a lane.
-    const fn idle(&self, lanes: u32) -> u32 {
+    const fn idle_threads(&self, lanes: u32) -> u32 {
         let taken = lanes + EXTRA_LANES - self.free.len() as u32;
         self.threads.saturating_sub(taken)
     }
@@ -124,7 +124,7 @@ impl State {
 
     /// Whether a woken future could get a lane, but no thread is idle to run it.
     fn lacks_thread(&self, lanes: u32) -> bool {
-        !self.awake.is_empty() && !self.free.is_empty() && self.idle(lanes) == 0
+        !self.woken_futures.is_empty() && !self.free.is_empty() && self.idle_threads(lanes) == 0
     }
 }
 
@@ -135,18 +135,18 @@ impl Lanes {
         Self {
             state: Mutex::new(State {
                 waiting: VecDeque::new(),
-                awake: VecDeque::new(),
+                woken_futures: VecDeque::new(),
                 resuming: 0,
                 free,
-                moved: Instant::now(),
-                watched: false,
-                began: Instant::now(),
+                last_handover: Instant::now(),
+                has_timed_waiter: false,
+                last_load_entered: Instant::now(),
                 threads: 0,
-                any_begins: main.is_none(),
+                any_thread_may_start: main.is_none(),
                 is_stopped: false,
             }),
             changed: Condvar::new(),
-            ahead: AtomicU32::new(0),
+            resume_backlog: AtomicU32::new(0),
             lanes,
             main,
         }
@@ -159,7 +159,7 @@ impl Lanes {
     /// Lets no further task start, and makes [`Self::enter`] return `None`.
     pub(super) fn stop(&self) {
         self.state().is_stopped = true;
-        self.ahead.fetch_add(1, Ordering::Relaxed);
+        self.resume_backlog.fetch_add(1, Ordering::Relaxed);
         self.changed.notify_all();
     }
 
@@ -176,12 +176,12 @@ impl Lanes {
     }
 
     /// Counts one more thread as looking for work.
-    pub(super) fn join(&self) {
+    pub(super) fn add_thread(&self) {
         self.state().threads += 1;
     }
 
     /// Queues a load.
-    pub(super) fn announce(&self, active: Arc<ActiveLoad>) {
+    pub(super) fn queue_load(&self, active: Arc<ActiveLoad>) {
         self.state().waiting.push_back(active);
         self.changed.notify_all();
     }
@@ -195,14 +195,14 @@ impl Lanes {
             if state.is_stopped {
                 return None;
             }
-            if let Some(future) = state.awake.pop_front() {
-                if let Some(lane) = self.lane_ahead(&mut state) {
+            if let Some(future) = state.woken_futures.pop_front() {
+                if let Some(lane) = self.take_lane_to_resume(&mut state) {
                     self.spawn_for_futures(&mut state, spawn_thread);
-                    self.pass_on(state);
+                    self.notify_after_resume(state);
                     return Some((Work::Resume(future), lane));
                 }
-                state.awake.push_front(future);
-                state = self.wait_ahead(state);
+                state.woken_futures.push_front(future);
+                state = self.wait_to_resume(state);
                 watched = true;
                 continue;
             }
@@ -210,15 +210,15 @@ impl Lanes {
                 // This thread no longer waits with a timeout, so another must.
                 self.changed.notify_all();
             }
-            let may_begin = (state.any_begins || self.is_main())
+            let may_begin = (state.any_thread_may_start || self.is_main())
                 && state.has_room()
-                && (!self.must_yield() || state.began.elapsed() >= TURN);
+                && (!self.must_yield() || state.last_load_entered.elapsed() >= NEW_TASK_DELAY_MAX);
             let active =
                 may_begin.then(|| state.waiting.iter().find(|active| active.enter())).flatten();
             if let Some(active) = active.map(Arc::clone) {
                 // `has_room` held, and the lock was not released since.
                 let lane = state.free.pop().unwrap_or_default();
-                state.began = Instant::now();
+                state.last_load_entered = Instant::now();
                 return Some((Work::Begin(active), lane));
             }
             if state.threads > self.lanes + SPARE_THREADS && !self.is_main() {
@@ -239,7 +239,7 @@ impl Lanes {
             LoadExit::Yielded if !state.waiting.iter().any(is_it) => {
                 state.waiting.push_front(Arc::clone(active));
             }
-            LoadExit::Yielded | LoadExit::Waited => {}
+            LoadExit::Yielded | LoadExit::Blocked => {}
         }
         self.give_back(state, lane);
     }
@@ -247,10 +247,10 @@ impl Lanes {
     /// Frees `lane`.
     fn give_back(&self, mut state: MutexGuard<'_, State>, lane: u32) {
         if self.must_yield() {
-            state.moved = Instant::now();
+            state.last_handover = Instant::now();
             if state.free.len() < EXTRA_LANES as usize {
                 // An extra lane was in use.
-                self.ahead.fetch_sub(1, Ordering::Relaxed);
+                self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
             }
         }
         state.free.push(lane);
@@ -280,7 +280,7 @@ impl Lanes {
             state.threads += 1;
         }
         rest();
-        state.any_begins |= self.is_main();
+        state.any_thread_may_start |= self.is_main();
         state.threads -= 1;
         state.waiting.retain(|other| !Arc::ptr_eq(other, active));
         self.give_back(state, lane);
@@ -299,72 +299,72 @@ impl Lanes {
 
     fn wait_for_lane(&self, may_give_up: bool) -> Option<u32> {
         let mut state = self.state();
-        self.come_ahead(&mut state);
+        self.add_resuming(&mut state);
         state.resuming += 1;
         let lane = loop {
-            match self.lane_ahead(&mut state) {
+            match self.take_lane_to_resume(&mut state) {
                 None if may_give_up && state.free.is_empty() => {
-                    self.ahead.fetch_sub(1, Ordering::Relaxed);
+                    self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
                     break None;
                 }
-                None => state = self.wait_ahead(state),
+                None => state = self.wait_to_resume(state),
                 lane => break lane,
             }
         };
         state.resuming -= 1;
-        state.any_begins &= !self.is_main();
+        state.any_thread_may_start &= !self.is_main();
         state.threads += u32::from(lane.is_some());
-        self.pass_on(state);
+        self.notify_after_resume(state);
         lane
     }
 
     /// Queues a woken future, ahead of new tasks. Calls `spawn_thread` if no thread is idle.
     pub(super) fn wake(&self, future: Box<FutureTask>, spawn_thread: impl Fn() -> io::Result<()>) {
         let mut state = self.state();
-        self.come_ahead(&mut state);
-        state.awake.push_back(future);
+        self.add_resuming(&mut state);
+        state.woken_futures.push_back(future);
         self.spawn_for_futures(&mut state, spawn_thread);
         drop(state);
         self.changed.notify_all();
     }
 
     /// Counts one more task as waiting to resume.
-    fn come_ahead(&self, state: &mut State) {
-        if state.resuming == 0 && state.awake.is_empty() {
-            state.moved = Instant::now();
+    fn add_resuming(&self, state: &mut State) {
+        if state.resuming == 0 && state.woken_futures.is_empty() {
+            state.last_handover = Instant::now();
         }
-        self.ahead.fetch_add(1, Ordering::Relaxed);
+        self.resume_backlog.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands for [`EXTRA_LANE_DELAY`].
-    fn lane_ahead(&self, state: &mut State) -> Option<u32> {
+    fn take_lane_to_resume(&self, state: &mut State) -> Option<u32> {
         if state.has_room() {
-            self.ahead.fetch_sub(1, Ordering::Relaxed);
-        } else if state.moved.elapsed() < EXTRA_LANE_DELAY {
+            self.resume_backlog.fetch_sub(1, Ordering::Relaxed);
+        } else if state.last_handover.elapsed() < EXTRA_LANE_DELAY {
             return None;
         } else if !state.free.is_empty() {
             // The task counts in `ahead` until a lane is returned.
-            state.moved = Instant::now();
+            state.last_handover = Instant::now();
         }
         state.free.pop()
     }
 
     /// Waits until a lane may be available to a resuming task. Only one waiter uses a timeout.
-    fn wait_ahead<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        if state.watched || state.free.is_empty() {
+    fn wait_to_resume<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+        if state.has_timed_waiter || state.free.is_empty() {
             return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        state.watched = true;
-        let left = EXTRA_LANE_DELAY.saturating_sub(state.moved.elapsed());
+        state.has_timed_waiter = true;
+        let left = EXTRA_LANE_DELAY.saturating_sub(state.last_handover.elapsed());
         let waited = self.changed.wait_timeout(state, left);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        state.watched = false;
+        state.has_timed_waiter = false;
         state
     }
 
     /// After a resuming task got its lane, wakes the threads that may now resume or start tasks.
-    fn pass_on(&self, state: MutexGuard<'_, State>) {
-        let wait = state.resuming > 0 || !state.awake.is_empty();
+    fn notify_after_resume(&self, state: MutexGuard<'_, State>) {
+        let wait = state.resuming > 0 || !state.woken_futures.is_empty();
         drop(state);
         if wait || !self.must_yield() {
             self.changed.notify_all();
@@ -386,7 +386,7 @@ impl Lanes {
     /// Whether new tasks must wait, because tasks want to resume or extra lanes are in use.
     #[inline]
     pub(super) fn must_yield(&self) -> bool {
-        self.ahead.load(Ordering::Relaxed) > 0
+        self.resume_backlog.load(Ordering::Relaxed) > 0
     }
 }
 
@@ -397,7 +397,7 @@ mod tests {
     /// The only lane is taken by a task.
     fn taken() -> (Arc<Lanes>, u32) {
         let lanes = Arc::new(Lanes::new(1, None));
-        lanes.join();
+        lanes.add_thread();
         let lane = lanes.take_first();
         (lanes, lane)
     }

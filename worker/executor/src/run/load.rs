@@ -22,10 +22,10 @@ use allhands_store::spool;
 use bytes::Bytes;
 
 use super::call::{self, Completion, Functions, Identity};
-use super::stand_ins::GivenOutcomes;
+use super::stand_ins::InputOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
-use super::tasks::Current;
+use super::tasks::CurrentTask;
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome, Urgency};
 use crate::workspace::{self, TaskEnd, Workspace};
@@ -89,18 +89,18 @@ impl Batch {
 pub(super) struct Load {
     pub(super) sequence: u32,
     range: TaskRange,
-    timed: bool,
+    is_timed: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.
     chained: bool,
     identity: Identity,
     batch: Arc<Batch>,
     /// Each segment with its tasks, relative to the load's first.
     segments: Vec<(TaskRange, Segment)>,
-    given: GivenOutcomes,
+    inputs: InputOutcomes,
     /// Information about earlier tries of its tasks.
-    earlier: Vec<EarlierTries>,
+    earlier_tries: Vec<EarlierTries>,
     /// Deadlines, in task order. Each applies from the given task index on.
-    ends: Vec<(u32, Option<Instant>)>,
+    deadlines: Vec<(u32, Option<Instant>)>,
     /// How many of its tasks have ended without a value.
     errors: AtomicU32,
 }
@@ -113,11 +113,11 @@ pub(super) enum LoadExit {
     /// Another task needs the lane to resume.
     Yielded,
     /// The thread's last task blocked, and left the load at that point.
-    Waited,
+    Blocked,
 }
 
 /// So many milliseconds from now.
-fn after(ms: u64) -> Option<Instant> {
+fn instant_after(ms: u64) -> Option<Instant> {
     Instant::now().checked_add(Duration::from_millis(ms))
 }
 
@@ -154,14 +154,14 @@ impl Load {
         Ok(Self {
             sequence: load.sequence,
             range: load.range,
-            timed: load.timed,
+            is_timed: load.timed,
             chained: load.chained,
             identity: Identity { worker, attempt: load.attempt },
             batch: Arc::clone(batch),
             segments,
-            given: GivenOutcomes::new(load.input_outcomes),
-            earlier: load.previous_tries,
-            ends: load.deadlines.into_iter().map(|(from, ms)| (from, after(ms))).collect(),
+            inputs: InputOutcomes::new(load.input_outcomes),
+            earlier_tries: load.previous_tries,
+            deadlines: load.deadlines.into_iter().map(|(from, ms)| (from, instant_after(ms))).collect(),
             errors: AtomicU32::new(0),
         })
     }
@@ -172,15 +172,15 @@ impl Load {
     }
 
     /// Information about earlier tries of the task at `place`; usually `None`.
-    pub(super) fn earlier(&self, place: u32) -> Option<&EarlierTries> {
+    pub(super) fn earlier_tries(&self, place: u32) -> Option<&EarlierTries> {
         let index = self.range.start + place;
-        self.earlier.iter().find(|earlier| earlier.index == index)
+        self.earlier_tries.iter().find(|earlier| earlier.index == index)
     }
 
     /// The deadline of the task at `place`, if it has one.
     pub(super) fn deadline(&self, place: u32) -> Option<Instant> {
         let index = self.range.start + place;
-        self.ends.iter().rfind(|(from, _)| *from <= index)?.1
+        self.deadlines.iter().rfind(|(from, _)| *from <= index)?.1
     }
 
     pub(super) fn functions(&self) -> &Functions {
@@ -188,8 +188,8 @@ impl Load {
     }
 
     /// The outcomes that were sent with the load.
-    pub(super) const fn given(&self) -> &GivenOutcomes {
-        &self.given
+    pub(super) const fn inputs(&self) -> &InputOutcomes {
+        &self.inputs
     }
 
     pub(super) const fn identity(&self) -> Identity {
@@ -223,11 +223,11 @@ impl Load {
         };
         let segment = self.segments.iter().find(|(tasks, _)| tasks.contains(place));
         let noted = last_error::take_failed_call();
-        let call = segment.filter(|_| self.says_errors()).and_then(|(tasks, segment)| {
-            noted.or_else(|| self.batch.functions.text(segment, place - tasks.start, usize::MAX))
+        let call = segment.filter(|_| self.should_format_errors()).and_then(|(tasks, segment)| {
+            noted.or_else(|| self.batch.functions.format_call(segment, place - tasks.start, usize::MAX))
         });
         self.errors.fetch_add(1, Ordering::Relaxed);
-        last_error::want(self.says_errors());
+        last_error::set_wanted(self.should_format_errors());
         match (call, error) {
             (Some(call), Some(error)) => format!("{call}\n{error}"),
             (Some(call), None) => call,
@@ -235,7 +235,7 @@ impl Load {
         }
     }
 
-    fn says_errors(&self) -> bool {
+    fn should_format_errors(&self) -> bool {
         let is_few = || self.errors.load(Ordering::Relaxed) < ERROR_TEXTS_MAX;
         self.batch.kept || self.batch.recorded && is_few()
     }
@@ -244,8 +244,8 @@ impl Load {
     #[cold]
     fn describe(&self, task: StartedTaskRef, segment: &Segment, row: u32, executor: &Executor) -> bool {
         let may = executor.rate_limit.take(Instant::now());
-        if may && let Some(text) = self.batch.functions.text(segment, row, DESCRIBED_BYTES_MAX) {
-            executor.outcomes.say(FromExecutor::TaskStarted { task, text });
+        if may && let Some(text) = self.batch.functions.format_call(segment, row, DESCRIBED_BYTES_MAX) {
+            executor.outcomes.send_message(FromExecutor::TaskStarted { task, text });
         }
         may
     }
@@ -264,17 +264,17 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
-        last_error::want(self.says_errors());
+        last_error::set_wanted(self.should_format_errors());
         // A kill from before this load must not count against its first task.
-        self.die_with_subprocess(executor);
-        workspace::own().into_iter().for_each(|workspace| workspace.enter(self.batch.id));
-        executor.outcomes.take_up(self.sequence);
-        let current = Current::enter(active, lane, executor);
-        crate::stacks::enter(&executor.cell, lane, rustix::thread::gettid);
+        self.exit_if_subprocess_killed(executor);
+        workspace::current().into_iter().for_each(|workspace| workspace.enter(self.batch.id));
+        executor.outcomes.restart_clock(self.sequence);
+        let current = CurrentTask::enter(active, lane, executor);
+        crate::stacks::register_thread(&executor.cell, lane, rustix::thread::gettid);
         let mut worked = LoadExit::Exhausted;
         let tasks = &mut || worked = self.take_and_run(&current, lane, out, executor);
         // A lock must not be held while other lanes need it.
-        match self.range.len() >= MANY_TASKS && !executor.is_several() {
+        match self.range.len() >= MANY_TASKS && !executor.has_several_lanes() {
             true => program::run_many(tasks),
             false => tasks(),
         }
@@ -286,17 +286,17 @@ impl Load {
 
     fn take_and_run(
         &self,
-        current: &Current,
+        current: &CurrentTask,
         lane: u32,
         out: &mut Vec<u8>,
         executor: &Arc<Executor>,
     ) -> LoadExit {
-        let several = executor.is_several();
+        let several = executor.has_several_lanes();
         let (mut at, mut names) = (0, Vec::new());
-        let (mut describes, workspace) = (self.batch.recorded, workspace::own());
+        let (mut describes, workspace) = (self.batch.recorded, workspace::current());
         let mut is_prepared = executor.is_prepared.load(Ordering::Acquire);
         loop {
-            let Some(index) = executor.cell.take(self.sequence, lane, self.timed) else {
+            let Some(index) = executor.cell.take(self.sequence, lane, self.is_timed) else {
                 return LoadExit::Exhausted;
             };
             // Tasks are taken in ascending order, so this only ever goes forward.
@@ -314,21 +314,21 @@ impl Load {
             let (functions, identity) = (&self.batch.functions, self.identity);
             let mut ended = match unprepared {
                 None => {
-                    describes = describes && self.describe(current.begun(), segment, row, executor);
+                    describes = describes && self.describe(current.id(), segment, row, executor);
                     match call::as_future(functions, segment, row) {
                         None => call::run(
                             functions,
                             segment,
                             row,
                             identity,
-                            &self.given,
+                            &self.inputs,
                             out,
                             &mut names,
                         ),
                         Some(call) => {
                             match futures::begin(current, call, executor, out, &mut names) {
                                 Some(ended) => ended,
-                                None => return LoadExit::Waited,
+                                None => return LoadExit::Blocked,
                             }
                         }
                     }
@@ -340,33 +340,33 @@ impl Load {
                 let (taken, limit) = executor.cell.taken(self.sequence);
                 if is_due || taken >= limit || workspace.is_due() {
                     let outcome = (&mut ended, &mut *out, &mut names);
-                    self.end_in(workspace, current, outcome, taken >= limit, executor);
+                    self.end_task_in_workspace(workspace, current, outcome, taken >= limit, executor);
                 }
             }
             if is_due {
-                self.die_with_subprocess(executor);
+                self.exit_if_subprocess_killed(executor);
             }
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             if current.end(executor) {
-                self.end_late(current, codec, ended, out, &names, executor);
-                return LoadExit::Waited;
+                self.report_late_outcome(current, codec, ended, out, &names, executor);
+                return LoadExit::Blocked;
             }
             self.spool(current, codec, &ended, out, &names, executor);
-            executor.waiters.forget(current.begun());
-            executor.notes.end(executor, current.begun());
-            let Completion { tag, named } = ended;
+            executor.waiters.forget(current.id());
+            executor.notes.end(executor, current.id());
+            let Completion { tag, executions } = ended;
             let description = self.description(index, tag);
-            let outcome = Outcome { tag, string: out, names: &names, description: &description };
+            let outcome = Outcome { tag, payload: out, array_refs: &names, description: &description };
             let is_last = index + 1 == self.range.len();
             if self.chained
                 && !is_last
-                && !(named.is_empty() && self.given.hand_on(self.task(index), codec, outcome))
+                && !(executions.is_empty() && self.inputs.pass_to_next(self.task(index), codec, outcome))
             {
                 // The rest of the chain would lack its input.
                 executor.cell.lower_limit(self.sequence, |next, _| next);
             }
             let urgency = self.batch.urgency(tag);
-            executor.outcomes.push(self.sequence, index, codec, outcome, named, run_us, urgency);
+            executor.outcomes.push(self.sequence, index, codec, outcome, executions, run_us, urgency);
             call::shrink(out);
             if executor.lanes.must_yield() {
                 return LoadExit::Yielded;
@@ -377,20 +377,20 @@ impl Load {
     /// Adds the outputs of a task on a cluster to its outcome, and tells the program what it would lose. `is_last`: no task of
     /// this load follows.
     #[inline(never)]
-    fn end_in(
+    fn end_task_in_workspace(
         &self,
         workspace: &Workspace,
-        current: &Current,
+        current: &CurrentTask,
         (ended, out, names): (&mut Completion, &mut Vec<u8>, &mut Vec<u8>),
         is_last: bool,
         executor: &Executor,
     ) {
-        let (task, tag, is_native) = (current.begun(), ended.tag, executor.is_native);
+        let (task, tag, is_native) = (current.id(), ended.tag, executor.is_native);
         let (has_value, recurs, forwards) = (is_value(tag), tag == RUN_AGAIN, tag == FORWARDED);
         let end =
-            TaskEnd { task, has_value, recurs, forwards, named: &ended.named, is_last, is_native };
+            TaskEnd { task, has_value, recurs, forwards, executions: &ended.executions, is_last, is_native };
         if workspace.is_due() {
-            super::tasks::has_returned();
+            super::tasks::stop_timeout();
         }
         let (mut lookups, mut lines) = (Vec::new(), Vec::new());
         match workspace.end_task(end, &mut lookups, &mut lines) {
@@ -402,7 +402,7 @@ impl Load {
         // Each is said only once, so the limit on log lines must not drop it.
         for some in lines.chunks(NOTES_MAX) {
             let notes = some.iter().map(|line| (task, TaskMessage::Line(line.clone())));
-            executor.outcomes.say(FromExecutor::Notes(notes.collect()));
+            executor.outcomes.send_message(FromExecutor::Notes(notes.collect()));
         }
         if is_last {
             allhands_os::c_output::flush();
@@ -413,23 +413,23 @@ impl Load {
 
     /// Does what precedes the first task of the process, as a part of that task. Returns why tasks cannot run, if so.
     #[cold]
-    fn prepare(&self, current: &Current, executor: &Arc<Executor>) -> Option<Box<Cause>> {
+    fn prepare(&self, current: &CurrentTask, executor: &Arc<Executor>) -> Option<Box<Cause>> {
         let failed =
             self.env().iter().rfind(|(name, _)| name == initializer::INITIALIZER).and_then(
                 |(_, value)| {
                     current.untimed(executor, || initializer::run(value, self.batch.id).err())
                 },
             );
-        last_error::want(self.says_errors());
+        last_error::set_wanted(self.should_format_errors());
         executor.is_prepared.fetch_or(failed.is_none(), Ordering::Release);
         failed.map(Box::new)
     }
 
     /// Ends the executor if a [subprocess](crate::subprocesses) may have been killed, so that its tasks run again.
     #[inline]
-    pub(super) fn die_with_subprocess(&self, executor: &Executor) {
+    pub(super) fn exit_if_subprocess_killed(&self, executor: &Executor) {
         if self.batch.idempotent && executor.subprocesses.may_be_killed() {
-            watch::end_group();
+            watch::kill_process_group();
         }
     }
 
@@ -437,7 +437,7 @@ impl Load {
     #[inline]
     fn spool(
         &self,
-        current: &Current,
+        current: &CurrentTask,
         codec: u8,
         ended: &Completion,
         value: &[u8],
@@ -445,8 +445,8 @@ impl Load {
         executor: &Executor,
     ) {
         let Some(spool) = &self.batch.spool else { return };
-        let task = current.begun();
-        let is_plain = ended.tag == DONE && ended.named.is_empty() && names.is_empty();
+        let task = current.id();
+        let is_plain = ended.tag == DONE && ended.executions.is_empty() && names.is_empty();
         // A task may return a partial result when it cannot reach its program any more, or when it is cancelled.
         if watch::is_worker_alive()
             && is_plain
@@ -467,22 +467,22 @@ impl Load {
     }
 
     /// Reports the outcome of a task that had blocked.
-    fn end_late(
+    fn report_late_outcome(
         &self,
-        current: &Current,
+        current: &CurrentTask,
         codec: u8,
         ended: Completion,
         out: &mut Vec<u8>,
-        names: &[u8],
+        array_refs: &[u8],
         executor: &Executor,
     ) {
-        self.spool(current, codec, &ended, out, names, executor);
-        let (task, Completion { tag, named }) = (current.begun(), ended);
+        self.spool(current, codec, &ended, out, array_refs, executor);
+        let (task, Completion { tag, executions }) = (current.id(), ended);
         executor.waiters.forget(task);
         executor.notes.end(executor, task);
         let description = self.description(task.position, tag);
-        let outcome = Outcome { tag, string: out, names, description: &description };
-        executor.outcomes.late(task, self.task(task.position).index, codec, outcome, named);
+        let outcome = Outcome { tag, payload: out, array_refs, description: &description };
+        executor.outcomes.send_late_outcome(task, self.task(task.position).index, codec, outcome, executions);
         call::shrink(out);
     }
 
@@ -494,12 +494,12 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
-        last_error::want(self.says_errors());
+        last_error::set_wanted(self.should_format_errors());
         let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
         if let Some(mut ended) = future.resume(&current, &mut out, &mut names) {
-            if let Some(workspace) = workspace::own() {
-                self.end_in(
+            if let Some(workspace) = workspace::current() {
+                self.end_task_in_workspace(
                     workspace,
                     &current,
                     (&mut ended, &mut out, &mut names),
@@ -507,9 +507,9 @@ impl Load {
                     executor,
                 );
             }
-            self.die_with_subprocess(executor);
+            self.exit_if_subprocess_killed(executor);
             current.end(executor);
-            self.end_late(&current, codec, ended, &mut out, &names, executor);
+            self.report_late_outcome(&current, codec, ended, &mut out, &names, executor);
         }
         current.leave(executor);
         executor.cell.set_idle(current.lane());

@@ -17,7 +17,7 @@ use allhands_common::wire::note::{Line, NOTES_MAX, TaskMessage};
 use super::threads::Executor;
 
 /// The interval between sends.
-const EVERY: Duration = Duration::from_millis(100);
+const SEND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most buffered lines. Each has at most 4 KiB, so they fit one message.
 const LINES_WAITING_MAX: usize = NOTES_MAX / 2;
@@ -35,7 +35,7 @@ pub(super) struct Notes {
     /// Held while sending, so that an ending task can wait for its lines and nothing else.
     sending: Mutex<()>,
     /// Whether anything is buffered or being sent.
-    any: AtomicBool,
+    has_pending: AtomicBool,
 }
 
 #[derive(Default)]
@@ -45,15 +45,15 @@ struct State {
     /// The last task that lost a line, and the number of dropped lines.
     dropped: Option<(StartedTaskRef, u32)>,
     /// The start of the current one-second window, and the lines in it.
-    second: Option<(Instant, u32)>,
+    rate_window: Option<(Instant, u32)>,
     sender: Option<Thread>,
 }
 
 impl Notes {
     /// Buffers a log line.
-    pub(super) fn line(&self, executor: &Arc<Executor>, task: StartedTaskRef, line: Line) {
+    pub(super) fn push_line(&self, executor: &Arc<Executor>, task: StartedTaskRef, line: Line) {
         let mut state = self.state();
-        if state.lines.len() >= LINES_WAITING_MAX || !state.may_say() {
+        if state.lines.len() >= LINES_WAITING_MAX || !state.admit_line() {
             let before = state.dropped.map_or(0, |(_, lines)| lines);
             state.dropped = Some((task, before.saturating_add(1)));
         } else {
@@ -74,18 +74,18 @@ impl Notes {
     /// Flushes the lines of an ending task, so that they precede its outcome.
     #[inline]
     pub(super) fn end(&self, executor: &Executor, task: StartedTaskRef) {
-        if self.any.load(Ordering::Relaxed) {
-            self.flush_of(executor, task);
+        if self.has_pending.load(Ordering::Relaxed) {
+            self.flush_for_task(executor, task);
         }
     }
 
     #[cold]
-    fn flush_of(&self, executor: &Executor, task: StartedTaskRef) {
+    fn flush_for_task(&self, executor: &Executor, task: StartedTaskRef) {
         let mut state = self.state();
         state.progress.remove(&task);
-        let says_nothing = state.lines.is_empty() && state.dropped.is_none();
+        let has_no_lines = state.lines.is_empty() && state.dropped.is_none();
         drop(state);
-        if says_nothing {
+        if has_no_lines {
             // The task's lines may be in a send that is under way.
             drop(self.sending());
         } else {
@@ -97,16 +97,16 @@ impl Notes {
         let sending = self.sending();
         let messages = self.state().take();
         if !messages.is_empty() {
-            executor.outcomes.say(FromExecutor::Notes(messages));
+            executor.outcomes.send_message(FromExecutor::Notes(messages));
         }
         let state = self.state();
-        self.any.store(!state.is_empty(), Ordering::Relaxed);
+        self.has_pending.store(!state.is_empty(), Ordering::Relaxed);
         drop((state, sending));
     }
 
     /// Wakes or starts the sender thread.
     fn wake(&self, executor: &Arc<Executor>, mut state: MutexGuard<'_, State>) {
-        if self.any.swap(true, Ordering::Relaxed) && state.sender.is_some() {
+        if self.has_pending.swap(true, Ordering::Relaxed) && state.sender.is_some() {
             return;
         }
         match &state.sender {
@@ -132,13 +132,13 @@ impl Notes {
 
 impl State {
     /// Counts a line, and returns whether the rate limit allows it.
-    fn may_say(&mut self) -> bool {
+    fn admit_line(&mut self) -> bool {
         let now = Instant::now();
-        let (since, lines) = match self.second {
+        let (since, lines) = match self.rate_window {
             Some((since, lines)) if since.elapsed() < Duration::from_secs(1) => (since, lines),
             Some(_) | None => (now, 0),
         };
-        self.second = Some((since, lines + 1));
+        self.rate_window = Some((since, lines + 1));
         lines < LINES_PER_SECOND_MAX
     }
 
@@ -163,10 +163,10 @@ impl State {
 fn start(executor: &Arc<Executor>) -> io::Result<Thread> {
     let executor = Arc::clone(executor);
     let send = move || loop {
-        while !executor.notes.any.load(Ordering::Relaxed) {
+        while !executor.notes.has_pending.load(Ordering::Relaxed) {
             std::thread::park();
         }
-        std::thread::sleep(EVERY);
+        std::thread::sleep(SEND_INTERVAL);
         executor.notes.flush(&executor);
     };
     let thread = std::thread::Builder::new().name("allhands-notes".into());
@@ -186,9 +186,9 @@ mod tests {
     #[test]
     fn executor_sends_log_lines_a_count_of_dropped_lines_and_the_latest_progress() {
         let mut state = State::default();
-        let allowed = (0..=LINES_PER_SECOND_MAX).filter(|_| state.may_say()).count();
+        let allowed = (0..=LINES_PER_SECOND_MAX).filter(|_| state.admit_line()).count();
         assert!(allowed >= LINES_PER_SECOND_MAX as usize, "{allowed}");
-        assert!(!state.may_say() || state.second.unwrap().1 < LINES_PER_SECOND_MAX);
+        assert!(!state.admit_line() || state.rate_window.unwrap().1 < LINES_PER_SECOND_MAX);
         state.lines.push((begun(1), Line::new(Level::Info, "a", &[])));
         state.progress.insert(begun(1), (1, 3));
         state.progress.insert(begun(1), (2, 3));

@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The interval between tokens. Formatting and sending one description takes a thousandth of it.
-const EVERY: Duration = Duration::from_millis(50);
+const TOKEN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The bucket's capacity.
 const BURST: u32 = 32;
@@ -17,8 +17,8 @@ impl RateLimit {
     /// Takes a token. Returns `false` if there is none.
     pub(super) fn take(&self, now: Instant) -> bool {
         let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = full.map_or(now, |full| full.max(now)) + EVERY;
-        let may = next <= now + EVERY * BURST;
+        let next = full.map_or(now, |full| full.max(now)) + TOKEN_INTERVAL;
+        let may = next <= now + TOKEN_INTERVAL * BURST;
         if may {
             *full = Some(next);
         }
@@ -34,6 +34,6 @@ mod tests {
     fn rate_limit_allows_a_burst_then_a_steady_rate() {
         let (rate_limit, start) = (RateLimit::default(), Instant::now());
         let taken = |now| (0..1000).filter(|_| rate_limit.take(now)).count() as u32;
-        assert_eq!([0, 3, 1000].map(|times| taken(start + EVERY * times)), [BURST, 3, BURST]);
+        assert_eq!([0, 3, 1000].map(|times| taken(start + TOKEN_INTERVAL * times)), [BURST, 3, BURST]);
     }
 }

@@ -49,58 +49,58 @@ pub(super) struct State {
     /// The task's own thread.
     pub(super) thread: Pid,
     /// Whether the task has blocked, and so has left its load.
-    has_waited: bool,
+    has_blocked: bool,
     /// Set while the task is blocked.
     pause: Option<Pause>,
     /// Whether it wants the process to itself.
-    is_alone: bool,
+    reserves_process: bool,
     /// Whether it cannot own a thread, and so is not among the [`Seats`].
     is_ruled_out: bool,
     /// What each of its waiting threads waits for.
     waits: BTreeMap<WaitId, Vec<Awaited>>,
     last_wait: WaitId,
     /// Set if the task is blocked because its own thread is [stuck](super::stalls) on this.
-    pub(super) stuck: Option<BlockedOn>,
+    pub(super) stuck_on: Option<BlockedOn>,
     pub(super) calls: Calls,
     /// Outcomes that its futures await, whichever task requested them first.
     pub(super) awaited: BTreeSet<Awaited>,
     /// Outcomes that the worker will deliver without another request.
     pub(super) watched: BTreeSet<Awaited>,
     /// Since when the task has been polling for missing outcomes while holding its lane.
-    pub(super) in_vain: Option<Instant>,
+    pub(super) polling_since: Option<Instant>,
 }
 
 /// When a blocked task started, and when it blocked, by the cell's clock.
 #[derive(Debug, Clone, Copy)]
 struct Pause {
     started_us: u64,
-    since_us: u64,
+    blocked_at_us: u64,
 }
 
 /// The seats of the tasks that may own a thread.
 #[derive(Default)]
 pub(super) struct Seats {
-    list: Mutex<List>,
+    list: Mutex<SeatList>,
     /// Signalled when a seat is removed.
-    left: Condvar,
+    removed: Condvar,
     /// Whether a thread has ever had to look for its task here.
-    has_guests: AtomicBool,
+    has_helper_threads: AtomicBool,
     /// How many more loads are given back, because a task wants the process to itself. Only so many can have been on
     /// their way. If more come, the worker has no other place for them.
-    refusals: AtomicU32,
+    loads_to_refuse: AtomicU32,
 }
 
 #[derive(Default)]
-struct List {
+struct SeatList {
     by_address: BTreeMap<usize, Arc<Seat>>,
     removals: u64,
     /// How many threads wait for a removal.
     waiting: usize,
     /// Since when threads have found several tasks.
-    crowded_since: Option<Instant>,
+    ambiguous_since: Option<Instant>,
 }
 
-impl List {
+impl SeatList {
     fn add(&mut self, seat: &Arc<Seat>) {
         self.by_address.insert(Arc::as_ptr(seat).addr(), Arc::clone(seat));
     }
@@ -114,14 +114,14 @@ impl List {
 }
 
 impl Seats {
-    fn list(&self) -> MutexGuard<'_, List> {
+    fn list(&self) -> MutexGuard<'_, SeatList> {
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait<'a>(&self, mut list: MutexGuard<'a, List>, until: Instant) -> MutexGuard<'a, List> {
+    fn wait<'a>(&self, mut list: MutexGuard<'a, SeatList>, until: Instant) -> MutexGuard<'a, SeatList> {
         let left = until.saturating_duration_since(Instant::now());
         list.waiting += 1;
-        list = self.left.wait_timeout(list, left).unwrap_or_else(PoisonError::into_inner).0;
+        list = self.removed.wait_timeout(list, left).unwrap_or_else(PoisonError::into_inner).0;
         list.waiting -= 1;
         list
     }
@@ -135,17 +135,17 @@ impl Seats {
         list.by_address.remove(&Arc::as_ptr(seat).addr());
         list.removals += 1;
         if list.waiting > 0 {
-            self.left.notify_all();
+            self.removed.notify_all();
         }
     }
 
     /// Adds `seat` when there is no other, or when the others stay.
-    fn add_in_turn(&self, seat: &Arc<Seat>) {
+    fn add_when_alone(&self, seat: &Arc<Seat>) {
         let mut list = self.list();
         let (mut removals, mut until) = (None, Instant::now() + INITIAL_SOLE_TASK_TIMEOUT);
         while !list.by_address.is_empty() && Instant::now() < until {
             list = self.wait(list, until);
-            if self.has_guests.load(Ordering::SeqCst) && removals != Some(list.removals) {
+            if self.has_helper_threads.load(Ordering::SeqCst) && removals != Some(list.removals) {
                 (removals, until) = (Some(list.removals), Instant::now() + SOLE_TASK_TIMEOUT);
             }
         }
@@ -162,15 +162,15 @@ impl Seats {
     /// # Errors
     /// There is none, or there are several.
     pub(super) fn owner(&self, may_wait: bool) -> Result<(Arc<Seat>, u32), TaskCallError> {
-        self.has_guests.store(true, Ordering::SeqCst);
+        self.has_helper_threads.store(true, Ordering::SeqCst);
         let mut list = self.list();
         loop {
             let mut running = list.running(2);
             if running.len() < 2 {
-                list.crowded_since = None;
+                list.ambiguous_since = None;
                 return running.pop().ok_or(TaskCallError::Ended);
             }
-            let until = *list.crowded_since.get_or_insert_with(Instant::now) + SOLE_TASK_TIMEOUT;
+            let until = *list.ambiguous_since.get_or_insert_with(Instant::now) + SOLE_TASK_TIMEOUT;
             if !may_wait || Instant::now() >= until {
                 return Err(TaskCallError::UnknownTask);
             }
@@ -181,7 +181,7 @@ impl Seats {
     /// Whether a load that is about to start must be given back.
     pub(super) fn refuses_load(&self) -> bool {
         let one_less = |left: u32| left.checked_sub(1);
-        self.refusals.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less).is_ok()
+        self.loads_to_refuse.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_less).is_ok()
     }
 }
 
@@ -194,17 +194,17 @@ impl Seat {
         let state = State {
             lane,
             thread: THREAD.with(|thread| *thread),
-            has_waited: false,
+            has_blocked: false,
             pause: None,
-            is_alone: false,
+            reserves_process: false,
             is_ruled_out: false,
             waits: BTreeMap::new(),
             last_wait: 0,
-            stuck: None,
+            stuck_on: None,
             calls: Calls::default(),
             awaited: BTreeSet::new(),
             watched: BTreeSet::new(),
-            in_vain: None,
+            polling_since: None,
         };
         Arc::new(Self {
             active: Arc::clone(active),
@@ -233,67 +233,67 @@ impl Seat {
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
         place: u32,
-    ) -> Held<'a> {
-        self.held(executor, place, self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    ) -> TaskGuard<'a> {
+        self.guard(executor, place, self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Locks the state of the task at `place`, which cannot end meanwhile.
     ///
     /// # Errors
     /// It has ended.
-    pub(super) fn hold<'a>(
+    pub(super) fn lock_if_running<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
         place: u32,
-    ) -> Result<Held<'a>, TaskCallError> {
-        self.lock(executor, place).check().ok_or(TaskCallError::Ended)
+    ) -> Result<TaskGuard<'a>, TaskCallError> {
+        self.lock(executor, place).if_running().ok_or(TaskCallError::Ended)
     }
 
     /// Like [`Self::hold`], but gives up if another thread holds the state.
-    pub(super) fn try_hold<'a>(
+    pub(super) fn try_lock_if_running<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
         place: u32,
-    ) -> Option<Held<'a>> {
-        self.held(executor, place, self.state.try_lock().ok()?).check()
+    ) -> Option<TaskGuard<'a>> {
+        self.guard(executor, place, self.state.try_lock().ok()?).if_running()
     }
 
-    fn held<'a>(
+    fn guard<'a>(
         self: &'a Arc<Self>,
         executor: &'a Arc<Executor>,
         position: u32,
         state: MutexGuard<'a, State>,
-    ) -> Held<'a> {
+    ) -> TaskGuard<'a> {
         self.is_used.store(true, Ordering::SeqCst);
         let task = StartedTaskRef { sequence: self.active.load.sequence, position };
-        Held { seat: self, executor, task, state }
+        TaskGuard { seat: self, executor, task, state }
     }
 }
 
 /// A running task, locked.
-pub(super) struct Held<'a> {
+pub(super) struct TaskGuard<'a> {
     pub(super) seat: &'a Arc<Seat>,
     pub(super) executor: &'a Arc<Executor>,
     pub(super) task: StartedTaskRef,
     pub(super) state: MutexGuard<'a, State>,
 }
 
-impl Held<'_> {
-    fn check(self) -> Option<Self> {
+impl TaskGuard<'_> {
+    fn if_running(self) -> Option<Self> {
         (self.seat.running.load(Ordering::SeqCst) == self.task.position + 1).then_some(self)
     }
 
     #[cold]
     fn end(mut self) -> Option<u32> {
         self.executor.waiters.wake(self.task);
-        self.state.stuck = None;
+        self.state.stuck_on = None;
         self.take_lane();
         self.executor.stalls.end_waits(std::mem::take(&mut self.state.waits).len());
-        self.set_alone(false);
+        self.set_reserves_process(false);
         let state = &mut *self.state;
-        (state.calls, state.awaited, state.watched, state.in_vain) = Default::default();
+        (state.calls, state.awaited, state.watched, state.polling_since) = Default::default();
         self.seat.is_used.store(false, Ordering::SeqCst);
-        state.has_waited.then_some(state.lane)
+        state.has_blocked.then_some(state.lane)
     }
 
     /// The task's lane, unless it is blocked.
@@ -303,14 +303,14 @@ impl Held<'_> {
 
     /// How long the task has run, without the time for which it was blocked. Known only if it has a timeout.
     pub(super) fn run_time(&self) -> Duration {
-        let Pause { started_us, since_us } = self.state.pause.unwrap_or_else(|| self.pause());
-        Duration::from_micros(since_us.saturating_sub(started_us))
+        let Pause { started_us, blocked_at_us } = self.state.pause.unwrap_or_else(|| self.pause());
+        Duration::from_micros(blocked_at_us.saturating_sub(started_us))
     }
 
     fn pause(&self) -> Pause {
         Pause {
             started_us: self.executor.cell.started_us(self.state.lane),
-            since_us: monotonic_us(),
+            blocked_at_us: monotonic_us(),
         }
     }
 
@@ -318,7 +318,7 @@ impl Held<'_> {
     pub(super) fn watch(&mut self, mut of: Vec<Awaited>) {
         of.retain(|of| self.state.watched.insert(*of));
         for of in of.chunks(WATCHED_MAX) {
-            self.executor.outcomes.say(FromExecutor::Watch { task: self.task, awaited: of.to_vec() });
+            self.executor.outcomes.send_message(FromExecutor::Watch { task: self.task, awaited: of.to_vec() });
         }
     }
 
@@ -335,12 +335,12 @@ impl Held<'_> {
     }
 
     /// Like [`Self::begin_wait`] for a future that leaves its thread. Also returns the lane, which the thread keeps.
-    pub(super) fn set_aside(
+    pub(super) fn suspend_future(
         &mut self,
         on: Vec<Awaited>,
         wake: Wake,
     ) -> Result<(WaitId, u32), TaskCallError> {
-        self.state.stuck = None;
+        self.state.stuck_on = None;
         self.take_lane();
         Ok((self.add_wait(on, wake, true)?, self.state.lane))
     }
@@ -352,7 +352,7 @@ impl Held<'_> {
         keeps_lane: bool,
     ) -> Result<WaitId, TaskCallError> {
         // Another thread acts for the task, through its context.
-        self.be_present();
+        self.register_as_owner();
         self.state.last_wait += 1;
         let id = self.state.last_wait;
         if !self.executor.waiters.park(self.task, id, wake) {
@@ -395,7 +395,7 @@ impl Held<'_> {
             self.resume(lane);
         }
         if self.state.waits.is_empty() {
-            self.state.stuck = None;
+            self.state.stuck_on = None;
             self.wait_for_turn();
             self.take_lane();
         } else {
@@ -411,20 +411,20 @@ impl Held<'_> {
     }
 
     /// Blocks the task, whose own thread is stuck `on` something.
-    pub(super) fn stick(&mut self, on: BlockedOn) {
-        self.state.stuck = Some(on);
+    pub(super) fn mark_stuck(&mut self, on: BlockedOn) {
+        self.state.stuck_on = Some(on);
         if self.block(false).is_err() {
-            self.state.stuck = None;
+            self.state.stuck_on = None;
         }
     }
 
     /// Resumes a task that is no longer stuck, unless it waits or no lane is free.
-    pub(super) fn unstick(&mut self) {
+    pub(super) fn mark_unstuck(&mut self) {
         if self.state.waits.is_empty() {
             let Some(lane) = self.executor.lanes.resume_unless_full() else { return };
             self.resume(lane);
         }
-        self.state.stuck = None;
+        self.state.stuck_on = None;
     }
 
     /// Tells the worker what the task waits for now, and gives up its lane if it has one.
@@ -436,46 +436,46 @@ impl Held<'_> {
             self.watch(on.split_off(BLOCKED_ON_MAX));
         }
         if self.state.pause.is_some() {
-            executor.outcomes.say(FromExecutor::Resumed { task });
-            self.mind_threads();
-            executor.outcomes.say(FromExecutor::Blocked { task, on, run_us: None });
+            executor.outcomes.send_message(FromExecutor::Resumed { task });
+            self.update_thread_ownership();
+            executor.outcomes.send_message(FromExecutor::Blocked { task, on, run_us: None });
             return Ok(());
         }
-        let (pause, State { lane, has_waited, .. }) = (self.pause(), &*self.state);
-        let (active, lane, has_waited) = (&self.seat.active, *lane, *has_waited);
-        self.mind_threads();
+        let (pause, State { lane, has_blocked, .. }) = (self.pause(), &*self.state);
+        let (active, lane, has_waited) = (&self.seat.active, *lane, *has_blocked);
+        self.update_thread_ownership();
         let blocked = match keeps_lane {
-            true => executor.set_aside(active, lane, has_waited, task, on),
+            true => executor.suspend_future(active, lane, has_waited, task, on),
             false => executor.suspend(active, lane, has_waited, task, on),
         };
-        blocked.inspect_err(|_| self.be_present())?;
-        (self.state.pause, self.state.has_waited) = (Some(pause), true);
+        blocked.inspect_err(|_| self.register_as_owner())?;
+        (self.state.pause, self.state.has_blocked) = (Some(pause), true);
         Ok(())
     }
 
     /// Before the task blocks: rules it out as the owner of threads, or else asks for the process.
-    fn mind_threads(&mut self) {
+    fn update_thread_ownership(&mut self) {
         let Executor { seats, outcomes, is_native, may_reserve, .. } = &**self.executor;
         if !is_native || self.state.is_ruled_out {
             return;
         }
         let has_threads = own_threads::may_have_others();
-        let is_alone = has_threads && *may_reserve && seats.running(2).len() == 1;
-        self.set_alone(is_alone);
-        if is_alone {
-            let is_needed = seats.has_guests.load(Ordering::SeqCst);
-            outcomes.say(FromExecutor::Reserve { task: self.task, is_needed });
-        } else if !has_threads && self.state.stuck.is_none() {
+        let reserves_process = has_threads && *may_reserve && seats.running(2).len() == 1;
+        self.set_reserves_process(reserves_process);
+        if reserves_process {
+            let is_needed = seats.has_helper_threads.load(Ordering::SeqCst);
+            outcomes.send_message(FromExecutor::Reserve { task: self.task, is_needed });
+        } else if !has_threads && self.state.stuck_on.is_none() {
             self.state.is_ruled_out = true;
             seats.remove(self.seat);
         }
     }
 
     /// Sets whether loads are given back. That outlasts a pause: a load may be about to start when the task resumes.
-    fn set_alone(&mut self, is_alone: bool) {
-        if std::mem::replace(&mut self.state.is_alone, is_alone) || is_alone {
-            let refusals = if is_alone { SLOTS as u32 } else { 0 };
-            self.executor.seats.refusals.store(refusals, Ordering::SeqCst);
+    fn set_reserves_process(&mut self, reserves_process: bool) {
+        if std::mem::replace(&mut self.state.reserves_process, reserves_process) || reserves_process {
+            let refusals = if reserves_process { SLOTS as u32 } else { 0 };
+            self.executor.seats.loads_to_refuse.store(refusals, Ordering::SeqCst);
         }
     }
 
@@ -484,15 +484,15 @@ impl Held<'_> {
         let Executor { seats, may_reserve, .. } = &**self.executor;
         if self.state.is_ruled_out
             && *may_reserve
-            && (seats.has_guests.load(Ordering::SeqCst) || own_threads::may_have_others())
+            && (seats.has_helper_threads.load(Ordering::SeqCst) || own_threads::may_have_others())
         {
-            seats.add_in_turn(self.seat);
-            self.set_alone(true);
+            seats.add_when_alone(self.seat);
+            self.set_reserves_process(true);
         }
     }
 
     /// From now on the task may own threads.
-    fn be_present(&mut self) {
+    fn register_as_owner(&mut self) {
         if std::mem::take(&mut self.state.is_ruled_out) {
             self.executor.seats.add(self.seat);
         }
@@ -510,13 +510,13 @@ impl Held<'_> {
         // Time spent blocked does not count towards the timeout.
         let started_us = match self.state.pause.take() {
             None | Some(Pause { started_us: 0, .. }) => 0,
-            Some(pause) => pause.started_us.saturating_add(monotonic_us() - pause.since_us),
+            Some(pause) => pause.started_us.saturating_add(monotonic_us() - pause.blocked_at_us),
         };
-        (self.state.lane, self.state.in_vain) = (lane, None);
-        self.be_present();
+        (self.state.lane, self.state.polling_since) = (lane, None);
+        self.register_as_owner();
         let StartedTaskRef { sequence, position: index } = self.task;
-        crate::stacks::enter(cell, lane, || self.state.thread);
+        crate::stacks::register_thread(cell, lane, || self.state.thread);
         cell.set_running(lane, Running { sequence, index, started_us });
-        outcomes.say(FromExecutor::Resumed { task: self.task });
+        outcomes.send_message(FromExecutor::Resumed { task: self.task });
     }
 }

@@ -16,35 +16,35 @@ use super::seats::Seat;
 use super::threads::Executor;
 
 /// The time between scans while no task is stuck.
-const EVERY: Duration = Duration::from_millis(10);
+const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The time until a suspect is checked again; most locks are held more briefly. It is also the time between scans while tasks are stuck. It then grows whenever freeing a slot only gets the next task stuck too.
-const SOON: Duration = Duration::from_millis(1);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The pause after a scan is at least this many times the scan's duration, since a scan may cover thousands of threads.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
 
-const NAME: &str = "allhands-stalls";
+const THREAD_NAME: &str = "allhands-stalls";
 
 /// The threads that run no code of tasks, and so hold none of their locks.
-const SERVANTS: [&str; 6] =
-    [NAME, "allhands-flush", "allhands-maps", "allhands-notes", "allhands-read", "allhands-watch"];
+const INTERNAL_THREADS: [&str; 6] =
+    [THREAD_NAME, "allhands-flush", "allhands-maps", "allhands-notes", "allhands-read", "allhands-watch"];
 
 /// Counts the waits of this process, for the watchdog thread.
 #[derive(Default)]
 pub(super) struct Stalls {
-    begun: AtomicUsize,
-    ended: AtomicUsize,
+    waits_begun: AtomicUsize,
+    waits_ended: AtomicUsize,
     /// `None` if it could not be started.
     thread: OnceLock<Option<Thread>>,
 }
 
 impl Stalls {
     pub(super) fn begin_wait(&self, executor: &Arc<Executor>) {
-        self.begun.fetch_add(1, Ordering::SeqCst);
+        self.waits_begun.fetch_add(1, Ordering::SeqCst);
         let start = || {
             let (builder, executor) =
-                (thread::Builder::new().name(NAME.into()), Arc::clone(executor));
+                (thread::Builder::new().name(THREAD_NAME.into()), Arc::clone(executor));
             Some(own_threads::spawn(builder, move || watch(&executor)).ok()?.thread().clone())
         };
         if executor.is_native {
@@ -53,76 +53,76 @@ impl Stalls {
     }
 
     pub(super) fn end_waits(&self, waits: usize) {
-        self.ended.fetch_add(waits, Ordering::SeqCst);
+        self.waits_ended.fetch_add(waits, Ordering::SeqCst);
     }
 
     fn any_waits(&self) -> bool {
-        self.ended.load(Ordering::SeqCst) < self.begun.load(Ordering::SeqCst)
+        self.waits_ended.load(Ordering::SeqCst) < self.waits_begun.load(Ordering::SeqCst)
     }
 }
 
 /// What a scan has found.
 #[derive(Default)]
-struct Seen {
+struct ScanResult {
     /// Tasks that seem stuck for the first time.
     suspects: BTreeMap<StartedTaskRef, BlockedOn>,
-    has_freed: bool,
+    has_freed_slot: bool,
     /// Tasks that count as stuck.
     stuck: Vec<(Arc<Seat>, u32)>,
     /// Whether a task was skipped because it could not be locked.
-    has_missed: bool,
+    has_skipped_task: bool,
 }
 
 #[expect(clippy::disallowed_methods, reason = "nobody says when a thread falls asleep")]
 fn watch(executor: &Arc<Executor>) {
     let stalls = &executor.stalls;
-    let (mut seen, mut pause) = (Seen::default(), EVERY);
+    let (mut seen, mut pause) = (ScanResult::default(), SCAN_INTERVAL);
     let (mut ended, mut in_vain, mut revives_at) = (0, 0, Instant::now());
     loop {
-        while !stalls.any_waits() && seen.stuck.is_empty() && !seen.has_missed {
+        while !stalls.any_waits() && seen.stuck.is_empty() && !seen.has_skipped_task {
             thread::park();
         }
         thread::sleep(pause);
         let begun = Instant::now();
         seen = scan(executor, &seen.suspects);
-        let before = std::mem::replace(&mut ended, stalls.ended.load(Ordering::SeqCst));
-        in_vain = if ended == before { in_vain + u32::from(seen.has_freed) } else { 0 };
+        let before = std::mem::replace(&mut ended, stalls.waits_ended.load(Ordering::SeqCst));
+        in_vain = if ended == before { in_vain + u32::from(seen.has_freed_slot) } else { 0 };
         pause = match &seen {
-            Seen { suspects, .. } if !suspects.is_empty() => SOON,
-            Seen { stuck, .. } if !stuck.is_empty() => SOON * (1 + 4 * in_vain),
-            _ => EVERY,
+            ScanResult { suspects, .. } if !suspects.is_empty() => RECHECK_INTERVAL,
+            ScanResult { stuck, .. } if !stuck.is_empty() => RECHECK_INTERVAL * (1 + 4 * in_vain),
+            _ => SCAN_INTERVAL,
         };
         pause = pause.max(begun.elapsed() * PAUSE_TO_SCAN_RATIO);
         let begun = Instant::now();
         if begun >= revives_at {
-            revive(executor, &seen.stuck);
+            resume_unstuck(executor, &seen.stuck);
             revives_at = begun + begun.elapsed() * PAUSE_TO_SCAN_RATIO;
         }
     }
 }
 
 /// Blocks the `suspects` that are still asleep.
-fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> Seen {
-    let (mut seen, mut are_all_asleep) = (Seen::default(), None);
+fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>) -> ScanResult {
+    let (mut seen, mut are_all_asleep) = (ScanResult::default(), None);
     for (seat, place) in executor.seats.running(usize::MAX) {
-        let Some(mut held) = seat.try_hold(executor, place) else {
-            seen.has_missed = true;
+        let Some(mut held) = seat.try_lock_if_running(executor, place) else {
+            seen.has_skipped_task = true;
             continue;
         };
         if held.lane().is_some()
             && executor.stalls.any_waits()
             && let Some(on) = BlockedOn::of_thread(held.state.thread)
             && (on.is_on_static()
-                || *are_all_asleep.get_or_insert_with(|| blocked::are_all_blocked(&SERVANTS)))
+                || *are_all_asleep.get_or_insert_with(|| blocked::are_all_blocked(&INTERNAL_THREADS)))
         {
             if suspects.get(&held.task) == Some(&on) {
-                held.stick(on);
-                seen.has_freed = true;
+                held.mark_stuck(on);
+                seen.has_freed_slot = true;
             } else {
                 seen.suspects.insert(held.task, on);
             }
         }
-        if held.state.stuck.is_some() {
+        if held.state.stuck_on.is_some() {
             seen.stuck.push((Arc::clone(&seat), place));
         }
     }
@@ -130,10 +130,10 @@ fn scan(executor: &Arc<Executor>, suspects: &BTreeMap<StartedTaskRef, BlockedOn>
 }
 
 /// Resumes the tasks that are no longer stuck.
-fn revive(executor: &Arc<Executor>, stuck: &[(Arc<Seat>, u32)]) {
-    for mut held in stuck.iter().filter_map(|(seat, place)| seat.try_hold(executor, *place)) {
-        if held.state.stuck.is_some_and(|on| BlockedOn::of_thread(held.state.thread) != Some(on)) {
-            held.unstick();
+fn resume_unstuck(executor: &Arc<Executor>, stuck: &[(Arc<Seat>, u32)]) {
+    for mut held in stuck.iter().filter_map(|(seat, place)| seat.try_lock_if_running(executor, *place)) {
+        if held.state.stuck_on.is_some_and(|on| BlockedOn::of_thread(held.state.thread) != Some(on)) {
+            held.mark_unstuck();
         }
     }
 }

@@ -16,65 +16,65 @@ use crate::collect::Outcome;
 use crate::program::{self, CallStatus, Codec};
 
 /// The outcomes from which a load's arguments are built, by task.
-pub(super) struct GivenOutcomes {
+pub(super) struct InputOutcomes {
     /// Outcomes sent with the load.
-    given: BTreeMap<Awaited, Segment>,
+    sent_with_load: BTreeMap<Awaited, Segment>,
     /// In a chain, the outcome of the previous task.
-    last: Mutex<Option<(TaskId, Segment)>>,
+    previous_in_chain: Mutex<Option<(TaskId, Segment)>>,
 }
 
 /// The resolved arguments of one call.
-pub(super) struct Filled {
-    strings: [Filler; ARITY_MAX],
+pub(super) struct ResolvedArguments {
+    strings: [ResolvedArgument; ARITY_MAX],
 }
 
-enum Filler {
+enum ResolvedArgument {
     /// The argument is in the segment.
     InPlace,
     /// The argument is a blob.
-    Lent(Arc<Mapping>),
+    Blob(Arc<Mapping>),
     /// The argument is an outcome, unchanged.
-    Given(Bytes),
+    Outcome(Bytes),
     /// The argument was built from outcomes.
-    Made(Vec<u8>),
+    Built(Vec<u8>),
 }
 
-impl GivenOutcomes {
+impl InputOutcomes {
     pub(super) fn new(given: Vec<OutcomeReply>) -> Self {
         let parsed = given.into_iter().filter_map(|given| {
             let segment = Segment::parse(given.outcome.bytes).ok()?;
             Some((given.awaited, segment)).filter(|(_, segment)| segment.tasks() == 1)
         });
-        Self { given: parsed.collect(), last: Mutex::default() }
+        Self { sent_with_load: parsed.collect(), previous_in_chain: Mutex::default() }
     }
 
     /// Offers the result of `task` to the next task of the chain. Returns `false` if it cannot be passed directly.
-    pub(super) fn hand_on(
+    pub(super) fn pass_to_next(
         &self,
         task: TaskId,
         codec: u8,
-        Outcome { tag, string, names, .. }: Outcome<'_>,
+        Outcome { tag, payload, array_refs, .. }: Outcome<'_>,
     ) -> bool {
         let mut segment = SegmentBuilder::new(codec);
-        segment.push(tag, [string].into_iter());
+        segment.push(tag, [payload].into_iter());
         // A result that has handles or is stored elsewhere goes through the leader, like any other.
-        let segment = Some(segment).filter(|_| tag == DONE && names.is_empty());
+        let segment = Some(segment).filter(|_| tag == DONE && array_refs.is_empty());
         let segment = segment.and_then(|mut segment| Segment::parse(segment.finish()).ok());
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.previous_in_chain.lock().unwrap_or_else(PoisonError::into_inner);
         *last = segment.map(|segment| (task, segment));
         last.is_some()
     }
 
     /// The outcome of an execution whose end the tasks have waited for. It has a value, so there is nothing to follow.
-    pub(super) fn ahead(&self, task: TaskId) -> Option<Bytes> {
-        self.given.get(&Awaited { task, follow: false }).map(|outcome| outcome.bytes().clone())
+    pub(super) fn awaited_outcome(&self, task: TaskId) -> Option<Bytes> {
+        self.sent_with_load.get(&Awaited { task, follow: false }).map(|outcome| outcome.bytes().clone())
     }
 
     fn find(&self, task: TaskId) -> Option<Segment> {
-        if let Some(segment) = self.given.get(&Awaited { task, follow: true }) {
+        if let Some(segment) = self.sent_with_load.get(&Awaited { task, follow: true }) {
             return Some(segment.clone());
         }
-        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.previous_in_chain.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref().filter(|(of, _)| *of == task).map(|(_, segment)| segment.clone())
     }
 
@@ -100,25 +100,25 @@ impl GivenOutcomes {
     }
 }
 
-impl Filled {
+impl ResolvedArguments {
     /// Resolves the strings whose bits are set in `which`.
     ///
     /// # Errors
     /// A blob is unavailable, or an outcome cannot be converted to the argument.
-    pub(super) fn of(
+    pub(super) fn resolve(
         strings: &[&[u8]],
         which: u8,
         codec: Codec,
-        outcomes: &GivenOutcomes,
+        outcomes: &InputOutcomes,
     ) -> Result<Self, Cause> {
-        let mut filled = Self { strings: [const { Filler::InPlace }; ARITY_MAX] };
-        for (position, (filler, string)) in filled.strings.iter_mut().zip(strings).enumerate() {
+        let mut filled = Self { strings: [const { ResolvedArgument::InPlace }; ARITY_MAX] };
+        for (position, (argument, string)) in filled.strings.iter_mut().zip(strings).enumerate() {
             if u16::from(which) & 1 << position == 0 {
                 continue;
             }
-            *filler = match StandIn::from_bytes(string) {
-                Some(StandIn::Blob(blob)) => Filler::Lent(mapping::map_blob(blob)?),
-                Some(StandIn::Outcomes(filling)) => fill(&filling, codec, outcomes, position)?,
+            *argument = match StandIn::from_bytes(string) {
+                Some(StandIn::Blob(blob)) => ResolvedArgument::Blob(mapping::map_blob(blob)?),
+                Some(StandIn::Outcomes(filling)) => build_argument(&filling, codec, outcomes, position)?,
                 None => {
                     let message =
                         "the encoding of the task's arguments is invalid; this is a bug in \
@@ -134,12 +134,12 @@ impl Filled {
     /// All arguments, with the stand-ins replaced.
     pub(super) fn strings<'a>(&'a self, strings: &[&'a [u8]]) -> [&'a [u8]; ARITY_MAX] {
         let mut whole = [&[][..]; ARITY_MAX];
-        for ((place, string), filler) in whole.iter_mut().zip(strings).zip(&self.strings) {
-            *place = match filler {
-                Filler::InPlace => string,
-                Filler::Lent(lent) => lent.mapped_bytes(),
-                Filler::Given(bytes) => bytes,
-                Filler::Made(bytes) => bytes,
+        for ((place, string), argument) in whole.iter_mut().zip(strings).zip(&self.strings) {
+            *place = match argument {
+                ResolvedArgument::InPlace => string,
+                ResolvedArgument::Blob(lent) => lent.mapped_bytes(),
+                ResolvedArgument::Outcome(bytes) => bytes,
+                ResolvedArgument::Built(bytes) => bytes,
             };
         }
         whole
@@ -147,21 +147,21 @@ impl Filled {
 
     /// The arguments that are blobs.
     pub(super) fn blobs(&self) -> Vec<Arc<Mapping>> {
-        let lent = |filler: &Filler| match filler {
-            Filler::Lent(lent) => Some(Arc::clone(lent)),
-            Filler::InPlace | Filler::Given(_) | Filler::Made(_) => None,
+        let lent = |argument: &ResolvedArgument| match argument {
+            ResolvedArgument::Blob(lent) => Some(Arc::clone(lent)),
+            ResolvedArgument::InPlace | ResolvedArgument::Outcome(_) | ResolvedArgument::Built(_) => None,
         };
         self.strings.iter().filter_map(lent).collect()
     }
 }
 
 /// Builds an argument from the outcomes that `filling` lists.
-fn fill(
+fn build_argument(
     filling: &Filling,
     codec: Codec,
-    outcomes: &GivenOutcomes,
+    outcomes: &InputOutcomes,
     position: usize,
-) -> Result<Filler, Cause> {
+) -> Result<ResolvedArgument, Cause> {
     let mut strings: Vec<Vec<u8>> = Vec::with_capacity(filling.tasks.len());
     for task in &filling.tasks {
         let (tag, theirs, bytes) = outcomes.get(*task)?;
@@ -171,8 +171,8 @@ fn fill(
             _ => None,
         };
         match blob {
-            Some(blob) if plain => return Ok(Filler::Lent(blob)),
-            None if plain => return Ok(Filler::Given(bytes)),
+            Some(blob) if plain => return Ok(ResolvedArgument::Blob(blob)),
+            None if plain => return Ok(ResolvedArgument::Outcome(bytes)),
             Some(blob) => strings.push([&[theirs.byte()], blob.mapped_bytes()].concat()),
             None => strings.push([&[theirs.byte()], &bytes[..]].concat()),
         }
@@ -183,7 +183,7 @@ fn fill(
     let strings: Vec<&[u8]> = strings.iter().map(Vec::as_slice).collect();
     let mut made = Vec::new();
     match made_by.call()(codec, &strings, &mut made) {
-        CallStatus::Done | CallStatus::Forwarded(_) => Ok(Filler::Made(made)),
+        CallStatus::Done | CallStatus::Forwarded(_) => Ok(ResolvedArgument::Built(made)),
         CallStatus::BadArgument { message, .. } | CallStatus::BadResult { message } => {
             Err(refused(message))
         }

@@ -25,12 +25,12 @@ use bytes::Bytes;
 use calls::CALLS_MAX;
 
 use super::lanes::ActiveLoad;
-use super::seats::{Held, Seat};
+use super::seats::{TaskGuard, Seat};
 use super::threads::Executor;
-use super::waiters::{AtEnd, OnOutcome, WaitId, WaiterId, Wake};
+use super::waiters::{OnTaskEnd, OnOutcome, WaitId, WaiterId, Wake};
 
 pub(super) use calls::Calls;
-pub use calls::{Called, crowding, still_open, submit};
+pub use calls::{CallBatch, take_calls_to_check, requeue_unfinished, submit};
 pub(crate) use waits::yielding;
 pub use waits::{block, block_while};
 
@@ -41,24 +41,24 @@ const POLL_TIME_MAX: Duration = Duration::from_millis(20);
 static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
 
 /// The task of a thread that has a lane.
-pub(super) struct Current {
+pub(super) struct CurrentTask {
     seat: Arc<Seat>,
-    place: Cell<u32>,
+    index_in_load: Cell<u32>,
     /// The thread's lane between tasks. While one runs, its seat knows.
     lane: Cell<u32>,
     /// Whether its future is being polled by code that suspends the task on the outcomes it awaits.
-    polled: Cell<bool>,
+    is_polled: Cell<bool>,
 }
 
 /// A task, for any thread that acts for it.
 #[derive(Clone)]
 pub(super) struct Handle {
     seat: Arc<Seat>,
-    place: u32,
+    index_in_load: u32,
 }
 
 thread_local! {
-    static CURRENT: RefCell<Option<Rc<Current>>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Option<Rc<CurrentTask>>> = const { RefCell::new(None) };
     /// The task whose context this thread has entered.
     static ENTERED: RefCell<Option<Handle>> = const { RefCell::new(None) };
 }
@@ -68,19 +68,19 @@ pub(super) fn open(executor: &Arc<Executor>) {
     _ = EXECUTOR.set(Arc::clone(executor));
 }
 
-impl Current {
+impl CurrentTask {
     /// Sets up this thread to run tasks of `active` in `lane`.
     pub(super) fn enter(active: &Arc<ActiveLoad>, lane: u32, executor: &Executor) -> Rc<Self> {
         let seat = Seat::new(active, lane);
         executor.seats.add(&seat);
-        Self::restore(&Handle { seat, place: 0 }, lane)
+        Self::restore(&Handle { seat, index_in_load: 0 }, lane)
     }
 
     /// Sets up this thread to resume a suspended task in `lane`.
     pub(super) fn restore(task: &Handle, lane: u32) -> Rc<Self> {
-        let Handle { seat, place } = task.clone();
+        let Handle { seat, index_in_load } = task.clone();
         let current =
-            Rc::new(Self { seat, place: place.into(), lane: lane.into(), polled: false.into() });
+            Rc::new(Self { seat, index_in_load: index_in_load.into(), lane: lane.into(), is_polled: false.into() });
         CURRENT.set(Some(Rc::clone(&current)));
         current
     }
@@ -95,14 +95,14 @@ impl Current {
     /// The task at `place` of the load begins.
     #[inline]
     pub(super) fn begin(&self, place: u32) {
-        self.place.set(place);
+        self.index_in_load.set(place);
         self.seat.begin(place);
     }
 
     /// The task ends. Returns whether it has blocked, and so has left its load.
     #[inline]
     pub(super) fn end(&self, executor: &Arc<Executor>) -> bool {
-        self.seat.end(executor, self.place.get()).map(|lane| self.lane.set(lane)).is_some()
+        self.seat.end(executor, self.index_in_load.get()).map(|lane| self.lane.set(lane)).is_some()
     }
 
     /// Calls `poll`, which polls the future of its task.
@@ -114,7 +114,7 @@ impl Current {
                 self.0.set(self.1);
             }
         }
-        let _restore = Restore(&self.polled, self.polled.replace(true));
+        let _restore = Restore(&self.is_polled, self.is_polled.replace(true));
         poll()
     }
 
@@ -123,8 +123,8 @@ impl Current {
         self.lane.get()
     }
 
-    pub(super) fn begun(&self) -> StartedTaskRef {
-        StartedTaskRef { sequence: self.active().load.sequence, position: self.place.get() }
+    pub(super) fn id(&self) -> StartedTaskRef {
+        StartedTaskRef { sequence: self.active().load.sequence, position: self.index_in_load.get() }
     }
 
     /// The load that the task belongs to.
@@ -133,30 +133,30 @@ impl Current {
     }
 
     pub(super) fn handle(&self) -> Handle {
-        Handle { seat: Arc::clone(&self.seat), place: self.place.get() }
+        Handle { seat: Arc::clone(&self.seat), index_in_load: self.index_in_load.get() }
     }
 
-    fn lock<'a>(&'a self, executor: &'a Arc<Executor>) -> Held<'a> {
-        self.seat.lock(executor, self.place.get())
+    fn lock<'a>(&'a self, executor: &'a Arc<Executor>) -> TaskGuard<'a> {
+        self.seat.lock(executor, self.index_in_load.get())
     }
 
     /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no longer wants, are excluded:
     /// for those it keeps its lane and its timeout keeps running.
-    pub(super) fn awaits(&self, executor: &Arc<Executor>) -> Vec<Awaited> {
-        executor.waiters.awaited_of(&mut self.lock(executor).state.awaited)
+    pub(super) fn awaited_outcomes(&self, executor: &Arc<Executor>) -> Vec<Awaited> {
+        executor.waiters.retain_awaited(&mut self.lock(executor).state.awaited)
     }
 
     /// Suspends the task on `on` and detaches it from this thread, which keeps its lane.
     ///
     /// # Errors
     /// The task was cancelled, or the reader thread cannot be started.
-    pub(super) fn set_aside(
+    pub(super) fn suspend_future(
         &self,
         executor: &Arc<Executor>,
         on: Vec<Awaited>,
         wake: Wake,
     ) -> Result<WaitId, TaskCallError> {
-        let (wait, lane) = self.lock(executor).set_aside(on, wake)?;
+        let (wait, lane) = self.lock(executor).suspend_future(on, wake)?;
         self.lane.set(lane);
         CURRENT.set(None);
         Ok(wait)
@@ -169,7 +169,7 @@ impl Current {
 
     /// Calls `work`, whose time does not count towards the task's timeout.
     pub(super) fn untimed<R>(&self, executor: &Arc<Executor>, work: impl FnOnce() -> R) -> R {
-        has_returned();
+        stop_timeout();
         let done = work();
         let held = self.lock(executor);
         let StartedTaskRef { sequence, position: index } = held.task;
@@ -181,13 +181,13 @@ impl Current {
 
 impl Handle {
     /// The task that this thread runs, or whose context it has entered.
-    fn named() -> Option<Self> {
+    fn current_or_entered() -> Option<Self> {
         current().map(|current| current.handle()).or_else(|| ENTERED.with_borrow(Clone::clone))
     }
 
     /// The task for which this thread acts: the named one, or else the only one that can own the thread.
     fn of_thread() -> Result<Self, TaskCallError> {
-        if let Some(named) = Self::named() {
+        if let Some(named) = Self::current_or_entered() {
             return Ok(named);
         }
         let executor = EXECUTOR.get().filter(|executor| executor.is_native);
@@ -195,41 +195,41 @@ impl Handle {
         if own_threads::is_own() {
             return Err(TaskCallError::UnknownTask);
         }
-        let (seat, place) = executor.seats.owner(!executor.is_several())?;
-        Ok(Self { seat, place })
+        let (seat, index_in_load) = executor.seats.owner(!executor.has_several_lanes())?;
+        Ok(Self { seat, index_in_load })
     }
 
-    fn hold(&self) -> Result<Held<'_>, TaskCallError> {
-        self.seat.hold(EXECUTOR.get().ok_or(TaskCallError::AnotherThread)?, self.place)
+    fn lock_if_running(&self) -> Result<TaskGuard<'_>, TaskCallError> {
+        self.seat.lock_if_running(EXECUTOR.get().ok_or(TaskCallError::AnotherThread)?, self.index_in_load)
     }
 
     /// When the task will be ended, by its timeout or its deadline, as of now.
     fn deadline(&self) -> Option<Instant> {
-        let deadline = self.seat.active.load.deadline(self.place);
-        self.times_out().into_iter().chain(deadline).min()
+        let deadline = self.seat.active.load.deadline(self.index_in_load);
+        self.timeout_at().into_iter().chain(deadline).min()
     }
 
     /// When the task's timeout expires. The worker uses the same clock.
-    fn times_out(&self) -> Option<Instant> {
+    fn timeout_at(&self) -> Option<Instant> {
         let timeout = Duration::from_millis(self.seat.active.load.timeout_ms()?);
-        Instant::now().checked_add(timeout.saturating_sub(self.hold().ok()?.run_time()))
+        Instant::now().checked_add(timeout.saturating_sub(self.lock_if_running().ok()?.run_time()))
     }
 }
 
 impl fmt::Debug for Handle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.seat.active.load.task(self.place).fmt(f)
+        self.seat.active.load.task(self.index_in_load).fmt(f)
     }
 }
 
 /// The task that this thread runs.
-fn current() -> Option<Rc<Current>> {
+fn current() -> Option<Rc<CurrentTask>> {
     CURRENT.with_borrow(Clone::clone)
 }
 
 /// Calls `act` with the task for which this thread acts. The task cannot end meanwhile.
-fn with_task<R>(act: impl FnOnce(&mut Held<'_>) -> R) -> Result<R, TaskCallError> {
-    Ok(act(&mut Handle::of_thread()?.hold()?))
+fn with_task<R>(act: impl FnOnce(&mut TaskGuard<'_>) -> R) -> Result<R, TaskCallError> {
+    Ok(act(&mut Handle::of_thread()?.lock_if_running()?))
 }
 
 /// Why a task cannot submit or wait.
@@ -281,7 +281,7 @@ pub fn is_polled() -> Result<bool, TaskCallError> {
     if was_cancelled(owner()?) {
         return Err(TaskCallError::Cancelled);
     }
-    Ok(current().is_some_and(|current| current.polled.get()))
+    Ok(current().is_some_and(|current| current.is_polled.get()))
 }
 
 /// The task for which this thread acts.
@@ -303,44 +303,44 @@ fn was_cancelled(task: StartedTaskRef) -> bool {
 }
 
 /// The outcome of `task`, if it has come with the load of this thread's task.
-pub fn given_ahead(task: TaskId) -> Option<Bytes> {
-    Handle::named()?.seat.active.load.given().ahead(task)
+pub fn outcome_sent_with_load(task: TaskId) -> Option<Bytes> {
+    Handle::current_or_entered()?.seat.active.load.inputs().awaited_outcome(task)
 }
 
 /// Registers a callback for an outcome. The outcome arrives only while a task of this process waits for it.
-pub fn ask(by: WaiterId, of: Awaited, told: OnOutcome) {
+pub fn subscribe(by: WaiterId, of: Awaited, callback: OnOutcome) {
     if let Some(executor) = EXECUTOR.get() {
-        executor.waiters.ask(by, of, told);
+        executor.waiters.subscribe(by, of, callback);
     }
 }
 
 /// Removes the callback that `by` registered with [`ask`].
-pub fn unask(by: WaiterId, of: Awaited) {
+pub fn unsubscribe(by: WaiterId, of: Awaited) {
     if let Some(executor) = EXECUTOR.get() {
-        executor.waiters.unask(by, of);
+        executor.waiters.unsubscribe(by, of);
     }
 }
 
 /// A guard that marks outcomes as awaited by a task's futures.
 #[derive(Debug)]
-pub struct Awaiting(Vec<Awaited>);
+pub struct AwaitGuard(Vec<Awaited>);
 
 /// Marks these outcomes as awaited by futures of this thread's task.
-pub fn awaiting(of: impl Into<Vec<Awaited>>) -> Awaiting {
+pub fn awaiting(of: impl Into<Vec<Awaited>>) -> AwaitGuard {
     let of = of.into();
     if let Some(executor) = EXECUTOR.get() {
-        executor.waiters.begin_to_await(&of);
+        executor.waiters.add_awaiter(&of);
     }
     if let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) {
         current.lock(executor).state.awaited.extend(&of);
     }
-    Awaiting(of)
+    AwaitGuard(of)
 }
 
-impl Drop for Awaiting {
+impl Drop for AwaitGuard {
     fn drop(&mut self) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.waiters.end_to_await(&self.0);
+            executor.waiters.remove_awaiter(&self.0);
         }
     }
 }
@@ -350,7 +350,7 @@ impl Drop for Awaiting {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), TaskCallError> {
+pub fn watch(of: Awaited, at_end: OnTaskEnd) -> Result<(), TaskCallError> {
     with_task(|held| {
         held.executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         held.executor.waiters.at_end(held.task, at_end);
@@ -381,24 +381,24 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
 pub fn poll_outcome(awaited: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
-    with_task(|Held { executor, .. }| {
+    with_task(|TaskGuard { executor, .. }| {
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.add_poll(awaited, not_yet);
-        executor.outcomes.say(FromExecutor::Poll { awaited });
+        executor.outcomes.send_message(FromExecutor::Poll { awaited });
         Ok(())
     })?
 }
 
 /// Records an unsuccessful [`poll_outcome`]. Returns `true` if the task has polled for so long that it should yield: the call that it polls may need its slot.
 pub fn record_failed_poll() -> bool {
-    let since = with_task(|held| *held.state.in_vain.get_or_insert_with(Instant::now));
+    let since = with_task(|held| *held.state.polling_since.get_or_insert_with(Instant::now));
     since.is_ok_and(|since| since.elapsed() >= POLL_TIME_MAX)
 }
 
 /// Cancels those of `tasks` that have not ended.
 pub fn cancel(batch: BatchId, tasks: TaskRange) {
     if let Some(executor) = EXECUTOR.get() {
-        executor.outcomes.say(FromExecutor::Cancel { batch, tasks });
+        executor.outcomes.send_message(FromExecutor::Cancel { batch, tasks });
     }
 }
 
@@ -412,17 +412,17 @@ pub fn retire() {
 }
 
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
-pub(super) fn has_returned() {
+pub(super) fn stop_timeout() {
     _ = with_task(|held| held.lane().map(|lane| held.executor.cell.set_returned(lane)));
 }
 
 /// The task that runs on this thread, or whose context it has [entered](Token::enter).
-pub fn this() -> Option<Token> {
-    let handle = Handle::named()?;
+pub fn current_token() -> Option<Token> {
+    let handle = Handle::current_or_entered()?;
     let load = &handle.seat.active.load;
     Some(Token {
-        begun: StartedTaskRef { sequence: load.sequence, position: handle.place },
-        task: load.task(handle.place),
+        begun: StartedTaskRef { sequence: load.sequence, position: handle.index_in_load },
+        task: load.task(handle.index_in_load),
         attempt: load.attempt(),
         job: load.job(),
         deadline: handle.deadline(),
@@ -434,13 +434,13 @@ pub fn this() -> Option<Token> {
 pub fn notice(text: &str) {
     let line = Line::new(Level::Warn, &format!("allhands: {text}"), &[(PRINTED_FIELD, &"stderr")]);
     if let (Ok(task), Some(executor)) = (owner(), EXECUTOR.get()) {
-        executor.notes.line(executor, task, line);
+        executor.notes.push_line(executor, task, line);
     }
 }
 
 /// Which task of this process runs on this thread.
-pub fn number() -> Option<StartedTaskRef> {
-    CURRENT.with_borrow(|current| current.as_ref().map(|current| current.begun()))
+pub fn current_id() -> Option<StartedTaskRef> {
+    CURRENT.with_borrow(|current| current.as_ref().map(|current| current.id()))
 }
 
 /// Whether the task of this thread has called others.
@@ -477,7 +477,7 @@ impl Token {
     /// Sends a log line.
     pub fn log(&self, line: Line) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.notes.line(executor, self.begun, line);
+            executor.notes.push_line(executor, self.begun, line);
         }
     }
 
@@ -491,14 +491,14 @@ impl Token {
     /// Cancels the task's job, or one group of it.
     pub fn cancel_job(&self, group: Option<String>, reason: String) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.outcomes.say(FromExecutor::CancelJob { by: self.begun, group, reason });
+            executor.outcomes.send_message(FromExecutor::CancelJob { by: self.begun, group, reason });
         }
     }
 
     /// Starts listening for the task's cancellation.
     pub fn listen(&self) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.listen();
+            executor.listen_for_cancel();
         }
     }
 

@@ -67,7 +67,7 @@ pub(super) struct Executor {
     has_reader: AtomicBool,
     /// Task threads beside the first, blocked or not.
     spawned: AtomicU32,
-    several: bool,
+    has_several_lanes: bool,
     /// Whether only the main thread runs tasks. While its task is blocked, other threads give their loads back.
     is_exclusive: bool,
     worker: WorkerId,
@@ -126,14 +126,14 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
         has_reader: AtomicBool::new(lanes > 1),
         spawned: AtomicU32::new(0),
-        several: lanes > 1,
+        has_several_lanes: lanes > 1,
         is_exclusive: is_exclusive && main.is_some(),
         worker,
     });
     tasks::open(&executor);
-    if executor.several {
+    if executor.has_several_lanes {
         for _ in 0..lanes {
-            executor.lanes.join();
+            executor.lanes.add_thread();
             executor.spawn_thread()?;
         }
         if is_native {
@@ -142,8 +142,8 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
         }
         return executor.read();
     }
-    executor.lanes.join();
-    if executor.read_and_work()? == SoloEnd::Stopped {
+    executor.lanes.add_thread();
+    if executor.read_and_work()? == SingleThreadExit::Stopped {
         return Ok(());
     }
     executor.work_from_queue();
@@ -159,7 +159,7 @@ fn run(link: Link, main: Option<ThreadId>, is_native: bool) -> io::Result<()> {
 
 /// Why the first thread stopped reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SoloEnd {
+enum SingleThreadExit {
     /// The worker said stop, or a task has retired the process.
     Stopped,
     /// A dedicated reader thread took over.
@@ -168,8 +168,8 @@ enum SoloEnd {
 
 impl Executor {
     /// Whether several lanes work on one load.
-    pub(super) const fn is_several(&self) -> bool {
-        self.several
+    pub(super) const fn has_several_lanes(&self) -> bool {
+        self.has_several_lanes
     }
 
     fn input(&self) -> MutexGuard<'_, WorkerInput> {
@@ -177,7 +177,7 @@ impl Executor {
     }
 
     /// Reads loads and runs them, both on this thread.
-    fn read_and_work(self: &Arc<Self>) -> io::Result<SoloEnd> {
+    fn read_and_work(self: &Arc<Self>) -> io::Result<SingleThreadExit> {
         let mut out = Vec::new();
         while !self.has_reader.load(Ordering::Relaxed) {
             let mut input = self.input();
@@ -187,9 +187,9 @@ impl Executor {
             }
             let message = input.next(&self.lanes)?;
             if matches!(message, ToExecutor::Stop) {
-                return Ok(SoloEnd::Stopped);
+                return Ok(SingleThreadExit::Stopped);
             }
-            let load = self.take(&mut input, message)?;
+            let load = self.handle_message(&mut input, message)?;
             drop(input);
             let Some(active) = load else { continue };
             active.enter();
@@ -197,11 +197,11 @@ impl Executor {
             self.work(&active, lane, &mut out);
             if self.lanes.is_stopped() {
                 self.outcomes.send();
-                return Ok(SoloEnd::Stopped);
+                return Ok(SingleThreadExit::Stopped);
             }
         }
         self.outcomes.send();
-        Ok(SoloEnd::ReaderStarted)
+        Ok(SingleThreadExit::ReaderStarted)
     }
 
     /// Runs the loads that the reader thread queues, until this thread is surplus.
@@ -213,7 +213,7 @@ impl Executor {
                 Work::Resume(future) => {
                     let active = Arc::clone(future.active());
                     let lane = active.load.resume(future, lane, self);
-                    self.lanes.leave(&active, lane, LoadExit::Waited);
+                    self.lanes.leave(&active, lane, LoadExit::Blocked);
                 }
             }
         }
@@ -234,7 +234,7 @@ impl Executor {
             LoadExit::Exhausted => active.leave(true),
             LoadExit::Yielded => active.leave(false),
             // The thread left the load when its task blocked.
-            LoadExit::Waited => false,
+            LoadExit::Blocked => false,
         };
         // The last lane to leave an exhausted load removes it, even if that lane was yielding.
         self.lanes.leave(active, lane, if over { LoadExit::Exhausted } else { worked });
@@ -283,12 +283,12 @@ impl Executor {
     }
 
     /// Starts the reader thread so that a running task hears of its cancellation. If that fails, the task hears later.
-    pub(super) fn listen(self: &Arc<Self>) {
+    pub(super) fn listen_for_cancel(self: &Arc<Self>) {
         if self.has_reader.load(Ordering::Relaxed) {
             return;
         }
         match self.start_reader() {
-            Ok(()) => self.outcomes.say(FromExecutor::Listening),
+            Ok(()) => self.outcomes.send_message(FromExecutor::Listening),
             Err(error) => {
                 tracing::warn!(%error, "cannot start the thread that reads the worker's messages");
             }
@@ -306,14 +306,14 @@ impl Executor {
             if matches!(message, ToExecutor::Stop) {
                 return Ok(());
             }
-            if let Some(active) = self.take(&mut input, message)? {
-                self.lanes.announce(active);
+            if let Some(active) = self.handle_message(&mut input, message)? {
+                self.lanes.queue_load(active);
             }
         }
     }
 
     /// Handles a message. Returns the load, if the message is one.
-    fn take(
+    fn handle_message(
         &self,
         input: &mut WorkerInput,
         message: ToExecutor,
@@ -324,15 +324,15 @@ impl Executor {
             }
             ToExecutor::Load(load) => {
                 let load = Load::new(load, self.worker, &input.batches)?;
-                load.begin(&self.outcomes, self.several);
+                load.begin(&self.outcomes, self.has_several_lanes);
                 return Ok(Some(ActiveLoad::new(load)));
             }
             ToExecutor::Forget { batch } => {
                 input.batches.remove(&batch);
                 program::forget_arguments(batch);
             }
-            ToExecutor::AwaitedOutcome(given) => self.waiters.give(&given),
-            ToExecutor::NotReady { awaited } => self.waiters.not_yet(awaited),
+            ToExecutor::AwaitedOutcome(given) => self.waiters.deliver(&given),
+            ToExecutor::NotReady { awaited } => self.waiters.notify_not_ready(awaited),
             ToExecutor::BatchesCommitted { batches } => self.waiters.commit(batches),
             ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
@@ -359,14 +359,14 @@ impl Executor {
             active,
             lane,
             || self.spawn_thread(),
-            || self.rest(active, lane, had_left),
+            || self.mark_lane_idle(active, lane, had_left),
         )?;
-        self.say_blocked(active, had_left, task, on);
+        self.send_blocked(active, had_left, task, on);
         Ok(())
     }
 
     /// Like [`Self::suspend`] for a task that is a future: the thread keeps its lane.
-    pub(super) fn set_aside(
+    pub(super) fn suspend_future(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
         lane: u32,
@@ -375,26 +375,26 @@ impl Executor {
         on: Vec<Awaited>,
     ) -> io::Result<()> {
         self.start_reader()?;
-        self.rest(active, lane, had_left);
+        self.mark_lane_idle(active, lane, had_left);
         self.lanes.close(active);
-        self.say_blocked(active, had_left, task, on);
+        self.send_blocked(active, had_left, task, on);
         Ok(())
     }
 
     /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of the load starts.
-    fn rest(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
+    fn mark_lane_idle(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
         self.cell.set_idle(lane);
         if !had_left {
             self.cell.lower_limit(active.load.sequence, |next, _| next);
         }
     }
 
-    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, task: StartedTaskRef, on: Vec<Awaited>) {
+    fn send_blocked(&self, active: &ActiveLoad, had_left: bool, task: StartedTaskRef, on: Vec<Awaited>) {
         if had_left {
-            self.outcomes.say(FromExecutor::Blocked { task, on, run_us: None });
+            self.outcomes.send_message(FromExecutor::Blocked { task, on, run_us: None });
             return;
         }
-        self.outcomes.say_blocked(task, on);
+        self.outcomes.send_blocked(task, on);
         if active.leave(true) {
             self.outcomes.finish(active.load.sequence, false);
         }
@@ -407,7 +407,7 @@ impl WorkerInput {
         loop {
             match self.reader.next_or_signal() {
                 Ok(Some(message)) => return Ok(message),
-                Ok(None) => watch::end_group(),
+                Ok(None) => watch::kill_process_group(),
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                 Err(_) if lanes.is_stopped() => return Ok(ToExecutor::Stop),
                 Err(_) => {}

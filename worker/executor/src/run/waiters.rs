@@ -13,10 +13,10 @@ use allhands_common::wire::executor::StartedTaskRef;
 use crate::workspace;
 
 /// The most uncommitted batches that this process's tasks may have. Further calls block.
-const CALLS_MAX: usize = 1024;
+const UNCOMMITTED_CALLS_MAX: usize = 1024;
 
 /// The most bytes in uncommitted batches, as for a client. A single batch may exceed it.
-const CALLED_BYTES_MAX: usize = SUBMIT_BYTES_MAX;
+const UNCOMMITTED_BYTES_MAX: usize = SUBMIT_BYTES_MAX;
 
 /// Called when an outcome arrives.
 pub(super) type OnOutcome = Box<dyn FnOnce(&OutcomeReply) + Send>;
@@ -28,7 +28,7 @@ pub(super) type WaiterId = usize;
 pub(super) type WaitId = u64;
 
 /// Called when a task has ended.
-pub(super) type AtEnd = Box<dyn FnOnce() + Send>;
+pub(super) type OnTaskEnd = Box<dyn FnOnce() + Send>;
 
 /// Ends the wait of a blocked task.
 pub(super) type Wake = Box<dyn Fn() + Send>;
@@ -40,7 +40,7 @@ pub(super) struct Waiters {
     /// Signalled when a call is committed.
     committed: Condvar,
     /// The number of entries in `cancelled`, `wakers` and `at_end`. Lets the common case skip the lock.
-    marked: AtomicUsize,
+    entry_count: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ struct State {
     polls: BTreeMap<Awaited, Vec<Wake>>,
     /// The sizes of uncommitted calls. Calls are usually committed in order.
     calls: VecDeque<usize>,
-    called_bytes: usize,
+    uncommitted_bytes: usize,
     /// Tasks that have begun and were cancelled.
     cancelled: BTreeSet<StartedTaskRef>,
     /// Blocked tasks, to be woken if they are cancelled.
@@ -60,7 +60,7 @@ struct State {
     /// Wakers of futures that await their task's cancellation.
     wakers: BTreeMap<StartedTaskRef, Vec<Waker>>,
     /// Callbacks to run when a task ends.
-    at_end: BTreeMap<StartedTaskRef, Vec<AtEnd>>,
+    at_end: BTreeMap<StartedTaskRef, Vec<OnTaskEnd>>,
 }
 
 impl State {
@@ -71,12 +71,12 @@ impl State {
     }
 
     /// Reserves room for a call of this size. Returns `false` if there is none.
-    fn call(&mut self, bytes: usize) -> bool {
-        let fits = self.called_bytes + bytes <= CALLED_BYTES_MAX && self.calls.len() < CALLS_MAX;
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        let fits = self.uncommitted_bytes + bytes <= UNCOMMITTED_BYTES_MAX && self.calls.len() < UNCOMMITTED_CALLS_MAX;
         let room = fits || self.calls.is_empty();
         if room {
             self.calls.push_back(bytes);
-            self.called_bytes += bytes;
+            self.uncommitted_bytes += bytes;
         }
         room
     }
@@ -89,12 +89,12 @@ impl Waiters {
     }
 
     /// Registers a callback for an outcome.
-    pub(super) fn ask(&self, by: WaiterId, of: Awaited, told: OnOutcome) {
-        self.state().outcomes.entry(of).or_default().push((by, told));
+    pub(super) fn subscribe(&self, by: WaiterId, of: Awaited, callback: OnOutcome) {
+        self.state().outcomes.entry(of).or_default().push((by, callback));
     }
 
     /// Removes the callback of `by`. Other waiters stay, including those that registered after the outcome arrived.
-    pub(super) fn unask(&self, by: WaiterId, of: Awaited) {
+    pub(super) fn unsubscribe(&self, by: WaiterId, of: Awaited) {
         if let Entry::Occupied(mut waiters) = self.state().outcomes.entry(of) {
             waiters.get_mut().retain(|(other, _)| *other != by);
             if waiters.get().is_empty() {
@@ -104,13 +104,13 @@ impl Waiters {
     }
 
     /// Counts one more future as awaiting each of these outcomes.
-    pub(super) fn begin_to_await(&self, of: &[Awaited]) {
+    pub(super) fn add_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
         of.iter().for_each(|of| *state.awaited.entry(*of).or_default() += 1);
     }
 
     /// Undoes [`Self::begin_to_await`].
-    pub(super) fn end_to_await(&self, of: &[Awaited]) {
+    pub(super) fn remove_awaiter(&self, of: &[Awaited]) {
         let mut state = self.state();
         for of in of {
             if let Entry::Occupied(mut awaited) = state.awaited.entry(*of) {
@@ -123,7 +123,7 @@ impl Waiters {
     }
 
     /// Keeps in `all` only the outcomes that futures await and that have not arrived, and returns them.
-    pub(super) fn awaited_of(&self, all: &mut BTreeSet<Awaited>) -> Vec<Awaited> {
+    pub(super) fn retain_awaited(&self, all: &mut BTreeSet<Awaited>) -> Vec<Awaited> {
         if all.is_empty() {
             return Vec::new();
         }
@@ -133,14 +133,14 @@ impl Waiters {
     }
 
     /// Passes an outcome to its waiters.
-    pub(super) fn give(&self, given: &OutcomeReply) {
+    pub(super) fn deliver(&self, given: &OutcomeReply) {
         let mut state = self.state();
-        let told = state.outcomes.remove(&given.awaited);
+        let callbacks = state.outcomes.remove(&given.awaited);
         state.polls.remove(&given.awaited);
         drop(state);
         // If nobody waits, the task that has asked may have ended, and its call's files must not become the next one's.
-        let received = told.as_ref().and_then(|_| workspace::own()?.receive(given));
-        told.into_iter().flatten().for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
+        let received = callbacks.as_ref().and_then(|_| workspace::current()?.receive(given));
+        callbacks.into_iter().flatten().for_each(|(_, told)| told(received.as_ref().unwrap_or(given)));
     }
 
     /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.
@@ -149,7 +149,7 @@ impl Waiters {
     }
 
     /// Answers the non-blocking checks for an outcome that does not exist yet.
-    pub(super) fn not_yet(&self, of: Awaited) {
+    pub(super) fn notify_not_ready(&self, of: Awaited) {
         let polls = self.state().polls.remove(&of);
         polls.into_iter().flatten().for_each(|not_yet| not_yet());
     }
@@ -157,14 +157,14 @@ impl Waiters {
 
 /// Cancellation.
 impl Waiters {
-    fn count(&self, state: &State) {
+    fn update_entry_count(&self, state: &State) {
         let marked = state.cancelled.len() + state.wakers.len() + state.at_end.len();
-        self.marked.store(marked, Ordering::Relaxed);
+        self.entry_count.store(marked, Ordering::Relaxed);
     }
 
     /// Whether a cancellation of `task` has been received.
     pub(super) fn was_cancelled(&self, task: StartedTaskRef) -> bool {
-        self.marked.load(Ordering::Relaxed) > 0 && self.state().cancelled.contains(&task)
+        self.entry_count.load(Ordering::Relaxed) > 0 && self.state().cancelled.contains(&task)
     }
 
     /// Like [`Self::was_cancelled`]. If `false`, `waker` is woken on cancellation.
@@ -177,7 +177,7 @@ impl Waiters {
         if !wakers.iter().any(|there| there.will_wake(waker)) {
             wakers.push(waker.clone());
         }
-        self.count(&state);
+        self.update_entry_count(&state);
         false
     }
 
@@ -211,7 +211,7 @@ impl Waiters {
     pub(super) fn cancel(&self, task: StartedTaskRef) {
         let mut state = self.state();
         state.cancelled.insert(task);
-        self.count(&state);
+        self.update_entry_count(&state);
         state.wake(task);
         let wakers = state.wakers.remove(&task);
         drop(state);
@@ -219,21 +219,21 @@ impl Waiters {
     }
 
     /// Registers `call` to run when the running `task` ends.
-    pub(super) fn at_end(&self, task: StartedTaskRef, call: AtEnd) {
+    pub(super) fn at_end(&self, task: StartedTaskRef, call: OnTaskEnd) {
         let mut state = self.state();
         state.at_end.entry(task).or_default().push(call);
-        self.count(&state);
+        self.update_entry_count(&state);
     }
 
     /// Forgets a task that has ended, and runs its `at_end` callbacks.
     #[inline]
     pub(super) fn forget(&self, task: StartedTaskRef) {
-        if self.marked.load(Ordering::Relaxed) > 0 {
+        if self.entry_count.load(Ordering::Relaxed) > 0 {
             let mut state = self.state();
             state.cancelled.remove(&task);
             state.wakers.remove(&task);
             let at_end = state.at_end.remove(&task);
-            self.count(&state);
+            self.update_entry_count(&state);
             drop(state);
             at_end.into_iter().flatten().for_each(|call| call());
         }
@@ -247,20 +247,20 @@ impl Waiters {
         let mut state = self.state();
         let gone = state.calls.len().min(calls as usize);
         let bytes: usize = state.calls.drain(..gone).sum();
-        state.called_bytes -= bytes;
+        state.uncommitted_bytes -= bytes;
         drop(state);
         self.committed.notify_all();
     }
 
     /// Reserves room for a call of this size. Returns `false` if there is none.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.state().call(bytes)
+    pub(super) fn try_reserve(&self, bytes: usize) -> bool {
+        self.state().try_reserve(bytes)
     }
 
     /// Reserves room for a call of this size, blocking until there is some.
     pub(super) fn wait_for_room(&self, bytes: usize) {
         let mut state = self.state();
-        while !state.call(bytes) {
+        while !state.try_reserve(bytes) {
             state = self.committed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
@@ -282,16 +282,16 @@ mod tests {
         let ask = |by| {
             let told = Arc::clone(&told);
             let told = move |_: &OutcomeReply| _ = told.fetch_add(1, Ordering::Relaxed);
-            waiters.ask(by, awaited, Box::new(told));
+            waiters.subscribe(by, awaited, Box::new(told));
         };
         [1, 2].into_iter().for_each(ask);
-        waiters.unask(1, awaited);
+        waiters.unsubscribe(1, awaited);
         // Again: its outcome may have been on its way.
-        waiters.unask(1, awaited);
-        waiters.give(&OutcomeReply { awaited, first: 0, outcome: Bulk::default() });
+        waiters.unsubscribe(1, awaited);
+        waiters.deliver(&OutcomeReply { awaited, first: 0, outcome: Bulk::default() });
         assert_eq!(told.load(Ordering::Relaxed), 1);
         ask(3);
-        waiters.unask(3, awaited);
+        waiters.unsubscribe(3, awaited);
         assert!(waiters.state().outcomes.is_empty());
     }
 }

@@ -15,7 +15,7 @@ const LIST_BYTES_MAX: usize = LINE_BYTES_MAX - 64;
 #[derive(Debug)]
 pub(crate) struct LookupLists {
     /// Tells this executor from all others.
-    sender: u64,
+    sender_id: u64,
     sent: u64,
     /// Each list with the first of its tasks.
     unsent: Vec<(StartedTaskRef, String)>,
@@ -24,8 +24,8 @@ pub(crate) struct LookupLists {
 impl LookupLists {
     pub(crate) fn new() -> Self {
         let start = (allhands_os::proc::boot_id(), std::process::id(), Instant::now());
-        let sender = BuildHasherDefault::<DefaultHasher>::new().hash_one(start);
-        Self { sender, sent: 0, unsent: Vec::new() }
+        let sender_id = BuildHasherDefault::<DefaultHasher>::new().hash_one(start);
+        Self { sender_id, sent: 0, unsent: Vec::new() }
     }
 
     pub(crate) fn add(&mut self, task: StartedTaskRef, lookups: &[Lookup]) {
@@ -44,7 +44,7 @@ impl LookupLists {
     pub(crate) fn take(&mut self) -> Option<FromExecutor> {
         let count = Some(self.unsent.len().min(NOTES_MAX)).filter(|count| *count > 0)?;
         let notes = self.unsent.drain(..count).map(|(task, list)| {
-            let name = format!("{} {}", self.sender, self.sent);
+            let name = format!("{} {}", self.sender_id, self.sent);
             self.sent += 1;
             (task, TaskMessage::Line(Line::new(Level::Debug, &list, &[(LOOKUPS_FIELD, &name)])))
         });

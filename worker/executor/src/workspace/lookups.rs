@@ -23,24 +23,24 @@ use allhands_store::tree::{is_system_path, stamp, under_root};
 use rustix::fs::Access;
 
 use super::budget::Budget;
-use super::{CACHES, Site, lock};
+use super::{CACHE_DIRECTORIES, Site, lock};
 
 /// Most words of one argument that are taken for names of files.
 const WORDS_MAX: usize = 100;
 
 /// The tags of the journal's records. A file was missing; it was the worker's own; it was opened for writing.
-const MISSED: u8 = 1;
-const USED: u8 = 2;
-const WROTE: u8 = 3;
+const FILE_MISSING: u8 = 1;
+const WORKER_FILE_USED: u8 = 2;
+const FILE_WRITTEN: u8 = 3;
 /// The tag of a search. Its record has a directory, two slashes and a pattern.
-const SEARCHED: u8 = 4;
+const PATTERN_SEARCHED: u8 = 4;
 /// Why lookups are not seen.
-const UNSEEN: u8 = 5;
+const UNOBSERVABLE: u8 = 5;
 /// The name of a library, and that of a variable.
-const LOADED: u8 = 6;
-const LACKED: u8 = 7;
+const LIBRARY_LOADED: u8 = 6;
+const VARIABLE_MISSING: u8 = 7;
 /// A file was missing, but it may only have been about to be replaced. Many libraries and commands check before they write.
-const CHECKED: u8 = 8;
+const EXISTENCE_CHECKED: u8 = 8;
 
 thread_local! {
     static SKIPS_LISTING: Cell<bool> = const { Cell::new(false) };
@@ -60,7 +60,7 @@ pub(super) enum Owner {
 pub(super) struct Lookups {
     journal: &'static Journal,
     /// The records whose lookups are sent only once. Held while records are taken.
-    told: Mutex<BTreeSet<Vec<u8>>>,
+    reported: Mutex<BTreeSet<Vec<u8>>>,
     budget: Mutex<Budget>,
     owners: BTreeMap<PathBuf, Owner>,
     /// Where the worker relocates: the root, as it was given and without links.
@@ -72,14 +72,14 @@ pub(super) struct Lookups {
 
 /// A path that a task has used.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct ResolvedPath<'a> {
     /// Absolute, as on the worker.
-    here: &'a Path,
+    worker_path: &'a Path,
     /// As on the program's machine.
     path: &'a Path,
     owner: Owner,
     /// Whether it is in the program's directory.
-    is_near: bool,
+    is_in_program_dir: bool,
 }
 
 impl Lookups {
@@ -93,15 +93,15 @@ impl Lookups {
         let variable = |name| std::env::var_os(name).map(PathBuf::from);
         // The root is `DIR/work/NAME/root`.
         let of_worker = site.root.iter().filter_map(|root| Some(root.ancestors().nth(3)?.into()));
-        let caches = variable("HOME").into_iter().flat_map(|home| CACHES.map(|it| home.join(it)));
+        let caches = variable("HOME").into_iter().flat_map(|home| CACHE_DIRECTORIES.map(|it| home.join(it)));
         let ignored = of_worker.chain(variable("TMPDIR")).chain(caches);
         let ignored = ignored.chain(installation.iter().flatten().cloned());
         let ignored = ignored.flat_map(|directory| with_real(&directory));
-        let roots = site.root.iter().filter(|_| site.relocates.is_some());
+        let roots = site.root.iter().filter(|_| site.relocation_reason.is_some());
         owners.extend(site.outputs.iter().map(|output| (output.clone(), Owner::Workspace)));
         Ok(Self {
             journal: Journal::new()?,
-            told: Mutex::default(),
+            reported: Mutex::default(),
             budget: Mutex::default(),
             owners,
             roots: roots.flat_map(|root| with_real(root)).collect(),
@@ -116,34 +116,34 @@ impl Lookups {
     }
 
     #[inline]
-    pub(super) fn has_news(&self) -> bool {
+    pub(super) fn has_new_records(&self) -> bool {
         self.journal.has_pending()
     }
 
-    fn place<'a>(&self, site: &Site, here: &'a Path) -> Place<'a> {
-        let bytes = here.as_os_str().as_bytes();
-        let root = self.roots.iter().find(|root| here.starts_with(root));
+    fn resolve<'a>(&self, site: &Site, worker_path: &'a Path) -> ResolvedPath<'a> {
+        let bytes = worker_path.as_os_str().as_bytes();
+        let root = self.roots.iter().find(|root| worker_path.starts_with(root));
         let path = match root.and_then(|root| bytes.get(root.as_os_str().len()..)) {
             Some([]) => Path::new("/"),
             rest => Path::new(OsStr::from_bytes(rest.unwrap_or(bytes))),
         };
         let owner = path.ancestors().find_map(|directory| self.owners.get(directory).copied());
         let owner = owner.filter(|_| root.is_some() || self.roots.is_empty());
-        let is_near = path.starts_with(&site.directory) && site.directory.parent().is_some();
-        Place { here, path, owner: owner.unwrap_or(Owner::Worker), is_near }
+        let is_in_program_dir = path.starts_with(&site.directory) && site.directory.parent().is_some();
+        ResolvedPath { worker_path, path, owner: owner.unwrap_or(Owner::Worker), is_in_program_dir }
     }
 
     /// Calls `note` with the place of `path` and whether that exists, unless it cannot be a file of the user's.
-    fn at(&self, site: &Site, path: &[u8], note: impl FnOnce(Place<'_>, &dyn Fn() -> bool)) {
+    fn with_user_path(&self, site: &Site, path: &[u8], note: impl FnOnce(ResolvedPath<'_>, &dyn Fn() -> bool)) {
         let mut buffer = [0; PATH_BYTES_MAX];
         let Some(whole) = site.root.as_ref().and_then(|_| observe::absolute(path, &mut buffer))
         else {
             return;
         };
-        let place = self.place(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
+        let place = self.resolve(site, Path::new(OsStr::from_bytes(whole.to_bytes())));
         let is_hidden = || place.path.iter().any(|name| name.as_bytes().starts_with(b"."));
         let is_of_machine = || file_system::is_system_path(place.path);
-        if (place.is_near || site.is_output(place.path) || !is_of_machine() && !is_hidden())
+        if (place.is_in_program_dir || site.is_output(place.path) || !is_of_machine() && !is_hidden())
             && !self.ignored.iter().any(|directory| place.path.starts_with(directory))
         {
             note(place, &|| rustix::fs::access(whole, Access::EXISTS).is_ok());
@@ -153,52 +153,52 @@ impl Lookups {
     /// Notes a call. It neither allocates nor locks.
     pub(super) fn observe(&self, site: &Site, call: Call<'_>) {
         let add =
-            |tag, place: Place<'_>| self.journal.add(tag, &[place.here.as_os_str().as_bytes()]);
+            |tag, place: ResolvedPath<'_>| self.journal.add(tag, &[place.worker_path.as_os_str().as_bytes()]);
         let check = |path, tag| {
-            self.at(site, path, |place, exists| match exists() {
+            self.with_user_path(site, path, |place, exists| match exists() {
                 false => add(tag, place),
-                true if place.is_foreign() => add(USED, place),
+                true if place.is_foreign() => add(WORKER_FILE_USED, place),
                 true => {}
             });
         };
         let is_data = |path| self.is_native || !is_code(Path::new(OsStr::from_bytes(path)));
         match call {
             // An interpreter reports the checks of the program's own code as reads.
-            Call::Checks(path) if !self.is_native && is_data(path) => check(path, CHECKED),
-            Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, MISSED),
-            Call::Writes(path) if is_data(path) => self.at(site, path, |place, _| {
+            Call::Checks(path) if !self.is_native && is_data(path) => check(path, EXISTENCE_CHECKED),
+            Call::Checks(path) | Call::Reads(path) if is_data(path) => check(path, FILE_MISSING),
+            Call::Writes(path) if is_data(path) => self.with_user_path(site, path, |place, _| {
                 // `strays` and `outputs` find those in the workspace.
-                (place.owner == Owner::Worker).then(|| add(WROTE, place));
+                (place.owner == Owner::Worker).then(|| add(FILE_WRITTEN, place));
             }),
             Call::Lists(directory) if !SKIPS_LISTING.take() && is_data(directory) => {
-                check(directory, MISSED);
+                check(directory, FILE_MISSING);
                 self.search(site, directory, b"*");
             }
-            Call::Searches(path) if !has_wildcard(path) => check(path, MISSED),
+            Call::Searches(path) if !has_wildcard(path) => check(path, FILE_MISSING),
             Call::Searches(pattern) => {
                 let (directory, pattern) = split_pattern(pattern);
                 self.search(site, directory, pattern);
             }
             // An interpreter's libraries start commands to learn about the machine, so it tells itself.
             Call::StartsCommand if self.is_native => self.note_command(site),
-            Call::PassesArgument(argument) => words(argument, b"=").for_each(|word| check(word, CHECKED)),
+            Call::PassesArgument(argument) => words(argument, b"=").for_each(|word| check(word, EXISTENCE_CHECKED)),
             Call::RunsCode(code) => {
-                let tag = if code.windows(2).any(|it| it == b">>") { MISSED } else { CHECKED };
+                let tag = if code.windows(2).any(|it| it == b">>") { FILE_MISSING } else { EXISTENCE_CHECKED };
                 words(code, b" \t\n'\"=<>|;&").for_each(|word| check(word, tag));
             }
-            Call::LoadsLibrary(path) if path.contains(&b'/') => check(path, MISSED),
-            Call::LoadsLibrary(name) => self.journal.add(LOADED, &[name]),
+            Call::LoadsLibrary(path) if path.contains(&b'/') => check(path, FILE_MISSING),
+            Call::LoadsLibrary(name) => self.journal.add(LIBRARY_LOADED, &[name]),
             Call::ReadsUnsetVariable(name) if !variables::is_machine_specific(name) && !name.contains(&0) => {
-                self.journal.add(LACKED, &[name]);
+                self.journal.add(VARIABLE_MISSING, &[name]);
             }
             _ => {}
         }
     }
 
     fn search(&self, site: &Site, directory: &[u8], pattern: &[u8]) {
-        self.at(site, directory, |place, exists| {
+        self.with_user_path(site, directory, |place, exists| {
             if place.owner == Owner::Workspace || place.is_foreign() || !exists() {
-                self.journal.add(SEARCHED, &[place.here.as_os_str().as_bytes(), b"//", pattern]);
+                self.journal.add(PATTERN_SEARCHED, &[place.worker_path.as_os_str().as_bytes(), b"//", pattern]);
             }
         });
     }
@@ -214,19 +214,19 @@ impl Lookups {
     }
 
     pub(super) fn note_command(&self, site: &Site) {
-        self.note_unseen(site, "a task has started a command");
+        self.note_unobservable(site, "a task has started a command");
     }
 
     /// Whoever names files knows that workers lack the directory, and is not told so.
-    pub(super) fn note_unseen(&self, site: &Site, why: &str) {
+    pub(super) fn note_unobservable(&self, site: &Site, why: &str) {
         if site.root.is_some() && !site.has_named_files {
-            self.journal.add(UNSEEN, &[why.as_bytes()]);
+            self.journal.add(UNOBSERVABLE, &[why.as_bytes()]);
         }
     }
 
     /// The lookups since the last call. `is_new` says whether the running task has made a file of the outputs.
     pub(super) fn take(&self, site: &Site, is_new: impl Fn(&Path) -> bool) -> Vec<Lookup> {
-        let (mut told, mut all) = (lock(&self.told), Vec::new());
+        let (mut reported, mut all) = (lock(&self.reported), Vec::new());
         let lookup = |kind, path: &Path| Lookup {
             kind,
             path: path.into(),
@@ -237,24 +237,24 @@ impl Lookups {
         while let Some((tag, bytes)) = self.journal.take() {
             let path = Path::new(OsStr::from_bytes(&bytes));
             match tag {
-                UNSEEN | LACKED if !told.insert(bytes.clone()) => {}
-                UNSEEN => all.push(unseen(path.display().to_string())),
-                LACKED => all.push(lookup(Kind::Variable, path)),
-                LOADED => all.extend(passed_over(path).iter().map(|it| lookup(Kind::Library, it))),
-                SEARCHED => {
+                UNOBSERVABLE | VARIABLE_MISSING if !reported.insert(bytes.clone()) => {}
+                UNOBSERVABLE => all.push(unseen(path.display().to_string())),
+                VARIABLE_MISSING => all.push(lookup(Kind::Variable, path)),
+                LIBRARY_LOADED => all.extend(skipped_library_paths(path).iter().map(|it| lookup(Kind::Library, it))),
+                PATTERN_SEARCHED => {
                     // The directory begins with a slash, and has no two in a row.
                     let is_end = |at: &usize| bytes[*at..].starts_with(b"//");
                     let Some(end) = (1..bytes.len()).find(is_end) else { continue };
                     let directory = Path::new(OsStr::from_bytes(&bytes[..end]));
                     let pattern = String::from_utf8_lossy(&bytes[end + 2..]);
-                    all.extend(self.searched(site, directory, &pattern, &is_new));
+                    all.extend(self.search_lookup(site, directory, &pattern, &is_new));
                 }
-                _ => all.extend(used(site, tag, self.place(site, path))),
+                _ => all.extend(path_lookup(site, tag, self.resolve(site, path))),
             }
         }
         let probed = |directory: &Path| {
-            let here = self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
-            let mut lookup = self.searched(site, &here, "*", &is_new)?;
+            let worker_path = self.roots.first().map_or_else(|| directory.into(), |it| under_root(it, directory));
+            let mut lookup = self.search_lookup(site, &worker_path, "*", &is_new)?;
             if lookup.kind == Kind::Searched {
                 lookup.kind = Kind::Probed;
             }
@@ -266,22 +266,22 @@ impl Lookups {
         all.into_iter().filter_map(|lookup| budget.admit(site, lookup, probed)).collect()
     }
 
-    fn searched(
+    fn search_lookup(
         &self,
         site: &Site,
         directory: &Path,
         pattern: &str,
         is_new: impl Fn(&Path) -> bool,
     ) -> Option<Lookup> {
-        let place = self.place(site, directory);
-        if place.owner == Owner::Worker && (place.here.exists() || has_moved(site, place)) {
-            return used(site, SEARCHED, place);
+        let place = self.resolve(site, directory);
+        if place.owner == Owner::Worker && (place.worker_path.exists() || is_relocated(site, place)) {
+            return path_lookup(site, PATTERN_SEARCHED, place);
         }
         let is_sent = |found: &PathBuf| {
-            let found = self.place(site, found);
+            let found = self.resolve(site, found);
             found.owner != Owner::Worker && !is_new(found.path)
         };
-        let found = lookups::matches(place.here, pattern).filter(is_sent).count().to_string();
+        let found = lookups::matches(place.worker_path, pattern).filter(is_sent).count().to_string();
         Some(Lookup {
             kind: Kind::Searched,
             path: place.path.into(),
@@ -291,10 +291,10 @@ impl Lookups {
     }
 }
 
-impl Place<'_> {
+impl ResolvedPath<'_> {
     /// Whether the program may expect a file of its own where the worker's is.
     fn is_foreign(self) -> bool {
-        self.is_near && self.owner == Owner::Worker
+        self.is_in_program_dir && self.owner == Owner::Worker
     }
 }
 
@@ -316,41 +316,41 @@ fn words<'a>(argument: &'a [u8], separators: &'a [u8]) -> impl Iterator<Item = &
 }
 
 /// Whether the worker has put a file of the program at another path than this one.
-fn has_moved(site: &Site, Place { here, path, .. }: Place<'_>) -> bool {
+fn is_relocated(site: &Site, ResolvedPath { worker_path, path, .. }: ResolvedPath<'_>) -> bool {
     let of_python = std::env::var_os(root_variable(PYTHON_TREE)).filter(|root| !root.is_empty());
     let mut roots = site.root.iter().cloned().chain(of_python.map(PathBuf::from));
     // The worker's own files are there too, as links.
     let is_other = |root: PathBuf| {
-        under_root(&root, path).canonicalize().is_ok_and(|it| here.canonicalize().ok() != Some(it))
+        under_root(&root, path).canonicalize().is_ok_and(|it| worker_path.canonicalize().ok() != Some(it))
     };
-    site.relocates.is_some() && here == path && roots.any(is_other)
+    site.relocation_reason.is_some() && worker_path == path && roots.any(is_other)
 }
 
 /// The lookup for a record of one path, by what is there now.
-fn used(site: &Site, tag: u8, place: Place<'_>) -> Option<Lookup> {
-    let stat = place.here.metadata().ok();
+fn path_lookup(site: &Site, tag: u8, place: ResolvedPath<'_>) -> Option<Lookup> {
+    let stat = place.worker_path.metadata().ok();
     let is_directory = stat.as_ref().is_some_and(|stat| stat.is_dir());
     let is_left =
         place.owner == Owner::Worker && stat.as_ref().is_some_and(|it| it.is_file() || is_directory);
     let kind = match tag {
         // Many programs check the parent directories of a path, which means nothing.
-        CHECKED | MISSED | USED if is_directory => return None,
-        CHECKED if stat.is_some() && site.is_output(place.path) => return None,
-        _ if has_moved(site, place) => Kind::Relocated,
+        EXISTENCE_CHECKED | FILE_MISSING | WORKER_FILE_USED if is_directory => return None,
+        EXISTENCE_CHECKED if stat.is_some() && site.is_output(place.path) => return None,
+        _ if is_relocated(site, place) => Kind::Relocated,
         // A command may have written it.
-        CHECKED | MISSED | WROTE if is_left => Kind::Written,
-        CHECKED | MISSED => Kind::Missing,
-        USED | SEARCHED if place.is_near => Kind::Foreign,
+        EXISTENCE_CHECKED | FILE_MISSING | FILE_WRITTEN if is_left => Kind::Written,
+        EXISTENCE_CHECKED | FILE_MISSING => Kind::Missing,
+        WORKER_FILE_USED | PATTERN_SEARCHED if place.is_in_program_dir => Kind::Foreign,
         _ => return None,
     };
     let own = stat.filter(|_| place.owner == Owner::Worker);
-    let found = own.map(|_| stamp::of_path(place.here)).unwrap_or_default();
-    let detail = site.relocates.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
+    let found = own.map(|_| stamp::of_path(place.worker_path)).unwrap_or_default();
+    let detail = site.relocation_reason.clone().filter(|_| kind == Kind::Relocated).unwrap_or_default();
     Some(Lookup { kind, path: place.path.into(), found, detail })
 }
 
 /// The paths that the program's loader would have tried for a library before the file that the task has loaded.
-fn passed_over(name: &Path) -> Vec<PathBuf> {
+fn skipped_library_paths(name: &Path) -> Vec<PathBuf> {
     let (directories, loaded) =
         (std::env::var_os(LIBRARY_PATH).unwrap_or_default(), loaded::libraries());
     let paths = std::env::split_paths(&directories).map(|directory| directory.join(name));

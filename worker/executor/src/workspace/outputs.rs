@@ -28,7 +28,7 @@ const DIRECTORIES_KEPT_MAX: usize = 64;
 
 /// The archive of a task's outputs.
 #[derive(Debug)]
-pub(crate) enum Collected {
+pub(crate) enum OutputArchive {
     Inline(Vec<u8>),
     Stored(BlobRef),
 }
@@ -37,7 +37,7 @@ pub(crate) enum Collected {
 #[derive(Debug)]
 pub(super) struct Outputs {
     /// The contents of the outputs at the start of each task: the program's directories, and the named files in them.
-    known: BTreeMap<PathBuf, Version>,
+    baseline: BTreeMap<PathBuf, Version>,
     directories_kept: usize,
     /// Takes the outputs of the running task's calls.
     receiver: OutputReceiver,
@@ -54,23 +54,23 @@ fn version(stat: &Metadata) -> Version {
 
 impl Outputs {
     pub(super) fn new(site: &Site) -> io::Result<Self> {
-        let known = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
+        let baseline = list(site)?.into_iter().map(|(path, stat)| (path, version(&stat))).collect();
         let (receiver, unread) = (receiver(site), BTreeSet::new());
-        Ok(Self { known, directories_kept: 0, receiver, unread })
+        Ok(Self { baseline, directories_kept: 0, receiver, unread })
     }
 
     /// Counts the file or directory at `path` as one that was always there.
     pub(super) fn adopt(&mut self, root: &Path, path: &Path) {
         let stat = under_root(root, path).symlink_metadata();
-        self.known.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
+        self.baseline.extend(stat.map(|stat| (path.to_owned(), version(&stat))));
     }
 
     /// Whether this file or directory exists at the start of each task.
-    pub(super) fn knows(&self, path: &Path) -> bool {
-        self.known.contains_key(path)
+    pub(super) fn is_in_baseline(&self, path: &Path) -> bool {
+        self.baseline.contains_key(path)
     }
 
-    pub(super) fn calls(&mut self, batch: BatchId, is_single: bool) {
+    pub(super) fn record_calls(&mut self, batch: BatchId, is_single: bool) {
         self.receiver.open(batch);
         self.unread.extend(is_single.then_some(batch));
     }
@@ -88,14 +88,14 @@ impl Outputs {
         site: &Site,
         end: &TaskEnd<'_>,
         warnings: &mut Vec<Warning>,
-    ) -> Result<Option<Collected>, Cause> {
+    ) -> Result<Option<OutputArchive>, Cause> {
         self.receiver = receiver(site);
         let mut unread = std::mem::take(&mut self.unread);
-        end.named.iter().for_each(|task| _ = unread.remove(&task.batch));
+        end.executions.iter().for_each(|task| _ = unread.remove(&task.batch));
         let Some(root) = &site.root else { return Ok(None) };
         let mut warn = |about: &str, text: String| {
             warnings.extend(
-                (end.has_value || end.recurs).then(|| Warning { about: about.into(), text }),
+                (end.has_value || end.recurs).then(|| Warning { subject: about.into(), text }),
             );
         };
         if !unread.is_empty() {
@@ -107,11 +107,11 @@ impl Outputs {
         let bad = |error: io::Error| Cause::BadResult { message: error.to_string() };
         let now = list(site).map_err(bad)?;
         let is_new =
-            |(path, stat): &(&PathBuf, &Metadata)| self.known.get(*path) != Some(&version(stat));
+            |(path, stat): &(&PathBuf, &Metadata)| self.baseline.get(*path) != Some(&version(stat));
         let new: Vec<_> = now.iter().filter(is_new).collect();
-        let gone: Vec<_> = self.known.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
+        let gone: Vec<_> = self.baseline.keys().filter(|it| !now.contains_key(*it)).cloned().collect();
         let mut files = new.iter().filter(|(_, stat)| stat.is_file()).peekable();
-        let first = files.peek().map(|(path, _)| site.shown(path).display());
+        let first = files.peek().map(|(path, _)| site.display_path(path).display());
         let open = first.as_ref().map(|_| proc::open_for_writing()).unwrap_or_default();
         if let Some(path) = first.as_ref().filter(|_| end.forwards) {
             // Whoever follows a chain of executions gets only its last outcome.
@@ -133,7 +133,7 @@ impl Outputs {
             );
         }
         if let Some((path, _)) = files.find(|(_, it)| open.contains(&(it.dev(), it.ino()))) {
-            let path = site.shown(path).display();
+            let path = site.display_path(path).display();
             warn(
                 "open",
                 format!(
@@ -142,8 +142,8 @@ impl Outputs {
                 ),
             );
         }
-        if let Some(path) = gone.iter().find(|path| self.known[*path].is_some()) {
-            let path = site.shown(path).display();
+        if let Some(path) = gone.iter().find(|path| self.baseline[*path].is_some()) {
+            let path = site.display_path(path).display();
             warn(
                 "removed",
                 format!(
@@ -173,11 +173,11 @@ impl Outputs {
             let place = under_root(root, path);
             let is_kept = stat.is_dir()
                 && self.directories_kept < DIRECTORIES_KEPT_MAX
-                && !self.known.contains_key(*path);
+                && !self.baseline.contains_key(*path);
             let removed = match stat.is_dir() {
                 true if is_kept && is_sent => {
                     self.directories_kept += 1;
-                    self.known.insert(path.to_path_buf(), None);
+                    self.baseline.insert(path.to_path_buf(), None);
                     Ok(())
                 }
                 true if is_kept => Ok(()),
@@ -195,11 +195,11 @@ impl Outputs {
     /// Recreates the file or directory at `path`, if it is in the baseline.
     fn restore(&mut self, root: &Path, path: &Path) -> io::Result<()> {
         let place = under_root(root, path);
-        match self.known.get(path) {
+        match self.baseline.get(path) {
             None => Ok(()),
             Some(None) => fs::create_dir_all(place),
             Some(Some(_)) => {
-                self.known.remove(path);
+                self.baseline.remove(path);
                 let tree = std::env::var_os(copy_variable(FILES_TREE)).filter(|it| !it.is_empty());
                 // A module has no such copy.
                 if let Some(mut original) =
@@ -242,23 +242,23 @@ fn list(site: &Site) -> io::Result<BTreeMap<PathBuf, Metadata>> {
     Ok(all)
 }
 
-fn pack(planned: &ArchivePlan, end: &TaskEnd<'_>) -> io::Result<Collected> {
+fn pack(planned: &ArchivePlan, end: &TaskEnd<'_>) -> io::Result<OutputArchive> {
     if planned.bytes() <= INLINE_BYTES_MAX {
         let mut archive = Vec::with_capacity(planned.bytes() as usize);
-        return planned.write(&mut archive).map(|()| Collected::Inline(archive));
+        return planned.write(&mut archive).map(|()| OutputArchive::Inline(archive));
     }
     let refused = |cause: Cause| io::Error::other(cause.to_string());
-    let stream = Pushed(blob_socket::stream(end.task).map_err(refused)?);
+    let stream = BlobWriter(blob_socket::stream(end.task).map_err(refused)?);
     let mut out = BufWriter::with_capacity(INLINE_BYTES_MAX as usize, stream);
     planned.write(&mut out)?;
-    let Pushed(stream) = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-    stream.finish().map(Collected::Stored).map_err(refused)
+    let BlobWriter(stream) = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    stream.finish().map(OutputArchive::Stored).map_err(refused)
 }
 
 /// Writes to the worker's store.
-struct Pushed(BlobStream);
+struct BlobWriter(BlobStream);
 
-impl Write for Pushed {
+impl Write for BlobWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.push(bytes).map(|()| bytes.len()).map_err(|it| io::Error::other(it.to_string()))
     }

@@ -14,29 +14,29 @@ use allhands_common::options::variables::{
 use allhands_os::loaded;
 use allhands_store::tree::under_root;
 
-use super::{CACHES, Site, TaskEnd, Warning};
+use super::{CACHE_DIRECTORIES, Site, TaskEnd, Warning};
 
 /// The pause between scans is at least this many times a scan's duration, except after the last task of a load.
-const SHARE_OF_TIME: u32 = 50;
+const PAUSE_TO_SCAN_RATIO: u32 = 50;
 
 /// If a scan takes longer than this, none is forced after the last task of a load. That takes thousands of private directories.
 const SCAN_TIME_MAX: Duration = Duration::from_millis(5);
 
 /// The modification time that marks a private directory as unchanged. The kernel replaces it when the directory changes.
-const UNTOUCHED: Duration = Duration::from_secs(315_705_600);
+const UNCHANGED_MTIME: Duration = Duration::from_secs(315_705_600);
 
 #[derive(Debug)]
-pub(super) struct Strays {
+pub(super) struct StrayScanner {
     /// The private directories outside the outputs, with what they are known to have.
     directories: BTreeMap<PathBuf, Entries>,
     /// Whether a task can write to the named files, which then are copies.
     has_copies: bool,
     /// How many shared libraries were checked.
-    libraries: usize,
+    libraries_checked: usize,
     /// The subjects of the warnings so far.
-    told: BTreeSet<String>,
+    warned_subjects: BTreeSet<String>,
     /// When the last scan ended, and how long it took.
-    last: Option<(Instant, Duration)>,
+    last_scan: Option<(Instant, Duration)>,
 }
 
 /// Each name, with the inode and time of a file.
@@ -50,7 +50,7 @@ fn entries(place: &Path) -> Entries {
     };
     let all = fs::read_dir(place).into_iter().flatten().flatten().filter_map(entry).collect();
     // If this fails, the directory is listed at each scan.
-    _ = File::open(place).and_then(|it| it.set_modified(SystemTime::UNIX_EPOCH + UNTOUCHED));
+    _ = File::open(place).and_then(|it| it.set_modified(SystemTime::UNIX_EPOCH + UNCHANGED_MTIME));
     all
 }
 
@@ -58,18 +58,18 @@ fn modified(path: &Path) -> Option<SystemTime> {
     path.metadata().ok()?.modified().ok()
 }
 
-impl Strays {
+impl StrayScanner {
     pub(super) fn new(site: &Site, private: Vec<PathBuf>) -> Self {
         let private = private.into_iter().filter(|directory| !site.is_output(directory));
         let directories =
             private.filter_map(|it| Some((entries(&under_root(site.root.as_ref()?, &it)), it)));
-        let relocates = site.relocates.is_some() && site.root.is_some();
+        let relocates = site.relocation_reason.is_some() && site.root.is_some();
         Self {
             directories: directories.map(|(entries, directory)| (directory, entries)).collect(),
             has_copies: relocates && rustix::process::geteuid().is_root(),
-            libraries: 0,
-            told: BTreeSet::new(),
-            last: None,
+            libraries_checked: 0,
+            warned_subjects: BTreeSet::new(),
+            last_scan: None,
         }
     }
 
@@ -91,22 +91,22 @@ impl Strays {
     /// Scans, unless the last scan was too recent. Removes from `warnings` those that were given before.
     pub(super) fn scan(&mut self, site: &Site, end: &TaskEnd<'_>, warnings: &mut Vec<Warning>) {
         let is_due = |(ended, took): (Instant, Duration)| {
-            end.is_last && took < SCAN_TIME_MAX || ended.elapsed() > SHARE_OF_TIME * took
+            end.is_last && took < SCAN_TIME_MAX || ended.elapsed() > PAUSE_TO_SCAN_RATIO * took
         };
-        if self.last.is_none_or(is_due) {
+        if self.last_scan.is_none_or(is_due) {
             let begun = Instant::now();
             self.check_libraries(site, warnings);
             if let Some(root) = &site.root {
-                self.find_left(site, root, end, warnings);
+                self.find_stray_files(site, root, end, warnings);
             }
             // The first has listed what the process's start has made.
-            self.last =
-                Some((Instant::now(), self.last.map_or(Duration::ZERO, |_| begun.elapsed())));
+            self.last_scan =
+                Some((Instant::now(), self.last_scan.map_or(Duration::ZERO, |_| begun.elapsed())));
         }
-        warnings.retain(|warning| self.told.insert(warning.about.clone()));
+        warnings.retain(|warning| self.warned_subjects.insert(warning.subject.clone()));
     }
 
-    fn find_left(
+    fn find_stray_files(
         &mut self,
         site: &Site,
         root: &Path,
@@ -115,13 +115,13 @@ impl Strays {
     ) {
         let is_changed = |directory: &&PathBuf| {
             self.has_copies
-                || modified(&under_root(root, directory)) != Some(SystemTime::UNIX_EPOCH + UNTOUCHED)
+                || modified(&under_root(root, directory)) != Some(SystemTime::UNIX_EPOCH + UNCHANGED_MTIME)
         };
         let mut unseen: Vec<PathBuf> = self.directories.keys().filter(is_changed).cloned().collect();
         while let Some(directory) = unseen.pop() {
             let now = entries(&under_root(root, &directory));
             let before = self.directories.insert(directory.clone(), now.clone()).unwrap_or_default();
-            let is_cache = |name: &OsStr| CACHES.iter().any(|cache| name == *cache);
+            let is_cache = |name: &OsStr| CACHE_DIRECTORIES.iter().any(|cache| name == *cache);
             for (name, version) in now.iter().filter(|(name, it)| before.get(*name) != Some(it)) {
                 let path = directory.join(name);
                 if is_cache(name) || site.is_output(&path) {
@@ -131,7 +131,7 @@ impl Strays {
                     continue;
                 }
                 // Suggest the file's top-level directory within the program's directory, or else the file itself.
-                let shown = site.shown(&path);
+                let shown = site.display_path(&path);
                 let top =
                     shown.iter().next().filter(|_| shown.is_relative()).map_or(shown, Path::new);
                 let about = if top == shown { &directory } else { top };
@@ -141,23 +141,23 @@ impl Strays {
                     shown.display(),
                     option_hint("outputs", top, end.is_native)
                 );
-                warnings.push(Warning { about: format!("left {}", about.display()), text });
+                warnings.push(Warning { subject: format!("left {}", about.display()), text });
             }
         }
     }
 
     /// Asks the loader whether it has taken a library of the worker's, of which the program has sent another.
     fn check_libraries(&mut self, site: &Site, warnings: &mut Vec<Warning>) {
-        if self.last.is_none()
+        if self.last_scan.is_none()
             && let Ok(cause) = std::env::var(error_variable(LIBRARIES_TREE))
         {
             let text =
                 format!("tasks use the worker's own shared libraries, not the program's: {cause}");
-            warnings.push(Warning { about: "libraries".into(), text });
+            warnings.push(Warning { subject: "libraries".into(), text });
         }
-        let Some(why) = &site.relocates else { return };
+        let Some(why) = &site.relocation_reason else { return };
         let all = loaded::libraries();
-        let new = all.get(std::mem::replace(&mut self.libraries, all.len())..).unwrap_or_default();
+        let new = all.get(std::mem::replace(&mut self.libraries_checked, all.len())..).unwrap_or_default();
         let roots = [PYTHON_TREE, LIBRARIES_TREE].map(|tree| std::env::var_os(root_variable(tree)));
         for root in roots.into_iter().flatten().filter(|root| !root.is_empty()) {
             let is_other = |path: &&PathBuf| {
@@ -171,7 +171,7 @@ impl Strays {
                      that path, because {why}. Link with `-Wl,--enable-new-dtags`, or with `$ORIGIN`",
                     path.display()
                 );
-                Warning { about: "libraries".into(), text }
+                Warning { subject: "libraries".into(), text }
             }));
         }
     }

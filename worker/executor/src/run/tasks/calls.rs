@@ -14,7 +14,7 @@ use allhands_common::wire::executor::{FromExecutor, SubmittedBatch};
 use bytes::Bytes;
 
 use super::{TaskCallError, with_task};
-use crate::run::seats::Held;
+use crate::run::seats::TaskGuard;
 use crate::{initializer, workspace};
 
 /// The most calls that one task may make one by one. Every coordinator keeps each until the task has ended, so that a retry
@@ -28,37 +28,37 @@ const OPEN_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(in crate::run) struct Calls {
     /// How often each call was made, by hash.
-    of: BTreeMap<[u8; 32], u32>,
-    made: u32,
+    count_by_hash: BTreeMap<[u8; 32], u32>,
+    total: u32,
     /// Single calls that may be unfinished, oldest first.
     open: VecDeque<BatchId>,
     /// Single calls that were unfinished when last checked. They are checked again after those in `open`.
-    late: VecDeque<BatchId>,
+    to_recheck: VecDeque<BatchId>,
 }
 
 impl Calls {
     pub(super) fn is_empty(&self) -> bool {
-        self.made == 0
+        self.total == 0
     }
 
     /// Counts a call. Returns its ordinal among equal calls, from 1.
     fn add(&mut self, hash: [u8; 32]) -> Result<u32, TaskCallError> {
-        if self.made == CALLS_MAX {
+        if self.total == CALLS_MAX {
             return Err(TaskCallError::TooManyCalls);
         }
-        self.made += 1;
-        let number = self.of.entry(hash).or_insert(0);
+        self.total += 1;
+        let number = self.count_by_hash.entry(hash).or_insert(0);
         *number += 1;
         Ok(*number)
     }
 
     /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished ones into `late`.
     fn take_some_open(&mut self) -> Vec<BatchId> {
-        if self.open.len() + self.late.len() < OPEN_MAX {
+        if self.open.len() + self.to_recheck.len() < OPEN_MAX {
             return Vec::new();
         }
         if self.open.is_empty() {
-            std::mem::swap(&mut self.open, &mut self.late);
+            std::mem::swap(&mut self.open, &mut self.to_recheck);
         }
         self.open.drain(..self.open.len().min(BLOCKED_ON_MAX)).collect()
     }
@@ -66,9 +66,9 @@ impl Calls {
 
 /// A batch of calls that a task submits.
 #[derive(Debug)]
-pub struct Called {
+pub struct CallBatch {
     /// The number that [`submit`] returned for the first of the batches with which this one shares `n_jobs`.
-    pub call: Option<u32>,
+    pub call_number: Option<u32>,
     pub spec: BatchSpec,
     /// The context of `map_with`, or empty.
     pub context: Bytes,
@@ -77,7 +77,7 @@ pub struct Called {
     pub arrays: Vec<BlobRef>,
 }
 
-impl Called {
+impl CallBatch {
     /// The hash of functions and arguments. Where threads call in any order, the variables must count too.
     fn hash(&self, with_variables: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 call of a task");
@@ -100,17 +100,17 @@ impl Called {
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
-pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
+pub fn submit(called: CallBatch) -> Result<(BatchId, u32), TaskCallError> {
     with_task(|held| submit_for(held, called))?
 }
 
-fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), TaskCallError> {
+fn submit_for(held: &mut TaskGuard<'_>, called: CallBatch) -> Result<(BatchId, u32), TaskCallError> {
     let (executor, load, parent) = (held.executor, &held.seat.active.load, held.task);
     if executor.waiters.was_cancelled(parent) {
         return Err(TaskCallError::Cancelled);
     }
     // Calls of different rounds get different ids.
-    let earlier = load.earlier(parent.position);
+    let earlier = load.earlier_tries(parent.position);
     let (task, own) = (load.task(parent.position), called.hash(executor.is_native));
     let mut hash = match earlier.map(|earlier| earlier.round).filter(|round| *round > 0) {
         Some(round) => *blake3::keyed_hash(&own, &round.to_le_bytes()).as_bytes(),
@@ -123,7 +123,7 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
         batch = BatchId::of_task(task, &hash, number);
     }
     let bytes = called.cut.segment.len() + called.context.len();
-    if !executor.waiters.has_room(bytes) {
+    if !executor.waiters.try_reserve(bytes) {
         executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.wait_for_room(bytes);
     }
@@ -131,7 +131,7 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
     if is_single {
         held.state.calls.open.push_back(batch);
     }
-    let Called { call, mut spec, context, cut, arrays } = called;
+    let CallBatch { call_number: call, mut spec, context, cut, arrays } = called;
     let CallSegment { tasks, segment, dependencies, .. } = cut;
     let call = call.unwrap_or_else(|| call_number(batch));
     let own = Variables::from(spec.options.clone());
@@ -140,27 +140,27 @@ fn submit_for(held: &mut Held<'_>, called: Called) -> Result<(BatchId, u32), Tas
         load.env().iter().filter(|(name, _)| !is_set(name) && initializer::is_inherited(name));
     spec.options.extend(theirs.cloned());
     spec.isolate_outputs();
-    if let Some(workspace) = workspace::own() {
-        workspace.calls(batch, is_single && spec.cache_step().is_none());
+    if let Some(workspace) = workspace::current() {
+        workspace.record_calls(batch, is_single && spec.cache_step().is_none());
     }
     let (context, segment) = (context.into(), segment.into());
     let submitted =
         SubmittedBatch { parent, batch, call, spec, context, tasks, segment, dependencies, arrays };
     // A call may carry truncated output to other tasks, or into the cache.
-    load.die_with_subprocess(executor);
-    executor.outcomes.say(FromExecutor::Submit(Box::new(submitted)));
+    load.exit_if_subprocess_killed(executor);
+    executor.outcomes.send_message(FromExecutor::Submit(Box::new(submitted)));
     Ok((batch, call))
 }
 
 /// Returns calls to check if this thread's task may have too many unfinished ones. The task must see one of them end before it
 /// makes another. Pass the unfinished ones to [`still_open`].
-pub fn crowding() -> Vec<BatchId> {
+pub fn take_calls_to_check() -> Vec<BatchId> {
     with_task(|held| held.state.calls.take_some_open()).unwrap_or_default()
 }
 
 /// Hands back calls from [`crowding`] that have not ended. They are checked again last.
-pub fn still_open(calls: impl Iterator<Item = BatchId>) {
-    _ = with_task(|held| held.state.calls.late.extend(calls));
+pub fn requeue_unfinished(calls: impl Iterator<Item = BatchId>) {
+    _ = with_task(|held| held.state.calls.to_recheck.extend(calls));
 }
 
 /// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct from a session's numbers.
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn identical_nested_calls_are_numbered_in_sequence_and_the_call_limit_is_enforced() {
-        let mut calls = Calls { made: CALLS_MAX - 3, ..Calls::default() };
+        let mut calls = Calls { total: CALLS_MAX - 3, ..Calls::default() };
         let numbers = [[1; 32], [2; 32], [1; 32]].map(|hash| calls.add(hash));
         assert_eq!(numbers, [Ok(1), Ok(1), Ok(2)]);
         let error = calls.add([3; 32]).unwrap_err().to_string();
@@ -203,14 +203,14 @@ mod tests {
                 let is_room = some.is_empty();
                 let stays = |call: &BatchId| ids.get(call).is_some_and(|number| *number < stays);
                 let (late, ended): (Vec<BatchId>, Vec<BatchId>) = some.into_iter().partition(stays);
-                calls.late.extend(late);
+                calls.to_recheck.extend(late);
                 if is_room || !ended.is_empty() {
                     break;
                 }
             }
             ids.insert(id(number), number);
             calls.open.push_back(id(number));
-            assert!(calls.open.len() + calls.late.len() <= OPEN_MAX);
+            assert!(calls.open.len() + calls.to_recheck.len() <= OPEN_MAX);
         }
         assert!(
             checked < 8 * OPEN_MAX,

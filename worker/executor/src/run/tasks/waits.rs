@@ -37,7 +37,7 @@ pub fn block_while(
 ) -> Result<(), TaskCallError> {
     let blocked = Blocked::begin(on, wake)?;
     while let Some(on) = wait()
-        && blocked.task.hold()?.change_wait(blocked.wait, on).is_ok()
+        && blocked.task.lock_if_running()?.change_wait(blocked.wait, on).is_ok()
     {}
     blocked.resume()
 }
@@ -51,14 +51,14 @@ struct Blocked {
 impl Blocked {
     fn begin(on: Vec<Awaited>, wake: Wake) -> Result<Self, TaskCallError> {
         with_task(|held| {
-            let task = Handle { seat: Arc::clone(held.seat), place: held.task.position };
+            let task = Handle { seat: Arc::clone(held.seat), index_in_load: held.task.position };
             Ok(Self { task, wait: held.begin_wait(on, wake)? })
         })?
     }
 
     /// Waits for a lane and resumes the task, unless another of its threads still waits.
     fn resume(self) -> Result<(), TaskCallError> {
-        self.task.hold()?.end_wait(self.wait, None)
+        self.task.lock_if_running()?.end_wait(self.wait, None)
     }
 }
 
@@ -89,7 +89,7 @@ impl<F: Future + Unpin> Future for Yielding<F> {
         };
         if polled.is_pending() {
             let on =
-                EXECUTOR.get().zip(current()).map(|(executor, current)| current.awaits(executor));
+                EXECUTOR.get().zip(current()).map(|(executor, current)| current.awaited_outcomes(executor));
             let waker = context.waker().clone();
             if let Some(on) = on.filter(|on| !on.is_empty()) {
                 self.blocked = Blocked::begin(on, Box::new(move || waker.wake_by_ref())).ok();
