@@ -1,4 +1,4 @@
-//! The command line. Parsing reads no file and resolves no name, except for `--config` (see `file`).
+//! The command line. Parsing reads no file and resolves no name, except for `--config` (see `config_file`).
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -413,7 +413,7 @@ pub(crate) struct Query {
     pub(crate) json: bool,
 }
 
-/// For commands that also know programs without a cluster.
+/// Makes `--cluster` optional, for commands that can also query embedded clusters.
 fn optional(cluster: clap::Arg) -> clap::Arg {
     cluster.required(false)
 }
@@ -569,7 +569,7 @@ fn addresses(text: &str) -> Result<String, String> {
     host_port::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// No identity outlives its authority.
+/// Parses a validity in days. An identity must not outlive its certificate authority.
 fn days() -> RangedU64ValueParser<u32> {
     RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_DAYS))
 }

@@ -182,7 +182,7 @@ impl Metrics {
         );
     }
 
-    /// Cache metrics by owner and namespace. Not by function, whose versions come and go.
+    /// Adds cache metrics by owner and namespace. They are not split by function, because each new version would add a time series.
     fn add_cache(&mut self, spaces: &[CachedNamespace]) {
         let labels = |space: &CachedNamespace| {
             vec![
@@ -212,7 +212,7 @@ impl Metrics {
         self.0.register(name, help, gauge);
     }
 
-    /// One number for each of these labels.
+    /// Registers a gauge with one value for each set of labels.
     fn gauge(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, u64)>) {
         let family = Family::<Labels, Gauge>::default();
         for (labels, value) in values {

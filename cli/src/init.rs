@@ -123,7 +123,7 @@ pub(crate) fn worker_name(number: u32) -> String {
     format!("worker-{number}")
 }
 
-/// Whether nothing is at `dir`, or an empty directory.
+/// Whether `dir` does not exist, or is an empty directory.
 pub(crate) fn is_missing_or_empty(dir: &Path) -> anyhow::Result<bool> {
     match std::fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
@@ -139,7 +139,7 @@ pub(crate) fn write_addresses(dir: &Path, addresses: &[String]) -> anyhow::Resul
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
-/// An authority and its directory.
+/// Issues identities from a cluster's certificate authority into the cluster's directory.
 pub(crate) struct Issuer<'a> {
     authority: Authority,
     dir: &'a Path,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 
-/// The arguments that precede the command's own. Empty, except in a program that acts as the command only when told to.
+/// The leading arguments that make this executable act as the `allhands` command. There are none, unless another program embeds the command.
 #[derive(Debug, Clone)]
 pub(crate) struct Invocation {
     leading_arguments: Vec<OsString>,

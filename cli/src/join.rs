@@ -24,7 +24,7 @@ use crate::output;
 /// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the same.
 const DATA_PORT: u16 = 7102;
 
-/// Where a machine of AWS or Azure asks its cloud about itself.
+/// The instance metadata service of AWS and Azure.
 const METADATA_URL: &str = "http://169.254.169.254";
 
 /// How long to look for a leader: at boot the network may take a while.
@@ -134,7 +134,7 @@ pub(crate) fn command_line(role: Role, coordinators: &str, token: &JoinToken) ->
     }
 }
 
-/// What cloud-init runs at the first boot of a machine, so that it joins as a worker. `more` has further flags of the worker.
+/// The cloud-init script that makes a machine join as a worker at its first boot. `extra_flags` are passed to the worker.
 pub(crate) fn script(
     coordinators: &str,
     token: &JoinToken,

@@ -3,7 +3,7 @@
 //! * [`dev`] starts them on this machine.
 //! * [`up`] starts a [`host`] on each of several machines, over SSH or in a [`slurm`] allocation.
 //! * [`scale`] starts workers while tasks wait.
-//! * `dev` and `host` keep theirs running with a [`supervisor`], and each daemon ends with its parent by a [`tether`].
+//! * `dev` and `host` manage their daemons with a [`supervisor`], and a [`tether`] makes each daemon exit with its parent.
 
 pub(crate) mod dev;
 pub(crate) mod host;

@@ -90,7 +90,7 @@ impl QueryCache {
     }
 }
 
-/// The identity without `--identity`.
+/// The identity to use if `--identity` is not given.
 fn default_identity(directory: Option<&Path>) -> Option<PathBuf> {
     // Users may share a directory in which only root can open `admin`.
     let admin_in =

@@ -16,10 +16,10 @@ const DAEMON_FILTER: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,o
                       openraft::replication::snapshot_transmitter=warn";
 const COMMAND_FILTER: &str = "warn";
 
-/// What a filter without a general level logs of the modules that it does not name.
+/// Applies to the modules that the user's filter does not name, unless that filter sets a general level.
 const FALLBACK_FILTER: &str = "warn,openraft=error";
 
-/// Starts logging with `filter`. A mistake in it causes a warning and no refusal: `RUST_LOG` may be meant for another program.
+/// Starts logging with `filter`. An invalid filter only causes a warning, because `RUST_LOG` may be meant for another program.
 pub(crate) fn start(filter: Option<&str>, daemon: bool) {
     let default_filter = if daemon { DAEMON_FILTER } else { COMMAND_FILTER };
     let filter = parse(filter.unwrap_or_default(), default_filter, |mistake| {

@@ -34,7 +34,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The pause between rounds of requests.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// An admin's endpoint, and the coordinators that it asks.
+/// The admin client: an endpoint, and the coordinators to which it sends requests.
 #[derive(Debug, Clone)]
 pub(crate) struct Operator {
     endpoint: Endpoint,
@@ -146,7 +146,7 @@ impl Operator {
         let _ = timeout(CLOSE_TIMEOUT, self.endpoint.close("the command has finished")).await;
     }
 
-    /// The coordinators, as they were written.
+    /// The coordinators' addresses as the user gave them, separated by commas.
     pub(crate) fn addresses(&self) -> String {
         let names: Vec<&str> = self.coordinators.iter().map(HostPort::name).collect();
         names.join(",")
@@ -164,7 +164,7 @@ impl Operator {
     pub(crate) async fn request(&self, request: &AdminRequest) -> Result<AdminResponse, AdminError> {
         let start = Instant::now();
         let response = self.request_with_retries(start, request).await;
-        // The time of a login does not count.
+        // The time spent logging in to a gateway does not count towards the timeout.
         if matches!(response, Err(AdminError::NoLeader { .. }))
             && let Some((opened, _)) = self.endpoint.tunnel().await
             && opened > start

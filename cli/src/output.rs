@@ -16,7 +16,7 @@ pub(crate) fn print<T: Serialize + Display>(data: &T, json: bool) -> anyhow::Res
     print_as(data, data, json)
 }
 
-/// As [`print`], for data that has several texts.
+/// Like [`print`], but the text form is passed separately from the data.
 pub(crate) fn print_as(
     data: &impl Serialize,
     text: &dyn Display,
@@ -57,7 +57,7 @@ pub(crate) fn width() -> usize {
 
 /// Prints a message to standard error, ignoring failures.
 pub(crate) fn notice(text: impl Display) {
-    // One write: others may be reading the file that it goes to.
+    // A single write keeps readers of a redirected standard error from seeing half a line.
     let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }
 
@@ -92,8 +92,7 @@ impl<const N: usize> Display for Table<N> {
     }
 }
 
-/// Escapes control characters and direction marks, so that untrusted text stays on one line, and can neither control the terminal
-/// nor turn the text around it.
+/// Escapes control characters and direction marks, so that untrusted text stays on one line, and can neither control the terminal nor reverse the surrounding text.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, |letter| letter.is_control() || is_direction_mark(letter))
 }
@@ -105,7 +104,7 @@ pub(crate) fn hanging_indent(text: &str) -> String {
 
 /// The command that names `dir` as the cluster, for the shell that has started this process.
 ///
-/// `SHELL` does not tell which that is: users of csh run scripts of sh too.
+/// The shell is detected from the parent process, not from `SHELL`, because csh users also run sh scripts.
 pub(crate) fn export_command(dir: &Path) -> String {
     let shell = getppid().and_then(|parent| proc::executable(parent.as_raw_pid()));
     let name = shell.as_deref().and_then(Path::file_name).unwrap_or_default();

@@ -35,7 +35,7 @@ pub(crate) fn find_free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAdd
     let start =
         u16::from_le_bytes(random::bytes().context("cannot get random bytes from the system")?);
     let candidates = (0..span).map(|step| LOWEST_PORT + start.wrapping_add(step) % span);
-    // All are held until the last is found.
+    // The sockets stay bound until all ports are found.
     let held: Vec<(Claim, UdpSocket, TcpListener)> = candidates
         .filter_map(|port| {
             let at = (ip, port);

@@ -174,7 +174,7 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
     })
 }
 
-/// The whole id of a batch.
+/// Resolves a batch's id, which may be abbreviated, to the full id.
 async fn resolve_batch(source: &Source<'_>, batch: Batch) -> Result<BatchId, AdminError> {
     let prefix = match batch {
         Batch::Full(batch) => return Ok(batch),
@@ -294,8 +294,7 @@ pub(crate) fn with_operator<T>(
     with_role(query, Role::Admin, work)
 }
 
-/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs. If no
-/// cluster is named, it runs on the history of programs.
+/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs. If no cluster is named, `work` reads the local history of embedded clusters.
 fn with_source<T>(
     query: &Query,
     work: impl AsyncFnOnce(&Source<'_>) -> anyhow::Result<T>,

@@ -1,6 +1,6 @@
-//! The duties of a container's first process. It inherits every orphan, such as a task's `sleep 1 &`, and must wait for them.
+//! Acts as a container's init process, which inherits every orphan, such as a task's `sleep 1 &`, and must reap them.
 //!
-//! A worker cannot do that itself, since it would take the exit codes of its executors from their threads. So it runs as a child.
+//! A worker cannot reap them itself, since it would steal the exit statuses of its executors from the threads that wait for them. So the worker runs as a child process.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
@@ -21,7 +21,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut ended = signal(SignalKind::child())?;
         let mut command = Command::new(std::env::current_exe()?);
-        // In its own group, so that it does not get a Ctrl-C twice.
+        // The child gets its own process group, so that it does not receive a Ctrl-C twice.
         command.args(std::env::args_os().skip(1)).process_group(0);
         let child = Pid::from_child(
             &command.spawn().context("cannot start this command as a child of process 1")?,

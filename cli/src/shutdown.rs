@@ -32,7 +32,7 @@ pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
         }
     });
     Ok(async move {
-        // It fails when the task above is gone, and the runtime with it.
+        // This fails only if the task above is gone, which means that the runtime is shutting down.
         let _ = requested.wait_for(|requested| *requested).await;
     })
 }

@@ -33,7 +33,7 @@ pub(crate) async fn report_coordinator(observer: Observer) {
     report(poll).await;
 }
 
-/// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
+/// Reports a worker's state, queried through `requests`, until it ends. It is ready once it has joined the cluster.
 pub(crate) async fn report_worker(requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>) {
     let poll = || async {
         let status = worker_status(&requests).await?;

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) fn run() -> anyhow::Result<()> {
     let command = std::env::current_exe().context("cannot find the path of this executable")?;
     let served = local::run(async move {
-        // They are pipes or sockets, which are read and written alike.
+        // The standard streams may be pipes or sockets. Both work as pipes here.
         let input = Receiver::from_owned_fd_unchecked(nonblocking_fd(io::stdin())?)?;
         let output = Sender::from_owned_fd_unchecked(nonblocking_fd(io::stdout())?)?;
         let removed = async {
@@ -39,9 +39,9 @@ pub(crate) fn tcp(address: &str) -> anyhow::Result<()> {
         TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;
     from.set_nodelay(true)?;
     let mut to = from.try_clone()?;
-    // `Stdout` would wait for the end of a line.
+    // Write to the descriptor directly, because `Stdout` is line-buffered.
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-    // Browsers drop connections as they like, so no end is an error. `dyn` keeps `copy` from splicing, which locks a pipe.
+    // Browsers may drop a connection at any time, so copy errors are ignored. `dyn` keeps `copy` from splicing, which locks a pipe.
     std::thread::spawn(move || {
         _ = io::copy::<dyn io::Read, _>(&mut io::stdin(), &mut to);
         _ = to.shutdown(Shutdown::Both);

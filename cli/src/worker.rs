@@ -48,15 +48,15 @@ use crate::directory::{self, TRAVERSABLE_MODE, PRIVATE_MODE};
 use crate::launch::slurm;
 use crate::{join, systemd, shutdown};
 
-/// Tells executors the path of this command, beside which Python may be. Another user cannot read it from `/proc`.
+/// Passes this executable's path to executors, which look for Python next to it. An executor of another user cannot read the path from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
-/// A tenth of the wall time is left to running tasks, and at most this.
+/// The worker drains for the last tenth of its wall time, but at most for this long.
 const DRAIN_MAX: Duration = Duration::from_secs(600);
 
 pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie_to_parent()?;
-    // Blobs that tasks map are open files too.
+    // Raise the limit on open files, because every blob that a task maps needs one.
     open_files::raise_limit(u64::MAX);
     ensure!(
         command.user_ids.is_none() || rustix::process::geteuid().is_root(),
@@ -67,7 +67,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     } else if let Some((user, group)) = command.user.as_ref().map(uid_and_gid).transpose()? {
         preflight::check_ids("--user", [user..=user, group..=group])?;
     }
-    // Before a token is spent.
+    // Check this before the join token is used up.
     preflight::check_programs(&command.dir.join("programs"))?;
     let scratch = Directory::for_sockets()?;
     if changes_user(command) {
@@ -90,13 +90,13 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     let _lock = directory::lock(&command.dir, "lock", "a worker")?;
     let places = host_port::parse(&command.coordinators.join(","))?;
     let work_time = work_time(command);
-    // Executors run in other directories.
+    // Make the path absolute, because executors have other working directories.
     let mut command = command.clone();
     command.dir = command.dir.canonicalize()?;
     let transfer_runtime = node::runtime()
         .context("cannot start the thread that transfers arrays and large values")?;
     let transfer_handle = transfer_runtime.handle().clone();
-    // One loop, one thread: executors use the others.
+    // The worker's loop uses one thread, and leaves the other cores to executors.
     local::run(async move {
         let signalled = shutdown::on_signals()?;
         let mut shutdown = pin!(async {
@@ -165,7 +165,7 @@ fn config(
             .into_iter()
             .collect(),
     };
-    // What a killed worker has left.
+    // Remove the workspaces that a killed worker may have left behind.
     _ = fs::remove_dir_all(stored.workspaces());
     if !command.relocate {
         stored.paths = stored.probe();

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::{NAME_VARIABLE, days, units, coordinator_count};
 
-/// The names of pods begin with the release's and the pool's, and must be those of identities.
+/// The longest name of a Helm release. Pod names start with the names of the release and the pool, and must be valid identity names.
 const RELEASE_BYTES_MAX: usize = 20;
 
 #[derive(Debug, Subcommand)]

@@ -1,4 +1,4 @@
-//! Arguments of the commands that start a cluster on machines that have only a login.
+//! Arguments of the commands that start a cluster on machines where the user has only a login.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -56,7 +56,7 @@ pub(crate) struct UpDir {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) name: String,
-    /// In the form that goes before `:PORT`.
+    /// The host name or IP address, in a form to which `:PORT` can be appended.
     pub(crate) address: Option<String>,
 }
 

@@ -7,10 +7,10 @@ use clap::Args;
 
 use super::{Query, Resource, SpotProvider, units};
 
-/// The longest name of a pool. Its workers' names are nine bytes longer, and must be those of identities.
+/// The longest name of a pool. Its workers' names are nine bytes longer, and must be valid identity names.
 const POOL_BYTES_MAX: usize = 50;
 
-/// Tells the command the worker's name. A worker of that name counts as started, however it has joined.
+/// The variable that passes the worker's name to the start command. Any worker that joins under that name counts as started.
 pub(crate) const NAME_VARIABLE: &str = "ALLHANDS_WORKER_NAME";
 
 #[derive(Debug, Args)]
@@ -76,7 +76,7 @@ fn pool(text: &str) -> Result<String, String> {
     }
 }
 
-/// Refuses here what each worker would refuse.
+/// Validates a `--resource` value early, since every worker would reject an invalid one.
 fn checked_resource(text: &str) -> Result<String, String> {
     text.parse::<Resource>().map(|_| text.to_owned()).map_err(|error| error.to_string())
 }

@@ -17,7 +17,7 @@ pub(crate) enum Batch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tasks {
     pub(crate) batch: Batch,
-    /// Never empty. `None` for all.
+    /// The selected tasks, at least one. `None` selects the whole batch.
     pub(crate) range: Option<TaskRange>,
 }
 

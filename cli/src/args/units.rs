@@ -42,7 +42,7 @@ impl FromStr for Resource {
         };
         match given.ok_or(hint)? {
             Self::Memory(0) | Self::Counted(_, 0) => Err(none),
-            // To Slurm a bare number is MB.
+            // Slurm reads a bare number as MB, so its users may forget the unit.
             Self::Memory(bytes) if bytes < 1 << 20 => Err(
                 "that is less than 1 MiB, since a bare number means bytes: give a unit, as in memory=16000MB or memory=8GiB",
             ),

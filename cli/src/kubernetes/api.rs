@@ -21,7 +21,7 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-/// The groups of resources.
+/// The path prefixes of the API groups.
 pub(super) const CORE: &str = "api/v1";
 pub(super) const BATCH: &str = "apis/batch/v1";
 

@@ -15,7 +15,7 @@ const TEMPLATE_LABEL: &str = "allhands/template";
 const FINISHED_TTL_SECONDS: u32 = 900;
 
 pub(super) fn start(StartPod { template, name, start_timeout }: &StartPod) -> anyhow::Result<()> {
-    // `scale` no longer counts these. If they got a node after all, the pool would exceed its maximum.
+    // Delete overdue Jobs, which `scale` no longer counts. If they were scheduled after all, the pool would exceed its maximum.
     let jobs =
         api::call(&Method::GET, BATCH, &format!("jobs?labelSelector={TEMPLATE_LABEL}%3D{template}"), None)?;
     for late in
@@ -46,7 +46,7 @@ fn overdue_job_name(job: &Value, timeout: Duration) -> Option<&str> {
     metadata["name"].as_str().filter(|_| is_waiting && age > timeout)
 }
 
-/// Whether one of a Job's `pods` has got to run. A busy worker is not ready either while its node is out of reach.
+/// Whether any of a Job's `pods` has started. Readiness cannot tell, because a running worker is not ready while its node is unreachable.
 fn has_started(pods: &Value) -> bool {
     pods["items"].as_array().into_iter().flatten().any(|pod| pod["status"]["phase"] != "Pending")
 }

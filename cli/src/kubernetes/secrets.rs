@@ -89,7 +89,7 @@ pub(super) fn renew(dir: &Path, days: u32) -> anyhow::Result<()> {
     release.store_secrets(dir, &issuer.cluster())?;
     let coordinators =
         format!("--selector={},app.kubernetes.io/component=coordinator", release.selector());
-    // A selector is no error if the chart is not installed.
+    // With a selector, `kubectl` succeeds even if the chart is not installed.
     release.kubectl(&["rollout", "restart", "statefulset", &coordinators], "")?;
     output::line(format_args!(
         "the certificates are valid for {days} days; the coordinators restart one at a time"
@@ -216,7 +216,7 @@ impl Release {
             }
             secrets.push(self.secret(&name, cluster, files));
         }
-        // Applied by the server, so that no annotation gets a copy of the keys.
+        // Server-side apply keeps `kubectl` from copying the keys into an annotation.
         let secrets: String = secrets.iter().map(|secret| format!("{secret}\n")).collect();
         self.kubectl(&["apply", "--server-side", "--force-conflicts", "--filename=-"], &secrets)?;
         directory::write_private(&dir.join(STORED_MARKER_FILE), b"")
@@ -232,7 +232,7 @@ impl Release {
         record["metadata"]["annotations"] = (1..=self.coordinators)
             .map(|n| (volume::annotation(&init::coordinator_name(n)), "lost"))
             .collect();
-        // Not applied, or the next `apply` would remove the annotations.
+        // Use `create`: after an `apply`, the next `apply` would remove the annotations.
         self.kubectl(&["create", "--filename=-"], &record.to_string())?;
         output::notice(
             "This cluster's Secrets were gone, so its coordinators start only if their volumes still have their data. \
@@ -259,10 +259,10 @@ impl Release {
 
 fn kubectl(words: &[&str], input: &str) -> anyhow::Result<String> {
     let mut command = Command::new("kubectl");
-    // It may ask for a login on its standard error.
+    // Standard error is inherited, because `kubectl` may prompt for a login there.
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = command.spawn().context("cannot run kubectl, which must be installed")?;
-    // If it has ended early, its status tells.
+    // The write fails if `kubectl` exits early, and its exit status reports that.
     _ = process.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
     let output = process.wait_with_output()?;
     ensure!(output.status.success(), "`kubectl {}` has failed; its own message is above", words[0]);

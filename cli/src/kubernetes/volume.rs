@@ -1,6 +1,6 @@
-//! Prepares a coordinator's pod, so that an emptied volume founds no second cluster.
+//! Prepares a coordinator's pod, so that a coordinator whose volume was wiped does not bootstrap a second cluster.
 //!
-//! A pod keeps nothing but its volume. So a Secret, which outlives the volume and the chart, names each coordinator's first one.
+//! Only a pod's volume persists. To detect a replaced volume, a Secret that outlives the volume and the chart records each coordinator's first volume.
 
 use std::fs;
 
@@ -23,7 +23,7 @@ pub(super) fn prepare(Prepare { secret, identity, dir, volumes }: &Prepare) -> a
     let own = Identity::load(secret).context(
         "cannot use this coordinator's Secret, which `allhands kubernetes renew` replaces",
     )?;
-    // The coordinator writes beside its identity.
+    // Copy the read-only Secret, because the coordinator writes to its identity directory.
     for file in fs::read_dir(secret)? {
         let file = file?;
         directory::write_private(&identity.join(file.file_name()), &fs::read(file.path())?)?;

@@ -37,7 +37,7 @@ mod supervision;
 mod logout;
 mod orphans;
 
-/// Begins each line that a host says to `allhands up`. Other lines are the login shell's.
+/// The prefix of each line that a host sends to `allhands up`. Other lines are output of the login shell.
 pub(crate) const LINE_PREFIX: &str = "allhands: ";
 
 const PLAN_FILE: &str = "plan.json";
@@ -47,11 +47,11 @@ pub(crate) const STATE_DIR: &str = "state";
 /// How long a request may take: longer than an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// What a host says once it has the command.
+/// What a host reports about itself once the `allhands` executable is installed on it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct HostInfo {
     pub(crate) dir: PathBuf,
-    /// Where other hosts reach it, in the form that goes before `:PORT`.
+    /// The host name or IP address at which other hosts reach this one, in a form to which `:PORT` can be appended.
     pub(crate) address: String,
     /// A port that is free.
     pub(crate) port: u16,
@@ -59,11 +59,11 @@ pub(crate) struct HostInfo {
     pub(crate) has_plan: bool,
 }
 
-/// What a host is to run. After it, each line asks for a [`Report`].
+/// The daemons that a host must run. Each input line after the plan requests a [`Report`].
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Plan {
     pub(crate) cluster: String,
-    /// The hash of the command.
+    /// The hash of the `allhands` executable.
     pub(crate) command: String,
     pub(crate) coordinators: Vec<String>,
     /// The files of identities, by their paths in `state`.
@@ -75,10 +75,10 @@ pub(crate) struct Plan {
     pub(crate) in_step: bool,
 }
 
-/// How the daemons fare.
+/// The health of a host's daemons.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// Why one has failed.
+    /// The error of a daemon that has failed, if any.
     pub(crate) trouble: Option<String>,
 }
 
@@ -109,7 +109,7 @@ fn dismiss_pools(dir: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// Asks the coordinators as the identity `name`.
+/// Creates a client for the coordinators that uses the identity `name`.
 fn operator(dir: &Path, plan: &Plan, name: &str) -> anyhow::Result<Operator> {
     let identity = Identity::load(&dir.join(STATE_DIR).join(name))?;
     Ok(Operator::new(identity, host_port::parse(&plan.coordinators.join(","))?, REQUEST_TIMEOUT)?)
@@ -138,7 +138,7 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
         supervision::stop(dir, supervision::HANDOVER_SIGNAL)?;
         install(dir, &plan, before.is_some_and(|before| before.cluster != plan.cluster))?;
     }
-    // There is usually none.
+    // The file exists only after a failure.
     _ = fs::remove_file(dir.join(FAILURE_FILE));
     let started = (!supervision::is_running(dir)).then(|| start_supervisor(dir, &mut launcher)).transpose()?;
     for () in std::iter::once(()).chain(lines.map_while(|line| line.ok().map(drop))) {
@@ -154,7 +154,7 @@ fn serve_requests(dir: &Path, address: Option<String>) -> anyhow::Result<()> {
 }
 
 fn send_response(response: &impl Serialize) -> anyhow::Result<()> {
-    // A banner may lack its newline.
+    // Start a new line, because a login banner may not end with one.
     output::line(format_args!("\n{LINE_PREFIX}ok {}", serde_json::to_string(response)?))
 }
 
@@ -193,7 +193,7 @@ fn start_supervisor(dir: &Path, launcher: &mut Command) -> anyhow::Result<Child>
     Ok(supervisor)
 }
 
-/// Where `ssh` has arrived, or else the address of this host's name, or else of its first interface.
+/// This host's address. Tries the server address of the SSH connection, then the address of the host name, then the first interface.
 fn own_address() -> anyhow::Result<String> {
     let ips = |text: &str| text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     let from_ssh = || -> Vec<IpAddr> {

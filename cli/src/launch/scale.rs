@@ -37,7 +37,7 @@ const PLACEHOLDER: &str = "{script}";
 /// The interval between two polls of the cluster. Tasks count as demand only if they are waiting at two consecutive polls.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Pauses after starts that fail, one after the other.
+/// The first and the longest backoff after failed starts.
 const BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 
 /// The cluster is considered gone after this time without a leader.
@@ -74,12 +74,12 @@ struct Pool<'a> {
     scripts: Directory,
     /// Commands that have not ended, by the name of their worker, with its token until it has joined.
     running: BTreeMap<String, (Child, Option<TokenId>)>,
-    /// The slots and the memory of a worker. They are endless until one was seen, so the first starts alone.
+    /// The slots and the memory of a worker. Both count as unlimited until a worker has joined, so that only one is started at first.
     worker_size: (u32, u64),
     /// The demand at the last poll.
     demand: Demand,
     paused_until: Instant,
-    /// After the next failure.
+    /// How long to pause after the next failed start.
     backoff: Duration,
 }
 
@@ -138,7 +138,7 @@ impl Pool<'_> {
         for (id, name, was_used) in &census.expired {
             self.finish_start(*id, name).await?;
             if let Some((command, _)) = self.running.get_mut(name) {
-                // It hangs, or waits in a queue for a worker that can no longer join. It may just have ended.
+                // The command hangs, or is still queued although its worker can no longer join. The signal fails if it has just exited.
                 _ = kill_process(Pid::from_child(command), Signal::TERM);
             }
             let within = format_duration(self.command.start_timeout());
@@ -192,14 +192,14 @@ impl Pool<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// What each worker has.
+    /// The resources that each worker of the pool offers.
     fn offer(&self) -> Resources {
         let found = Resources::cpus(self.command.slots.unwrap_or(self.worker_size.0)).memory(self.worker_size.1);
         let given = self.command.resources.iter().filter_map(|text| text.parse::<Resource>().ok());
         given.fold(found, |all, one| one.apply_to(all))
     }
 
-    /// Ends a start: its token can no longer be used, and no longer counts.
+    /// Removes the token of a pending start, so that it can no longer be used and no longer counts towards the pool's size.
     async fn finish_start(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
         if let Err(error) = change_trust(self.operator, TrustChange::RemoveToken { id }).await
             && !matches!(error.downcast_ref(), Some(AdminError::NotFound { .. }))

@@ -1,4 +1,4 @@
-//! What Slurm's commands say about a job.
+//! Queries Slurm about a job.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-/// The name by which released log filters know this module.
+/// This module's log target in earlier releases, kept so that existing log filters still match.
 const LOG_TARGET: &str = "allhands_cli::slurm";
 
 /// The argument for `timeout`. Without it, a Slurm command blocks for a minute if the controller is down.
@@ -68,14 +68,14 @@ fn parse_duration(text: &str) -> Option<Duration> {
     seconds.sum::<Option<u64>>().map(Duration::from_secs)
 }
 
-/// The job's memory on this node, if no variable tells it, as under a bare `srun --mem`.
+/// The job's memory limit on this node, if no environment variable states it, as under a bare `srun --mem`.
 pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
     let announced = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"].map(std::env::var_os);
     let job = current_job().filter(|_| announced.iter().all(Option::is_none))?;
     let read = details(&job).and_then(|shown| {
         let node = std::env::var("SLURMD_NODENAME").unwrap_or_default();
         let own = node_allocations(&shown)?.get(&node).map(|allocation| allocation.memory_bytes);
-        // Where Slurm does not allocate memory, only the request tells it.
+        // If Slurm does not allocate memory, fall back to the amount that the job requested.
         Ok(own.filter(|bytes| *bytes > 0).or_else(|| requested_memory_bytes(&shown, cores)))
     });
     read.unwrap_or_else(|error| {

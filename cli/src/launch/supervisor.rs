@@ -205,7 +205,7 @@ pub(crate) struct Exited {
 }
 
 impl Exited {
-    /// Its error in one line, if it has given up by itself.
+    /// The daemon's error in one line, if it exited with a failure code.
     pub(crate) fn failure(&self) -> Option<String> {
         self.status.code().filter(|code| *code != 0)?;
         let log = self.log_tail();

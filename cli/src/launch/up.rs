@@ -1,7 +1,6 @@
-//! `allhands up` and `allhands down`: a cluster on machines that have nothing but a login.
+//! `allhands up` and `allhands down`: a cluster on machines where the user has only a login.
 //!
-//! `up` logs in to all hosts, which install the command and tell their addresses. Then each gets a [`plan`], and starts its
-//! daemons ([`host`](crate::launch::host)). Every step can be repeated, so running it again mends what is down.
+//! `up` logs in to all hosts, installs the executable there and collects their addresses. Then each host gets a [`plan`], and starts its daemons ([`host`](crate::launch::host)). Every step is idempotent, so running `up` again restarts whatever is down.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, stdout};
@@ -26,18 +25,18 @@ mod ready;
 use cluster_dir::{ClusterDir, Host};
 use login::Login;
 
-/// Logins at a time. From ten on, the `sshd` of a jump host refuses some.
+/// The maximum number of concurrent logins. With ten or more, the `sshd` of a jump host refuses some.
 const LOGINS_MAX: usize = 8;
 
 /// Disk space that a host needs besides the command, for the log and a first program.
 const FREE_DISK_BYTES_MIN: usize = 128 << 20;
 
-/// A host that has the command, and waits for its plan.
+/// A host that has the executable installed, and waits for its plan.
 #[derive(Debug)]
 struct ConnectedHost {
     host: Host,
     info: HostInfo,
-    /// The hash of its command.
+    /// The hash of the executable that is installed on the host.
     hash: String,
     login: Login,
 }
@@ -45,7 +44,7 @@ struct ConnectedHost {
 pub(crate) fn up(command: &Up) -> anyhow::Result<()> {
     try_up(command).inspect_err(|error| {
         if !error.is::<SomeHostsFailed>() && !stdout().is_terminal() {
-            // `eval` of no output would succeed, and the script's program would run without a cluster.
+            // Print a failing command. Otherwise `eval "$(allhands up)"` would succeed, and the script would go on without a cluster.
             _ = output::line("false");
         }
     })
@@ -61,7 +60,7 @@ fn try_up(command: &Up) -> anyhow::Result<()> {
     started
 }
 
-/// Refuses here what each worker would refuse there, and flags that `up` sets itself.
+/// Rejects flags that every worker would reject, and flags that `up` sets itself.
 fn check_worker_flags(worker_flags: &[String]) -> anyhow::Result<()> {
     let own = "allhands worker --coordinators=a:1 --identity=i --dir=d --name=n --leave-after=1s";
     let words = own.split(' ').chain(worker_flags.iter().map(String::as_str));
@@ -87,7 +86,7 @@ fn start(command: &Up, cluster_dir: &mut ClusterDir) -> anyhow::Result<()> {
         !cluster_dir.saved.hosts.is_empty(),
         "cannot start a cluster without hosts: name them, as in `allhands up node-a node-b`"
     );
-    // Before any host has a file, so that `down` finds them all.
+    // Save the hosts before writing any file to them, so that `down` can clean up all of them.
     cluster_dir.save()?;
     let connected = map_concurrently(cluster_dir.saved.hosts.clone(), |host| {
         connect(cluster_dir, &host, &builds).inspect_err(|error| report_failure("start", &host, error)).ok()
@@ -166,8 +165,7 @@ fn connect(cluster_dir: &ClusterDir, host: &Host, builds: &Builds) -> anyhow::Re
     })
 }
 
-/// Decides which hosts belong to the cluster, and founds it unless it still exists. Hosts with numbers above
-/// `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
+/// Decides which hosts belong to the cluster, and creates the cluster unless it still exists. Hosts with numbers above `last_saved_number` are new. Returns how many hosts should be up, including those that have failed.
 fn decide_membership(
     command: &Up,
     cluster_dir: &mut ClusterDir,
@@ -229,7 +227,7 @@ fn decide_membership(
     Ok(wanted)
 }
 
-/// Refuses new hosts that are other names of a machine: its cores would count twice, and its coordinators fail together.
+/// Rejects new hosts that are aliases of another host. Otherwise the machine's cores would count twice, and its coordinators would fail together.
 fn drop_aliases(connected: &mut Vec<ConnectedHost>, last_saved_number: u32) {
     let is_known = |one: &ConnectedHost| one.host.number <= last_saved_number;
     let named = |one: &ConnectedHost| (one.login.machine.clone(), one.host.name.clone());
@@ -262,7 +260,7 @@ fn check_addresses(command: &Up, cluster_dir: &ClusterDir) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Names the coordinators' hosts as gateways, as far as `ssh` reaches them now.
+/// Writes the gateways file, which lists the coordinator hosts that `ssh` currently reaches.
 fn write_gateways(cluster_dir: &ClusterDir, connected: &[ConnectedHost]) -> anyhow::Result<()> {
     let usable = |one: &&ConnectedHost| one.host.job.is_none() && cluster_dir.coordinator_on(&one.host).is_some();
     let lines = connected.iter().filter(usable).map(|one| {
@@ -299,7 +297,7 @@ pub(crate) fn down(command: &UpDir) -> anyhow::Result<()> {
     if cluster_dir.saved.hosts.is_empty() {
         return cluster_dir.remove();
     }
-    // What is left is no cluster that `up` could mend.
+    // The remaining hosts do not form a cluster that `up` could repair.
     cluster_dir.saved.coordinators.clear();
     cluster_dir.save()?;
     bail!(

@@ -12,7 +12,7 @@ use crate::output::Table;
 #[derive(Debug, Serialize)]
 pub(crate) struct BlobsView {
     blobs: Vec<BlobView>,
-    /// Blobs that are not listed.
+    /// The number of blobs that are not listed.
     more: u64,
 }
 
@@ -25,13 +25,13 @@ struct BlobView {
     /// Owners of a few of the programs that offer it.
     clients: Vec<String>,
     clients_count: u32,
-    /// Workers that wait for it.
+    /// The number of workers that wait for the blob.
     wanted_by: u32,
     /// The blob's length.
     bytes: u64,
-    /// Programs that have handles on it.
+    /// The number of programs that have handles on the blob.
     handles: u32,
-    /// Workers that protect it from eviction: for those programs, for a cached result, or for a detached job.
+    /// The number of workers that protect the blob from eviction, for a program's handle, a cached result or a detached job.
     kept_by: u32,
 }
 

@@ -13,7 +13,7 @@ use crate::output::Table;
 #[derive(Debug, Serialize)]
 pub(crate) struct FunctionsView {
     functions: Vec<FunctionView>,
-    /// Functions that are not listed.
+    /// The number of functions that are not listed.
     more: u64,
 }
 
@@ -95,7 +95,7 @@ impl Display for FunctionsView {
 #[derive(Debug, Serialize)]
 pub(crate) struct TotalsView {
     namespaces: Vec<NamespaceTotals>,
-    /// Namespaces that are not listed.
+    /// The number of namespaces that are not listed.
     more: u64,
 }
 

@@ -1,5 +1,4 @@
-//! `allhands dashboard`: a link from each coordinator that serves pages. Where only a gateway reaches the cluster, it forwards
-//! a port for one of them. Without a cluster, it serves the pages itself.
+//! `allhands dashboard`: prints a login link for each coordinator that serves the dashboard. If the cluster is reachable only through a gateway, it forwards a local port to one of them. Without a cluster, it serves the dashboard itself.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -26,7 +25,7 @@ const OTHER_COORDINATORS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize)]
 struct LinksView {
-    /// By coordinator.
+    /// The login links, by coordinator id.
     links: BTreeMap<u64, String>,
 }
 
@@ -69,7 +68,7 @@ fn serve_local_history(json: bool) -> anyhow::Result<()> {
             "No cluster is configured, so the dashboard shows your local runs until Ctrl-C. This \
              login link works once:",
         );
-        // Whoever cannot read the link ends this process.
+        // If the link cannot be printed, it is up to the user to stop this process.
         _ = output::print(&LinksView { links: [(0, link)].into() }, json);
     });
     Builder::new_current_thread()
@@ -86,11 +85,11 @@ async fn forwarding_route(operator: &Operator, view: &LinksView) -> anyhow::Resu
     else {
         return Ok(None);
     };
-    // Only pages on loopback have no TLS.
+    // An HTTPS dashboard is not bound to loopback, so any gateway can reach it.
     if link.starts_with("https:") {
         return Ok(Some((*id, gateway)));
     }
-    // `allhands up` and the playbooks name the coordinators' own hosts, in order.
+    // `allhands up` and the playbooks list the coordinators' hosts as gateways, in the order of their ids.
     let (mut gateways, members) =
         (Gateway::load_all(operator.identity(), drop), operator.request(&AdminRequest::Members));
     match members.await? {
@@ -117,13 +116,13 @@ fn forward(
     let local: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (ports, login) =
         (format!("{local}:{remote}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
-    // The forwards of the user's configuration come along, and may fail. So the failure of this one is read from its output.
+    // Port forwards from the user's SSH configuration also apply, and may fail. So `ssh` must not exit on a failed forward, and a failure of ours is detected in its output.
     let mut ssh =
         ssh(&["-o", "ExitOnForwardFailure=no", "-o", "LogLevel=ERROR", "-o", &login, "-L", &ports]);
     let refused = format!("cannot listen to port: {}", local.port());
-    // One pipe keeps the order: `ssh` listens before it runs the command.
+    // Both outputs share one pipe, so that an error about the port arrives before the ready marker.
     let (reader, writer) = std::io::pipe()?;
-    // `cat` ends with its input, so with this process.
+    // `cat` exits when its input closes, which happens when this process exits.
     ssh.arg(format!("echo {READY}; cat"))
         .stdin(Stdio::piped())
         .stderr(writer.try_clone()?)
@@ -147,7 +146,7 @@ fn forward(
     bail!("cannot forward the dashboard: `ssh {host}` has ended ({}); run this again", ssh.wait()?)
 }
 
-/// As [`forward`], with a run of the gateway's command for each connection.
+/// Like [`forward`], but runs the gateway's command once for each connection.
 fn forward_by_command(
     link: &str,
     gateway: &Gateway,

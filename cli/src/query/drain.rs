@@ -1,4 +1,4 @@
-//! `allhands drain`: tells a worker to leave, and waits until it has heard that.
+//! `allhands drain`: tells a worker to leave, and waits until the worker confirms it.
 
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use crate::args::Drain;
 use crate::operator::AdminError;
 use crate::output;
 
-/// How long a worker may take to react. After an election it has to register first, and one that has left is missed only after
-/// some seconds.
+/// How long a worker may take to react. After an election it has to register first, and it takes some seconds to detect that a worker has already left.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,7 +43,7 @@ pub(crate) fn drain(Drain { worker, now, query }: &Drain) -> anyhow::Result<()> 
     })
 }
 
-/// The one worker with this name or id. A lost one cannot be told anything, and may come back.
+/// Finds the only worker with this name or id. A lost worker is an error: it cannot be reached, and may come back.
 fn find_worker<'a>(workers: &'a [WorkerView], named: &str) -> Result<&'a WorkerView, AdminError> {
     let is_named = |one: &&WorkerView| one.name == named || one.worker.to_string() == named;
     let (lost, found): (Vec<_>, Vec<_>) =

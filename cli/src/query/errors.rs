@@ -13,16 +13,16 @@ pub(crate) struct ErrorsView {
     job: u64,
     /// Tasks that have failed for good.
     failed: u64,
-    /// The most frequent first.
+    /// The groups of errors, the most frequent first.
     groups: Vec<GroupView>,
 }
 
-/// Failures of one function with like messages.
+/// Failures of one function with similar messages.
 #[derive(Debug, Serialize)]
 struct GroupView {
-    /// Failed tries, also those that a later try has made good, and those whose errors are not kept.
+    /// The number of failed attempts, including those that were retried successfully and those whose errors were not kept.
     tries: u64,
-    /// The last one of each task.
+    /// The last error of each task.
     errors: Vec<ErrorView>,
 }
 
@@ -37,7 +37,7 @@ impl ErrorsView {
     pub(crate) fn new(run: &Run) -> Self {
         let view = |error: &allhands_common::wire::history::Error| ErrorView {
             task: error.task.to_string(),
-            // A task that was killed has left its arguments only among the samples.
+            // The error of a killed task lacks its arguments, so take them from the recorded samples.
             call: run
                 .call(error.task)
                 .filter(|_| !error.call.contains('('))

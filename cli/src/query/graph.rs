@@ -10,13 +10,13 @@ use allhands_history::graph::{Edge, Relation, edges};
 
 use super::record::Record;
 
-/// A record, to be drawn.
+/// Displays a job's record in the DOT language.
 #[derive(Debug)]
 pub(crate) struct Graph<'a>(pub(crate) &'a Record);
 
 /// A range of tasks that were always in the same attempts.
 struct Node<'a> {
-    /// Their last attempt, which determines their state.
+    /// The tasks' last attempt, which determines their state.
     span: &'a Span,
     tasks: u32,
     tries: u32,

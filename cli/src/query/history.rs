@@ -23,8 +23,7 @@ use crate::output::{self, Table, hanging_indent, printable};
 /// How many finished jobs the table of `allhands jobs` shows.
 const ROWS_MAX: usize = 20;
 
-/// What the leader has `shown` of a job, or else what `show` makes of its history: if the leader does not know the job, or if
-/// it is finished and the last of its leaders saw only part of it.
+/// Returns `from_leader`, or applies `convert` to the job's history instead. The history is used if the leader does not know the job, or if the job is finished and its last leader saw only part of it.
 pub(super) async fn or_history<T>(
     source: &Source<'_>,
     job: JobId,
@@ -111,8 +110,9 @@ async fn fetch_excerpt(source: &Source<'_>, job: JobId, from: u64) -> Result<Exc
 /// The finished jobs in `allhands jobs`. They are a separate list, because scripts wait for the leader's list to be empty.
 #[derive(Debug, Serialize)]
 pub(crate) struct FinishedJobsView {
-    /// The newest last.
+    /// The finished jobs, the newest last.
     over: Vec<FinishedJobView>,
+    /// The number of earlier finished jobs that are not listed.
     more_over: u64,
 }
 
@@ -129,11 +129,11 @@ pub(super) struct FinishedJobView {
     #[serde(flatten)]
     counts: Counts,
     ended: u64,
-    /// With the calls that the program never sent.
+    /// The total number of calls, including those that the program never sent.
     total: Option<u64>,
     /// How its program has ended, if that is known.
     exit: Option<&'static str>,
-    /// The same for people, unless it has succeeded.
+    /// A readable description of `exit`, unless the program has succeeded.
     exit_text: Option<String>,
     first_error: Option<ErrorView>,
     #[serde(flatten)]

@@ -18,7 +18,7 @@ pub(crate) struct LogsView {
     job: u64,
     now_us: u64,
     lines: Vec<LineView>,
-    /// Lines that are not known any more, or that were left out.
+    /// The number of lines that were discarded or left out.
     forgotten: u64,
 }
 
@@ -68,7 +68,7 @@ impl Display for LogsView {
             let lines_are = if self.forgotten == 1 { "line is" } else { "lines are" };
             writeln!(f, "{} log {lines_are} not shown", self.forgotten)?;
         }
-        // The cluster's time means nothing to a reader.
+        // Show times relative to the first line, because the cluster's clock means nothing to a reader.
         let first_us = self.lines.iter().map(|line| line.at_us).min().unwrap_or(0);
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
             let seconds = (at_us - first_us) as f64 / 1e6;

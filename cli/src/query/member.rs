@@ -29,10 +29,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from anyone yet.
 const RETRY_FOR: Duration = Duration::from_secs(2);
 
-/// A coordinator counts as absent if the leader has not heard it for this long, or if it lags by more than [`LACKS_MAX`]
-/// entries.
+/// A coordinator counts as absent if the leader has not heard from it for this long.
 const SILENCE_MS_MAX: u64 = 1000;
-/// See [`SILENT_MS`].
+/// A coordinator counts as absent if it lags by more than this many log entries.
 const LAG_ENTRIES_MAX: u64 = 1000;
 
 pub(crate) fn member(command: &Member) -> anyhow::Result<()> {

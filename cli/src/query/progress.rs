@@ -1,4 +1,4 @@
-//! How far the jobs are that the leader still has.
+//! The progress of the jobs that are still in the leader's memory.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -17,11 +17,11 @@ use super::source::Source;
 #[derive(Debug, Serialize)]
 pub(crate) struct Progress {
     pub(super) state: &'static str,
-    /// Tasks that have ended, of `total`.
+    /// The number of tasks that have ended, out of `total`.
     total_ended: u64,
-    /// With the calls that the program has not sent yet; `None` if nobody knows.
+    /// The total number of calls, including those that the program has not sent yet. `None` if it is unknown.
     total: Option<u64>,
-    /// At the pace so far.
+    /// The estimated remaining time, at the rate so far.
     left_ms: Option<u64>,
 }
 
@@ -31,7 +31,7 @@ impl Progress {
         Self { state: job.state(), total_ended: job.counts.ended(), total: job.total(), left_ms }
     }
 
-    /// Empty if the leader does not say.
+    /// Fetches the progress of all running jobs. The result is empty if the request fails.
     pub(super) async fn fetch_all(source: &Source<'_>) -> BTreeMap<JobId, Self> {
         let Ok(AdminResponse::Summaries(all)) = source.request(&AdminRequest::RunningJobs).await else {
             return BTreeMap::new();

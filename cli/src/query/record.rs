@@ -1,4 +1,4 @@
-//! A job's run with its limits, as `--json` prints it and as the timeline and the graph draw it.
+//! The record of a job's attempts, with counts of what was left out. `--json` prints it, and the timeline and the graph draw it.
 
 use allhands_common::execution::DependencyKind;
 use allhands_common::id::{JobId, TaskId};
@@ -10,9 +10,9 @@ use serde::{Serialize, Serializer};
 /// All that is recorded of a job, in cluster time.
 #[derive(Debug)]
 pub(crate) struct Record {
-    /// It ends at the time of the query, or with the last attempt of the history.
+    /// The run ends at the time of the query or, if it comes from the history, with its last attempt.
     pub(super) run: Run,
-    /// Older attempts that are not known any more.
+    /// The number of older attempts that have been discarded.
     pub(super) forgotten: u64,
     /// How many more waiting groups are not listed.
     pub(super) more_waiting: u64,
@@ -35,7 +35,7 @@ impl Record {
         Self { run, forgotten, more_waiting, is_from_history: false }
     }
 
-    /// Attempts in order of assignment, with the tasks that ended without one. Then the tasks that wait.
+    /// Returns the attempts in order of assignment, together with tasks that ended without an attempt, followed by the waiting tasks.
     pub(super) fn rows(&self) -> Vec<&Span> {
         let mut rows: Vec<_> = self.run.spans.iter().collect();
         if self.is_from_history {
@@ -72,7 +72,7 @@ struct RecordJson<'a> {
     more_waiting: u64,
 }
 
-/// A [`Span`] with the names that scripts know.
+/// The JSON form of a [`Span`]. Scripts depend on its field names.
 #[derive(Serialize)]
 struct Row<'a> {
     batch: String,

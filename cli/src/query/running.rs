@@ -1,4 +1,4 @@
-//! What runs now: in `allhands job`, and with stacks in `allhands stack`.
+//! The currently running tasks, which `allhands job` lists and `allhands stack` shows with their stack traces.
 
 use std::fmt::{self, Display};
 
@@ -20,9 +20,9 @@ const ROWS_MAX: usize = 20;
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct RunningTasksView {
-    /// The oldest first.
+    /// The running tasks, the oldest first.
     running_now: Vec<TaskView>,
-    /// Whether younger ones may be missing.
+    /// Whether the list is truncated, so that newer tasks may be missing.
     running_now_is_cut: bool,
 }
 
@@ -41,7 +41,7 @@ struct TaskView {
 }
 
 impl RunningTasksView {
-    /// Empty if the leader does not say.
+    /// Fetches the running tasks of `job`. The result is empty if the request fails.
     pub(super) async fn fetch(source: &Source<'_>, job: JobId) -> Self {
         match source.request(&AdminRequest::Tasks { job, capture_stacks: false }).await {
             Ok(AdminResponse::Tasks(running)) => Self::new(running),

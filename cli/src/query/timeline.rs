@@ -80,7 +80,7 @@ impl Display for Timeline<'_> {
     }
 }
 
-/// Task, function, worker, state.
+/// The text columns of a row: task, function, worker and state.
 fn cells(run: &Run, span: &Span) -> [String; 4] {
     let (stretch, range) = (&span.stretch, span.stretch.range);
     let batch = &stretch.batch.to_string()[..BATCH_DIGITS];
@@ -115,7 +115,7 @@ impl Scale {
         usize::try_from(column).unwrap_or(self.columns).min(self.columns)
     }
 
-    /// Draws a span's phases. One that has started gets at least one `RUNS` column.
+    /// Draws a span's phases. A span that has started gets at least one column of `RUNNING_GLYPH`.
     fn bar(&self, run: &Run, span: &Span) -> String {
         let mut bar = vec![' '; self.columns];
         let mut fill = |from: usize, to: usize, sign| bar[from.min(to)..to].fill(sign);
@@ -154,7 +154,7 @@ pub(super) mod tests {
         Stretch::new(BatchId([batch; 16]), range, Moment(submitted))
     }
 
-    /// A parent that waited for a task which it has called, a range of which some failed, and one that waits for it.
+    /// A record with a parent that waited for its child, a range in which some tasks failed, and a task that depends on that range.
     pub(in crate::query) fn record() -> Record {
         let one = TaskRange::new(0, 1);
         let by = |number| Some((AttemptId { term: Term(1), number }, WorkerId(7)));

@@ -144,7 +144,7 @@ struct TokenView {
     role: &'static str,
     name: Option<String>,
     uses: u32,
-    /// Unix time, in seconds.
+    /// When the token expires, as Unix time in seconds.
     until: u64,
     days: u32,
 }

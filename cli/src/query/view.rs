@@ -61,10 +61,10 @@ struct WorkerView {
     program_failure: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     exclusion: Option<String>,
-    /// Which paths the files of programs have there: `same` or `relocated`.
+    /// Whether programs' files keep their paths on this worker: `same` or `relocated`.
     #[serde(skip_serializing_if = "Option::is_none")]
     paths: Option<&'static str>,
-    /// Why they are relocated.
+    /// Why the worker relocates programs' files.
     #[serde(skip_serializing_if = "Option::is_none")]
     relocates_because: Option<String>,
     /// How long ago it was lost.
@@ -251,7 +251,7 @@ struct JobSummaryView {
     tasks: u64,
     ended: u64,
     failed: u64,
-    /// As in [`StatusView`].
+    /// The number of tasks that are assigned to a worker, whether started or not.
     running: u64,
     #[serde(flatten)]
     overall: Option<Progress>,
@@ -291,7 +291,7 @@ struct BatchView {
     sealed: bool,
     ended: u32,
     failed: u32,
-    /// As in [`StatusView`].
+    /// The number of tasks that are assigned to a worker, whether started or not.
     running: u32,
 }
 
@@ -415,7 +415,7 @@ impl Display for JobView {
                 batch.name.clone(),
                 batch.group.clone().unwrap_or_default(),
                 batch.state.into(),
-                // More may come while it is not sealed.
+                // The plus sign shows that an unsealed batch may get more tasks.
                 format!("{}{}", batch.tasks, if batch.sealed { "" } else { "+" }),
                 batch.ended.to_string(),
                 batch.failed.to_string(),

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::systemd::worker_status;
 
-/// Starts serving. `ask` leads to the worker's loop.
+/// Starts serving. `status_requests` is the channel to the worker's loop.
 pub(super) async fn start(
     address: SocketAddr,
     status_requests: mpsc::Sender<oneshot::Sender<WorkerStatus>>,

@@ -1,4 +1,4 @@
-//! Finds at a worker's start what would make its tasks fail, or escape it.
+//! Startup checks for conditions under which a worker's tasks would fail, or escape its control.
 
 use std::ops::{Range, RangeInclusive};
 use std::path::Path;
@@ -13,7 +13,7 @@ const LOG_TARGET: &str = "allhands_cli::worker::fitness";
 
 /// Rejects a `--dir` whose `programs` directory is on a file system that is mounted `noexec`.
 pub(super) fn check_programs(programs: &Path) -> anyhow::Result<()> {
-    // It may not exist yet.
+    // The directory may not exist yet, so check its nearest existing ancestor.
     let programs = std::path::absolute(programs)?;
     let disk = programs.ancestors().find_map(|directory| statvfs(directory).ok());
     ensure!(

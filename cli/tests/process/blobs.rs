@@ -1,4 +1,4 @@
-//! What workers' daemons hold, who sees it, and who gets it from them.
+//! Blobs on worker daemons: which ones they hold, who can list them, and who can fetch them.
 
 use std::path::{Path, PathBuf};
 

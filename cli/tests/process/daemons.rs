@@ -1,4 +1,4 @@
-//! What coordinators and workers that are started one by one say of themselves.
+//! What coordinators and workers report about themselves when they are started one by one.
 
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;

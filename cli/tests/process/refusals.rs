@@ -1,4 +1,4 @@
-//! What cannot work is said: which thing, why, and what to do.
+//! Error messages name what has failed, why, and what to do about it.
 
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};

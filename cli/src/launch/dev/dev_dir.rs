@@ -46,7 +46,7 @@ pub(crate) struct DevDir {
     durability: DurabilityName,
     /// The coordinators that serve HTTP.
     http: Vec<SocketAddr>,
-    /// Whether their metrics were asked for.
+    /// Whether to print the URLs of the coordinators' metrics.
     metrics: bool,
     _lock: File,
     _port_claims: Vec<Claim>,

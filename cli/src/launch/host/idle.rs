@@ -1,6 +1,6 @@
-//! Finds out that a cluster is forgotten.
+//! Detects that a cluster is no longer in use.
 //!
-//! The hosts of coordinators ask for jobs. The others have no admin's identity: they leave when the coordinators have.
+//! Coordinator hosts poll the list of jobs. Other hosts have no admin identity, so they stop once the coordinators are gone.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const UNREACHABLE_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_secs(10
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum StopReason {
     Idle,
-    /// No leader says whether there are jobs, so the coordinator's data may be needed.
+    /// Without a leader it is unknown whether there are jobs, so the coordinator's data may still be needed.
     NoLeader,
 }
 

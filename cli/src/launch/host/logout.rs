@@ -1,4 +1,4 @@
-//! Keeps processes alive on a host whose `systemd-logind` kills those of a session at logout.
+//! Keeps processes alive on a host whose `systemd-logind` kills a session's processes at logout.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -20,14 +20,14 @@ pub(super) fn persistent_command(executable: &Path) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// A line for each setting, as in `b true` and `as 1 "root"`. Empty without logind.
+/// Returns logind's settings, one per line, as in `b true` and `as 1 "root"`. The result is empty without logind.
 fn settings() -> String {
     let ask = "busctl --timeout=5 get-property org.freedesktop.login1 /org/freedesktop/login1 \
                org.freedesktop.login1.Manager KillUserProcesses KillOnlyUsers";
     stdout_of(ask, "KillExcludeUsers")
 }
 
-/// The rule of `logind.conf(5)`.
+/// Whether logind kills the processes of `user` at logout, by the rule in `logind.conf(5)`.
 fn kills_at_logout(settings: &str, user: &str) -> bool {
     let [all, only, excluded] = settings.lines().collect::<Vec<_>>()[..] else { return false };
     let names = |list: &str| list.contains(&format!("\"{user}\""));

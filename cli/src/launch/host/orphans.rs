@@ -18,7 +18,7 @@ pub(super) fn reap(supervisor: &Supervisor) {
     }
 }
 
-/// Kills all children, and then theirs. One that `sudo` has started may refuse.
+/// Kills all children, and then their children. Killing a process that `sudo` has started may fail.
 pub(super) fn kill_all() {
     let kill = |child: &Pid| {
         kill_process(*child, Signal::KILL).is_ok()

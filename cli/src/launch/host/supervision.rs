@@ -1,4 +1,4 @@
-//! The process that runs a host's daemons, and starts again those that end. They end with it, however it ends.
+//! The supervisor process, which runs a host's daemons and restarts those that exit. They exit with it, even if it is killed.
 //!
 //! When the cluster is [idle](super::idle), or its Slurm job ends, it stops them and removes the host's directory. Any other
 //! SIGTERM may be a reboot, and leaves the files.
@@ -62,7 +62,7 @@ pub(super) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         };
         supervisor.stop_all().await;
         orphans::kill_all();
-        // Among those was the remover of a killed worker's scratch directory. Making another one sweeps.
+        // The orphans included the process that would remove a killed worker's scratch directory. Creating a new scratch directory removes stale ones.
         _ = Directory::for_sockets();
         if is_over { remove(dir) } else { Ok(()) }
     })
@@ -120,7 +120,7 @@ pub(super) fn stop(dir: &Path, signal: Signal) -> anyhow::Result<()> {
     bail!("the process that has locked {}/lock does not exit; kill it by hand", dir.display())
 }
 
-/// Removes a directory, also if it has read-only ones.
+/// Removes a directory, even if it has read-only subdirectories.
 pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
     let script = r#"find "$1" -type d \( -perm -500 -o -exec chmod u+rx {} \; \) -exec chmod u+w {} + ; rm -rf -- "$1""#;
     let removed = Command::new("sh").args(["-c", script, "sh"]).arg(dir).status()?;

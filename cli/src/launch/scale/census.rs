@@ -1,7 +1,6 @@
 //! Counts the workers of a pool, and decides whether it needs another.
 //!
-//! A start is a token with the name of its worker, from before the command runs until that worker is seen. So the cluster has the
-//! whole count, and `allhands scale` may end at any time.
+//! A pending start is recorded as a join token with the worker's name, from before the command runs until that worker has joined. All state is thus in the cluster, and `allhands scale` may exit at any time.
 
 use std::time::Duration;
 
@@ -9,21 +8,21 @@ use allhands_common::id::TokenId;
 use allhands_common::trust::{Token, UnixSeconds};
 use allhands_common::wire::admin::{Status, WorkerView};
 
-/// The hexadecimal digits after the pool's name in that of a worker.
+/// The number of hexadecimal digits that follow the pool's name in a worker's name.
 pub(super) const SUFFIX_DIGITS: usize = 8;
 
 /// A pool at one moment.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Census {
-    /// Starts whose workers are there.
+    /// The pending starts whose workers have joined.
     pub(super) joined: Vec<(TokenId, String)>,
     /// Starts whose tokens have expired, each with whether its token was used.
     pub(super) expired: Vec<(TokenId, String, bool)>,
-    /// The other starts.
+    /// The number of pending starts that have neither joined nor expired.
     pub(super) starting: u64,
     /// Workers, including lost ones that may come back.
     pub(super) workers: u64,
-    /// The slots and the memory of the largest of them.
+    /// The slots and the memory of the largest worker.
     pub(super) largest: Option<(u32, u64)>,
 }
 

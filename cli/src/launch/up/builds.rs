@@ -14,7 +14,7 @@ pub(super) struct Build {
     pub(super) hash: String,
 }
 
-/// By what `uname -m` prints.
+/// Builds by architecture, as `uname -m` prints it.
 pub(super) type Builds = BTreeMap<String, Build>;
 
 /// This executable, and the commands in `archives` that are for other processors.

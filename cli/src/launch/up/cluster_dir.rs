@@ -33,17 +33,17 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The content of `up.json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SavedCluster {
-    /// Random; in the names of the hosts' directories.
+    /// A random id, which is part of the name of the cluster's directory on each host.
     pub(super) id: String,
     pub(super) hosts: Vec<Host>,
-    /// How many numbers hosts have got.
+    /// The highest number that has been assigned to a host.
     pub(super) numbers: u32,
     /// The host's number and the address of coordinator 1, 2, …. Empty until the cluster is founded.
     pub(super) coordinators: Vec<(u32, String)>,
     /// Whether the coordinators' hosts have no worker.
     pub(super) dedicated: bool,
     pub(super) idle_timeout: Duration,
-    /// Releases for other processors.
+    /// The release archives for hosts with other processors.
     #[serde(default)]
     pub(super) archives: Vec<PathBuf>,
 }
@@ -51,15 +51,15 @@ pub(super) struct SavedCluster {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Host {
     pub(super) number: u32,
-    /// For `ssh` or `srun`, and of its worker.
+    /// The name that is passed to `ssh` or `srun`. The host's worker has the same name.
     pub(super) name: String,
-    /// The Slurm job whose node it is.
+    /// The Slurm job to which this node is allocated, if any.
     pub(super) job: Option<String>,
-    /// How many GPUs that job has there.
+    /// How many GPUs the Slurm job has on this node.
     #[serde(default)]
     pub(super) gpus: u32,
     pub(super) address: Option<String>,
-    /// `--host-dir`, or else where its directory was made.
+    /// The parent of the cluster's directory on the host: `--host-dir`, or the location that the host chose.
     pub(super) base: Option<String>,
     pub(super) port: Option<u16>,
     pub(super) worker_flags: Vec<String>,
@@ -142,7 +142,7 @@ impl ClusterDir {
         self.forget_cluster()?;
         [LOGS_DIR, STATE_FILE, LOCK_FILE].into_iter().try_for_each(|name| self.remove_entry(name))?;
         let Self { dir, _lock: lock, .. } = self;
-        // On NFS a file that is open keeps a name.
+        // Close the lock file first: NFS keeps a deleted file in its directory while it is open.
         drop(lock);
         _ = fs::remove_dir(dir);
         Ok(())

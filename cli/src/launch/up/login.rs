@@ -23,7 +23,7 @@ use crate::output::quote;
 /// How long a host may be silent: time to type a second factor, or to stop daemons.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long `ssh` may take to end once its input has.
+/// How long `ssh` may take to exit after its input is closed.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of bytes that are read while waiting for one response.
@@ -39,7 +39,7 @@ const ADVICE: [(&str, &str); 3] = [
     ("Host key verification", "check the host's key with `ssh HOST`"),
 ];
 
-/// The variables by which a step inherits how its job has asked for GPUs. They do not fit one task on one node.
+/// The variables through which a Slurm step inherits its job's GPU request. Their values are wrong for a step with one task on one node.
 const GPU_REQUESTS: [&str; 8] = [
     "SLURM_GPUS",
     "SLURM_GPUS_PER_NODE",
@@ -54,16 +54,16 @@ const GPU_REQUESTS: [&str; 8] = [
 /// Held until the remote shell responds, so that only one `ssh` at a time prompts about a host key or for a password.
 static TERMINAL: Mutex<()> = Mutex::new(());
 
-/// Dropping it logs out. A step of a Slurm job goes on.
+/// A shell on a host. Dropping it logs out of SSH, but leaves a Slurm step running.
 #[derive(Debug)]
 pub(super) struct Login {
     name: String,
-    /// The same for all names of a host.
+    /// Identifies the machine, whichever of its names was used to reach it.
     pub(super) machine: String,
     is_slurm_step: bool,
     process: Child,
     stream: BufReader<UnixStream>,
-    /// Has the standard error of the process.
+    /// The file that receives the standard error of `ssh` or `srun`.
     log: PathBuf,
 }
 
@@ -131,7 +131,7 @@ impl Login {
 
     fn write(&mut self, bytes: &[u8]) {
         if self.stream.get_mut().write_all(bytes).is_err() {
-            // What is read next has the cause.
+            // The next read reports the cause.
             _ = self.stream.get_ref().shutdown(std::net::Shutdown::Write);
         }
     }
@@ -177,7 +177,7 @@ impl Login {
         anyhow!("{cause}; {}", advice.replace("=HOST", &format!("={}", self.name)))
     }
 
-    /// An `ssh` that stays is the master of the user's other sessions, and ends with them.
+    /// Closes the shell's input, and waits briefly for it to exit. An `ssh` that keeps running is the control master of the user's other sessions, and exits with them.
     #[expect(clippy::disallowed_methods, reason = "a child cannot be awaited with a deadline")]
     fn log_out(&mut self) {
         // It fails only if the process has ended.
@@ -213,10 +213,10 @@ fn shell(host: &Host) -> Command {
         return ssh;
     };
     let mut srun = Command::new("srun");
-    // The step has all that the job has on its node, and leaves it to the job's other steps too.
+    // The step gets all of the job's resources on its node, and shares them with the job's other steps.
     srun.args(["--overlap", "--whole", "--cpu-bind=none", "--mpi=none", "--job-name=allhands"]);
     srun.args(["--nodes=1", "--ntasks=1", "--ntasks-per-node=1"]);
-    // After `sbatch --export=NONE` it would not even have a `PATH`.
+    // Without this, the step would not even have a `PATH` after `sbatch --export=NONE`.
     srun.arg("--export=ALL");
     if host.gpus > 0 {
         // `--gres=gpu:N` is refused if another node of the job has fewer.
@@ -224,7 +224,7 @@ fn shell(host: &Host) -> Command {
         GPU_REQUESTS.iter().for_each(|name| _ = srun.env_remove(name));
     }
     srun.args([format!("--jobid={job}"), format!("--nodelist={}", host.name), "sh".into()]);
-    // It outlives this command, and must not get the Ctrl-C of later ones.
+    // `srun` outlives this command, and must not receive a Ctrl-C that is meant for a later one.
     srun.process_group(0);
     srun
 }

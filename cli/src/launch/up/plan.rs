@@ -41,7 +41,7 @@ impl ClusterDir {
         !self.saved.dedicated || self.coordinator_on(host).is_none()
     }
 
-    /// `command` is the hash of the command.
+    /// Builds the plan for `host`. `command` is the hash of its executable.
     pub(super) fn plan(&self, host: &Host, info: &HostInfo, command: &str) -> anyhow::Result<Plan> {
         let issuer = Issuer::load(&self.dir, IDENTITY_DAYS)?;
         issuer.issue_missing(vec![(Certified::Worker, worker_name(host.number))])?;
@@ -74,7 +74,7 @@ impl ClusterDir {
         let mut flags = vec![
             ("coordinators", self.addresses().join(",")),
             ("name", host.name.clone()),
-            // When it is stopped, so is the cluster: nobody waits for its results.
+            // The worker only stops with the whole cluster, so nobody waits for its results.
             ("leave-after", "1s".to_owned()),
         ];
         flags.extend(host.port.map(|port| ("data-listen", on(&info.address, port + 2))));

@@ -14,7 +14,7 @@ use crate::launch::host::{Report, STATE_DIR};
 use crate::operator::{AdminError, Operator};
 use crate::output;
 
-/// How long the hosts may take.
+/// How long the hosts may take to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long one request may take. Then the hosts are asked whether a daemon has failed.
@@ -27,7 +27,7 @@ const HEARTBEAT_AGE_MS_MAX: u64 = 2_000;
 
 /// Returns how many of `waiting` have joined, and reports the others.
 pub(super) fn wait(cluster_dir: &ClusterDir, mut waiting: Vec<&mut ConnectedHost>) -> anyhow::Result<usize> {
-    // The connections need a thread while this one asks hosts.
+    // The connections need their own thread, because this one blocks while it queries hosts.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let identity = Identity::load(&cluster_dir.dir.join(ADMIN_IDENTITY))?;
@@ -96,7 +96,7 @@ fn describe_daemons(cluster_dir: &ClusterDir, host: &Host, status: &Status) -> O
     Some(all.join(" and "))
 }
 
-/// Fails if a daemon of the host has, or if the host `is_late`.
+/// Returns an error if one of the host's daemons has failed, or if the host `is_late`.
 fn check_host(cluster_dir: &ClusterDir, connected: &mut ConnectedHost, is_late: bool) -> anyhow::Result<()> {
     let logs = connected.info.dir.join(STATE_DIR);
     if let Report { trouble: Some(trouble) } = connected.login.request(&())? {
