@@ -166,7 +166,7 @@ impl Cluster {
         Ok(Self::from_session(start(ClusterLocation::Remote { identity, places, job }, timeouts)?))
     }
 
-    /// Where named runs go: to a job that outlives the program, unless this is one or the cluster is embedded.
+    /// Returns the session for named runs, whose job outlives the program. That is this session if its job is already detached, or if the cluster is embedded.
     pub(crate) fn for_named_runs(self) -> Result<Self> {
         if self.data().data_plane().is_none() || self.session().job_kind() != JobKind::Ordinary {
             return Ok(self);
@@ -176,7 +176,7 @@ impl Cluster {
             return Ok(Self(Arc::clone(existing)));
         }
         let (new, own) = (self.open_session(None, JobKind::NamedRuns)?, Arc::clone(self.session()));
-        // Workers are asked by way of the job whether they need the program's files.
+        // Wait until the job is open, because the probe that asks workers whether they need the program's files belongs to a job.
         new.session().wait_job(self.0.timeouts.leader_timeout).map_err(unknown)?;
         new.listen(move |note| own.listeners.dispatch(vec![note]))?;
         *runs = Some(Arc::clone(&new.0));
@@ -205,12 +205,9 @@ impl Cluster {
         self.0.session.slots()
     }
 
-    /// Calls `hear` with each message from this program's tasks
-    /// ([`Context::log`](crate::Context::log), [`Context::progress`](crate::Context::progress)).
+    /// Calls `callback` with each message from this program's tasks ([`Context::log`](crate::Context::log), [`Context::progress`](crate::Context::progress)).
     ///
-    /// `hear` runs on its own thread, and gets only messages that arrive after this call. Messages
-    /// are dropped if they come faster than they can be sent or handled. Most dropped lines are
-    /// reported as a count.
+    /// `callback` runs on its own thread, and gets only messages that arrive after this call. Messages are dropped if they come faster than they can be sent or handled. Most dropped lines are reported as a count.
     ///
     /// Without a listener, lines become `tracing` events with the target `allhands::task`.
     ///

@@ -1,4 +1,4 @@
-//! Entering the executor: the first statement of `main`, or of a test.
+//! The entry point that turns a process into an executor. It is the first statement of `main`, or of a test.
 
 use std::fmt::Debug;
 use std::process::ExitCode;
@@ -67,7 +67,7 @@ impl Drop for Entered {
     }
 }
 
-/// What `main` may return, as far as it is known what that means.
+/// A return type of `main` from which the program's exit status can be read.
 pub trait MainOutput {
     fn exit(&self) -> Exit;
 }
@@ -96,11 +96,11 @@ impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
     }
 }
 
-/// The value of `main`. `(&Returned(&value)).tell()` tells the cluster how the program ends. It finds [`Known`] for a
-/// `MainOutput`, and else [`Unknown`]: a type with its own `Termination` does not say what it means before it is consumed.
+/// The return value of `main`. `(&Returned(&value)).tell()` reports to the cluster how the program exits. By autoref specialisation, the call resolves to [`Known`] for a `MainOutput`, and to [`Unknown`] otherwise, since a custom `Termination` reveals its status only when it is consumed.
 #[derive(Debug)]
 pub struct Returned<'a, T>(pub &'a T);
 
+/// Reports the exit status of a `main` that returns a [`MainOutput`].
 pub trait Known {
     fn tell(&self);
 }
@@ -111,6 +111,7 @@ impl<T: MainOutput> Known for Returned<'_, T> {
     }
 }
 
+/// The fallback for other return types of `main`. It reports nothing.
 pub trait Unknown {
     fn tell(&self) {}
 }

@@ -1,4 +1,4 @@
-//! The files, outputs and variables that are named for tasks. The shell can name them for a program that stays unchanged.
+//! The files, outputs and variables that `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV` give to tasks, with no change to the program.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -13,14 +13,14 @@ use allhands_session::data_plane::trees;
 use crate::cluster::Cluster;
 use crate::function::call::{CallOptions, InputsDigest, ParallelOptions};
 
-/// What every call of the program gets.
+/// Settings from environment variables, which apply to every call of the program.
 #[derive(Debug, Default)]
 pub struct EnvSettings {
     /// `ALLHANDS_FILES`, as absolute paths. They need not exist yet.
     pub files: Vec<PathBuf>,
-    /// `ALLHANDS_OUTPUTS`, likewise.
+    /// `ALLHANDS_OUTPUTS`, as absolute paths.
     pub outputs: Vec<PathBuf>,
-    /// `ALLHANDS_ENV`, with the values.
+    /// The variables that `ALLHANDS_ENV` lists, with their values.
     pub env: Vec<(String, String)>,
 }
 
@@ -40,12 +40,12 @@ impl EnvSettings {
         self.files.is_empty() && self.outputs.is_empty() && self.env.is_empty()
     }
 
-    /// Those of the files that exist. A program may make one later.
+    /// Returns the files that exist now. The program may create the others later.
     pub(crate) fn existing_files(&self) -> Vec<PathBuf> {
         self.files.iter().filter(|path| path.exists()).cloned().collect()
     }
 
-    /// The options that give all this to a single call on `cluster`. `is_cached`: it has a key.
+    /// Returns the options that apply these settings to a single call on `cluster`. `is_cached` says whether the call has a cache key.
     pub(crate) fn for_single_call(
         &self,
         cluster: &Cluster,
@@ -65,14 +65,14 @@ impl EnvSettings {
     }
 }
 
-/// The items of a variable, between colons or commas.
+/// Splits the value of an environment variable at colons and commas.
 fn split_variable(name: &str) -> Vec<PathBuf> {
     let all = std::env::var_os(name).unwrap_or_default();
     let items = all.as_bytes().split(|byte| b":,".contains(byte)).filter(|item| !item.is_empty());
     items.map(|item| OsStr::from_bytes(item).into()).collect()
 }
 
-/// What was named when a Rust program started. Nothing in a task, whose calls inherit it, and in an interpreter, which asks itself.
+/// The settings with which a Rust program started. They are empty in a task, whose calls inherit them, and in an interpreter, which reads the variables itself.
 pub(crate) fn at_startup() -> &'static EnvSettings {
     static SETTINGS: LazyLock<EnvSettings> = LazyLock::new(|| {
         let is_interpreter = allhands_session::program::SCRIPT.get().is_some();
@@ -85,7 +85,7 @@ pub(crate) fn at_startup() -> &'static EnvSettings {
     &SETTINGS
 }
 
-/// Names the files that tasks read, and the outputs that they write, in the options of a batch for a cluster.
+/// Adds the files that tasks read, and the outputs that they write, to the options of a batch for a remote cluster.
 pub(crate) fn add_files_and_outputs(
     files: &[PathBuf],
     outputs: &[PathBuf],

@@ -1,10 +1,10 @@
 //! Executions: handles on calls that were submitted one by one.
 //!
-//! * An outcome arrives in a [`Promise`]. `home` finds the session or task that delivers it.
+//! * An outcome arrives in a [`Promise`]. `delivery` finds the session or task that delivers it.
 //! * `submit` sends a call, and `cache_hit` serves a call from the local cache. `stale` repeats a call whose cached result does not fit its type.
 //! * `handle` serialises an execution.
-//! * `convert` and `layers` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
-//! * `outcome` decodes an outcome. `future` and `done` deliver it without blocking.
+//! * `convert` and `type_probe` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
+//! * `outcome` decodes an outcome. `future` and `callbacks` deliver it without blocking.
 //! * `many` and `watch` wait for several executions. `cancel` cancels one on drop.
 //!
 //! Nothing here survives the process: the cluster keeps submitted calls only as long as their session lasts.
@@ -100,7 +100,7 @@ pub struct Execution<R> {
 /// An execution without the type of its result. Its outcome is bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct UntypedExecution {
-    /// The promise of the call as it was made. Use [`promise`](Self::promise).
+    /// The promise of the original call. Use [`promise`](Self::promise) instead, since the call may have been repeated.
     original: Arc<Promise>,
     recheck: Option<Arc<StaleCheck>>,
     /// Keeps the cluster from ending.

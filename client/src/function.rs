@@ -1,8 +1,6 @@
 //! The functions, arguments and results that `delayed` accepts.
 //!
-//! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound
-//! by nothing but `Fn`, [`Args`] and [`Arg`] judge each argument, [`Ret`] the result, and
-//! [`CapturesNothing`] what a closure holds. `A` and `K` are markers that inference finds.
+//! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound by nothing but `Fn`, [`Args`] and [`Arg`] check each argument, [`Ret`] the result, and [`CapturesNothing`] what a closure holds. `A` and `K` are markers that inference finds.
 
 pub(crate) mod call;
 pub(crate) mod delayed;
@@ -106,11 +104,11 @@ pub trait Args: Sized {
     #[doc(hidden)]
     fn give(self, writer: &ArgWriter<'_>);
 
-    /// The echo of each argument's type.
+    /// For each argument's type, a function that decodes a value and encodes it again.
     #[doc(hidden)]
     const ECHOES: &'static [Echo];
 
-    /// Decodes the arguments, and writes them `again`. Skips those whose bit is set in `skipped`.
+    /// Decodes the arguments, and encodes them into the writer `again`. Skips those whose bit is set in `skipped`.
     #[doc(hidden)]
     fn rewrite(
         codec: Codec,
@@ -215,7 +213,7 @@ where
     }
 }
 
-// `Box<dyn Error + Send + Sync>` holds any error as well, and is an `OpaqueError`. It has no way into `Box<dyn Error>`.
+// `Box<dyn Error + Send + Sync>` also wraps any error, but is an `OpaqueError`. The bound `Into<Box<dyn Error>>`, which it lacks, keeps the two impls from being ambiguous.
 #[diagnostic::do_not_recommend]
 impl<T, E> Ret<Holding> for Result<T, E>
 where
@@ -246,7 +244,7 @@ fn decode_argument<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> Res
     }
 }
 
-/// An extra string is allowed: it is the cache key.
+/// Whether arguments are missing. An extra string is allowed: it is the cache key.
 #[inline]
 const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
     args.len() < wanted

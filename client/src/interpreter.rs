@@ -65,7 +65,7 @@ use crate::source::Digest;
 #[derive(Debug)]
 pub struct Function<R>(&'static Entry, PhantomData<fn() -> R>);
 
-/// What makes a function of the extension one of the interpreter's language.
+/// The name and options under which the extension's Rust function stands for a function of the interpreted language.
 #[derive(Debug)]
 pub struct Alias {
     pub name: String,
@@ -94,7 +94,7 @@ impl<R: DeserializeOwned> Function<R> {
         Self(entry::of::<F, A, Value, NotATask>(&function), PhantomData)
     }
 
-    /// This function under another name, which is never freed. `retry_when` judges its errors.
+    /// Returns this function under another name. The result is never freed. `retry_when` decides which errors are retried.
     pub fn alias<K>(&self, alias: Alias, retry_when: impl RetryWhen<R, K>) -> Self {
         let Alias { name, waits: wait, cache } = alias;
         let digest = Digest(cache.as_ref().map_or(0, |cache| cache.version));
@@ -135,8 +135,7 @@ impl<R: DeserializeOwned> Function<R> {
 pub struct UntypedFunction(&'static Entry);
 
 impl UntypedFunction {
-    /// A part of `run` whose tasks are shown as `label`, and have the further variables `env`. They get `context` from
-    /// [`lend_context`].
+    /// Adds a part to `run`. Its tasks are shown as `label`, have the additional variables `env`, and get `context` from [`lend_context`].
     ///
     /// # Errors
     /// The context cannot be encoded.
@@ -177,7 +176,7 @@ impl Settings {
         Ok(Self { options, single_call })
     }
 
-    /// These settings for single calls that are this step of a cached call.
+    /// Returns these settings for single calls that perform `step` of a cached call.
     #[must_use]
     pub fn for_step(&self, step: CacheStep) -> Self {
         let options = BatchOptions { cache_step: Some(step), ..self.single_call.options.clone() };
@@ -229,7 +228,7 @@ pub fn encode_result(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), St
 /// Reads what [`encode_result`] or [`UntypedCall::with_handles`] has written.
 ///
 /// # Errors
-/// The bytes are no `T`, or an array cannot be had.
+/// The bytes do not decode as a `T`, or an array is unavailable.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     payload::decode(Codec::Bincode, bytes).map_err(|error| error.to_string())
 }
@@ -251,7 +250,7 @@ pub fn batch() -> Option<[u8; 16]> {
     context::batch().map(|batch| batch.0)
 }
 
-/// Gives an embedded `cluster` so many slots, and waits until it has at least those. It gives up slots only when it is idle.
+/// Resizes an embedded `cluster`, and waits up to a second until it has at least `slots` slots. A cluster shrinks only when it is idle.
 #[expect(clippy::disallowed_methods, reason = "nothing signals a change of slots, and it is rare")]
 pub fn resize(cluster: &Cluster, slots: u32) {
     let (session, begun) = (cluster.session(), std::time::Instant::now());
@@ -266,7 +265,7 @@ pub fn round_trip(cluster: &Cluster) -> Duration {
     cluster.session().round_trip()
 }
 
-/// Equal for handles on the same bytes, if these were stored or opened in the same way.
+/// Returns an identifier that is equal for handles on the same bytes, if they were stored or opened in the same way.
 pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     let mut bytes = Vec::new();
     // Encoding plain numbers cannot fail.
@@ -274,8 +273,7 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// Lets other processes find `function`, its aliases, the `retry_when` of its task, and the others. The fourth argument of
-/// `function` is its arguments as text.
+/// Registers the extension's functions, so that other processes can find them: `function` with its aliases and retry predicate, `other` and `untyped`. The fourth argument of `function` must be its arguments as text.
 pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
     let predicate = function.0.task().and_then(|task| task.options.retry_when).map(|predicate| predicate.0);
     let first = [entry::identity(), function.0];
@@ -300,10 +298,10 @@ pub fn enter(hooks: &'static Hooks) -> bool {
     allhands_executor::enter_on_this_thread(hooks)
 }
 
-/// What an executor asks of its interpreter, beside calls.
+/// The callbacks that an executor needs from its interpreter, besides running calls.
 #[derive(Debug)]
 pub struct Hooks {
-    /// Drops what the tasks of a batch have shared, when that has ended.
+    /// Drops the data that the tasks of a batch have shared, after the batch has ended.
     pub forget: fn([u8; 16]),
     /// Calls its argument with the interpreter's lock.
     pub locked: fn(&mut dyn FnMut()),
@@ -339,12 +337,12 @@ pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     Shared::new(mapping::Mapping::in_place(file)?, 0, &[bytes.len() as u64])
 }
 
-/// A share of the total of the default cluster's job. `None` without a session.
+/// Creates a plan that adds to the expected number of tasks in the default cluster's job. Returns `None` without a session.
 pub fn plan() -> Option<Plan> {
     cluster::default_cluster().as_ref().map(|cluster| cluster.session().plan())
 }
 
-/// Ends the callbacks of the default cluster, once the output that has come is printed. Its session goes on.
+/// Removes the callbacks of the default cluster, and waits until the output received so far is printed. The session stays open.
 pub fn stop_listening() {
     let cluster = cluster::default_cluster().clone();
     cluster.iter().for_each(|cluster| cluster.session().listeners.end());

@@ -214,7 +214,7 @@ impl Job {
         self.read(which)
     }
 
-    /// The caller makes sure that one reads at a time.
+    /// Starts reading the batches that `which` accepts. The caller must ensure that there is only one reader at a time.
     pub(crate) fn read<R: DeserializeOwned>(
         &self,
         mut which: impl FnMut(&JobBatch) -> bool,

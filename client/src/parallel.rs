@@ -2,14 +2,12 @@
 //!
 //! * `options` has the builder's options, `on_error` the modes for failures.
 //! * `run` sends tasks, in one batch ("part") for each policy. `outcome` reads their outcomes.
-//! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
+//! * `backend` connects to the cluster through a session or, inside a task, through the worker. `groups` splits a task's calls into batches.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
 //! * `inline` implements `n_jobs(1)`, and `reduce` combines results on the workers.
-//! * `loops` has `map` and its relatives, and `with` their forms with a context, which `map` sends.
-//! * `intake` reads the calls, and `lookup` sends those that the cache must be asked about. `feed` reads them on another
-//!   thread, behind a `gate`.
-//! * `resume` gives the calls of a named run their keys in the cache, and `earlier` finds the results that it has there.
-//!   `cached` serves the calls of cached functions.
+//! * `loops` has `map` and similar methods. `with` has their variants with a shared context, and `map` sends that context.
+//! * `intake` reads the calls, and `lookup` sends those that need a cache lookup first. `feed` reads calls on another thread, and `gate` signals when one is ready.
+//! * `resume` gives the calls of a named run their cache keys, and `previous_results` finds the run's cached results. `cached` handles the calls of cached functions.
 //! * `initializer` prepares the processes of a call.
 //!
 //! The methods here only encode and decode. The rest works on bytes, and is compiled once.
@@ -354,7 +352,7 @@ impl<M: OnError> Parallel<M> {
     }
 }
 
-/// Runs all calls. Returns how that ended, and the outcomes that were read.
+/// Runs all calls. Returns whether the run succeeded, and the outcomes that were read.
 fn collect<R, M: OnError>(
     plan: Plan<'_>,
     calls: impl Iterator<Item = Delayed<R>>,

@@ -3,7 +3,7 @@
 //! * [`described`] is the encoding. [`released`] reads what earlier releases have stored, and serves Python's extension.
 //! * `arguments` holds the arguments of one call. [`arc_cache`] ensures that a large array behind an `Arc` is encoded only once.
 //! * Cached calls are encoded a second time for their key, in a form that is never decoded: [`canonical`].
-//! * `locks` warns of values that tasks cannot share. `failed` sees whether a result is an `Err`. `text` shows a value.
+//! * `locks` warns of values that tasks cannot share. `detect_err` detects whether a result is an `Err`. `text` formats a value for messages.
 //!
 //! The cluster's own messages use `allhands_common::codec` instead.
 
@@ -85,7 +85,7 @@ pub(crate) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
     }
 }
 
-/// [`decode`] for a type that is known to be written too.
+/// [`decode`] for a type that also implements `Serialize`, so that the decoded value can be checked by encoding it again.
 #[inline]
 pub(crate) fn decode_checked<T: Serialize + DeserializeOwned>(
     codec: Codec,
@@ -114,7 +114,7 @@ fn decode_described<T: DeserializeOwned>(
     described::decode(bytes, echo).map_err(|cause| DecodeError::new(type_name::<T>(), &cause))
 }
 
-/// Whether a stored value is still a `T`: reading it loses nothing, and makes nothing up.
+/// Whether a stored value still decodes as a `T`, without dropping or inventing any data.
 pub(crate) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
     match codec {
         Codec::Described => {

@@ -56,7 +56,7 @@ impl<'a> PreparedCall<'a> {
         let mappings = call.arrays().iter().map(|named| &named.mapping);
         let strings: usize = offloaded.strings.iter().map(|string| string.len()).sum();
         let bytes = strings + call.dependencies().len() * DEPENDENCY_BYTES;
-        // A task's message lists the arrays.
+        // A call from a task also lists its arrays in the message, which counts towards the limit.
         let listed =
             cluster.map_or_else(|| handles::blob_refs(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
         if bytes + listed > CALL_BYTES_MAX {
@@ -86,13 +86,13 @@ impl<'a> PreparedCall<'a> {
         self.offloaded.stand_ins
     }
 
-    /// What the newly stored arguments weigh among the bytes in flight.
+    /// The share of the newly stored arguments that counts towards the bytes in flight.
     pub(crate) const fn stored_bytes(&self) -> usize {
         self.offloaded.stored_bytes / STORED_WEIGHT_DIVISOR
     }
 }
 
-/// Checks that the cluster can follow the executions that `call` names.
+/// Checks that `call` does not depend on too many executions, and that they belong to this cluster.
 fn check_dependencies(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
     if call.dependencies().len() > DEPENDENCIES_MAX {
         let (function, named) = (call.entry.label(), call.dependencies().len());

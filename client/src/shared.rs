@@ -150,7 +150,7 @@ impl<T: Pod> Shared<[T]> {
         Ok(Self::from_parts(mapping, bytes, shape.into()))
     }
 
-    /// What it is a handle on, and which bytes of that.
+    /// The content that this handle refers to, and the start and end of its byte range.
     pub(crate) fn location(&self) -> (Content, u64, u64) {
         (self.mapping.content(), self.bytes.start, self.bytes.end)
     }

@@ -1,5 +1,4 @@
-//! The keys of cached calls: which calls have the same, and that every way a call goes carries it.
-//! Comments name the counterparts in joblib's `test_hashing.py` and `test_memory.py` (commit 53cea7b).
+//! Tests which cached calls have equal keys, and that the key is sent on every route. Comments name the counterparts in joblib's `test_hashing.py` and `test_memory.py` (commit 53cea7b).
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::{BTreeMap, HashMap};

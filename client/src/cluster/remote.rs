@@ -61,7 +61,7 @@ impl RemoteBuilder {
         let running = start(ClusterLocation::Remote { identity, places, job: JobSpec::ORDINARY }, timeouts)?;
         let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
         running.session.wait_attached(CONNECT_TIMEOUT + login).map_err(|causes| {
-            // Followers name the others, among them the leader.
+            // There may be more causes than addresses, because followers report further coordinators.
             let others = std::iter::repeat_with(|| "another coordinator".to_owned());
             let causes = names.into_iter().chain(others).zip(causes).collect();
             Error::new(ErrorKind::NoCluster { causes })

@@ -33,7 +33,7 @@ struct Inner {
     attempt: Option<AttemptId>,
     tries: u32,
     execution: Option<TaskId>,
-    /// Where it was when its timeout killed it.
+    /// The task's stack trace at the moment when its timeout killed it.
     stack: Option<String>,
 }
 

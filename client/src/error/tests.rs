@@ -1,4 +1,4 @@
-//! The texts, as a user reads them.
+//! Tests the wording of error messages.
 
 use std::time::Duration;
 

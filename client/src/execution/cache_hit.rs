@@ -75,7 +75,7 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
     Arguments::from_encoded(Codec::from_byte(found.codec)?, &found.bytes).ok()
 }
 
-/// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
+/// Drops a call. Freeing the pages of a large vector takes half as long as hashing it, so another thread does that.
 fn drop_call(call: Call) {
     if call.arguments.bytes() >= BACKGROUND_DROP_BYTES_MIN {
         // If the thread cannot start, the call is dropped here.

@@ -39,7 +39,7 @@ pub(crate) trait Conversion: 'static {
     fn convert(read: Vec<Self::Reads>) -> Result<Self::Writes, String>;
 }
 
-/// The record of a conversion in the program.
+/// Holds the [`Entry`] by which executors find the conversion `C`.
 struct ConversionEntry<C>(PhantomData<C>);
 
 impl<C: Conversion> ConversionEntry<C> {

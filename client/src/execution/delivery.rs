@@ -1,4 +1,4 @@
-//! The home of an execution delivers its outcome: the session in a program, the executor in a task.
+//! An execution's outcome is delivered by the session in a program, and by the executor in a task.
 //!
 //! This module chooses between the two for the rest of [`execution`](super).
 
@@ -49,7 +49,7 @@ impl OutcomeSource for NoSession {
     }
 }
 
-/// The home for executions without a session.
+/// The source of outcomes for executions without a session.
 pub(super) fn no_session() -> Arc<dyn OutcomeSource> {
     static HOME: LazyLock<Arc<dyn OutcomeSource>> = LazyLock::new(|| Arc::new(NoSession));
     Arc::clone(&HOME)
@@ -75,7 +75,7 @@ impl ClusterRef {
     }
 }
 
-/// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
+/// The source of outcomes for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
 pub(crate) fn for_decoded_handle(cluster: ClusterId) -> (Arc<dyn OutcomeSource>, ClusterRef) {
     if executor::is_executor() {
         return (calls::caller(), ClusterRef::none());

@@ -27,7 +27,7 @@ impl<R> Outcome<R> {
     }
 }
 
-// Nothing in it is pinned.
+// No field is structurally pinned.
 impl<R> Unpin for Outcome<R> {}
 
 impl<R: DeserializeOwned> Future for Outcome<R> {

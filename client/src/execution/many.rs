@@ -21,7 +21,7 @@ use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
 use crate::function::delayed::Delayed;
 use crate::progress::ProgressDisplay;
 
-/// How many executions a task names in one wait, when it waits for all of a longer list.
+/// How many outcomes a task requests at a time while it waits for all of a long list.
 const WAIT_WINDOW: usize = 32;
 
 /// When [`wait`] returns.
@@ -293,7 +293,7 @@ impl Remaining {
     }
 }
 
-// Nothing in it is pinned.
+// No field is structurally pinned.
 impl<R> Unpin for AsCompleted<R> {}
 
 impl<R: DeserializeOwned> AsCompleted<R> {

@@ -169,7 +169,7 @@ pub(super) fn block_until<T>(
     })
 }
 
-/// Those of `executions` that have not ended.
+/// The outcomes of those `executions` that have not ended.
 pub(super) fn unfinished<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     let open =
         executions.iter().filter(|execution| execution.untyped.promise().settled().is_none());
@@ -260,8 +260,7 @@ impl UntypedExecution {
         self.read_until(deadline).or_else(|| self.read_resident())
     }
 
-    /// Waits a little for the value, if the execution has ended with a resident one. Programs rely on it that a result of this size
-    /// can be read as soon as the execution is done.
+    /// Waits briefly for the value, if the execution has ended with a resident one. Programs expect a result of this size to be readable as soon as the execution is done.
     pub(super) fn read_resident(&self) -> Option<Result<RawOutcome, TaskErrorKind>> {
         self.promise()
             .resident()

@@ -1,4 +1,4 @@
-//! Hands a single call to its caller, in bytes.
+//! Submits a single encoded call, through the session or, in a task, through the worker.
 
 use std::any::Any;
 use std::ptr;
@@ -18,7 +18,7 @@ use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
 use crate::prepare::{Offloader, PreparedCall, caller_of};
 
-/// A longer argument is stored once, as for a `Parallel`.
+/// An argument above this size is stored once as a blob, as for a `Parallel`.
 const OFFLOADED_BYTES_MIN: usize = 1 << 20;
 
 /// Submitted calls share a batch if they have the same function and options, and the same variables and directory.

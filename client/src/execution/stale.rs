@@ -1,7 +1,6 @@
 //! Computes a cached result again if its type has changed since it was stored.
 //!
-//! A type has no digest that is always right, so the key cannot always tell. Then the call is kept until its outcome was seen
-//! to fit.
+//! A type's digest does not capture every change, so the cache key cannot always detect one. In that case the call is kept until its outcome is known to fit the type.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
@@ -60,7 +59,7 @@ impl UntypedExecution {
     /// Checks `read`, which is the first outcome. Returns whether the call was repeated, now or earlier.
     pub(super) fn repeat_if_stale(&self, (tag, codec, value): &RawOutcome) -> bool {
         let Some(recheck) = &self.recheck else { return false };
-        // Held to the end, so that no other thread takes the stale result meanwhile.
+        // The lock is held to the end, so that no other thread reads the stale result meanwhile.
         let mut unchecked = recheck.call.lock().unwrap_or_else(PoisonError::into_inner);
         if let (Some(call), DONE, Some(codec)) = (unchecked.take(), *tag, Codec::from_byte(*codec))
             && !mapping::with_preferred(self.original.arrays(), || {
@@ -73,7 +72,7 @@ impl UntypedExecution {
         recheck.repeated.get().is_some()
     }
 
-    /// The promise for another task to depend on. Nobody can check the outcome there, so a cached one is awaited and checked here.
+    /// The promise for another task to depend on. That task cannot check for a stale result, so a cached outcome is awaited and checked here.
     pub(super) fn dependency_promise(&self) -> &Arc<Promise> {
         let Some(recheck) = &self.recheck else { return &self.original };
         let unchecked = || recheck.call.lock().unwrap_or_else(PoisonError::into_inner);

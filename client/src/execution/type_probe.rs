@@ -16,7 +16,7 @@ use crate::payload::handle;
 /// Whether a type is or wraps an execution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TypeKind {
-    /// Neither.
+    /// Any type that is neither an execution nor a `Result` of one.
     Value,
     /// An `Execution<_>`.
     Execution,
@@ -68,6 +68,7 @@ struct Probe {
     in_result: bool,
 }
 
+/// What a probe has found. It is returned as an error, which stops the deserialisation.
 #[derive(Debug)]
 struct ProbeResult(TypeKind);
 

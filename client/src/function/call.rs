@@ -42,7 +42,7 @@ pub(crate) struct Call {
     extra: Option<Box<Extra>>,
 }
 
-/// An iterator of calls. Unlike `dyn Iterator`, it makes the compiler write only these two methods for each of the user's.
+/// An iterator of calls. Unlike with `dyn Iterator`, the compiler generates only these two methods for each of the user's iterator types.
 pub(crate) trait CallSource {
     /// The next call. After `None`, always `None`.
     fn next(&mut self) -> Option<Call>;
@@ -172,12 +172,12 @@ impl Call {
         extra.patch.cached = Some(Arc::clone(cached));
     }
 
-    /// Sets what stands for the arguments in [`key_again`](Self::key_again).
+    /// Sets a digest that [`rekey`](Self::rekey) uses in place of the arguments.
     pub(crate) fn set_digest(&mut self, digest: CacheKey) {
         self.arguments.set_key(Some(digest)).unwrap_or_else(|error| self.set_encode_error(&error));
     }
 
-    /// Caches the result of a call whose arguments are encoded already. `change` makes the final key of the usual one.
+    /// Makes a call with already encoded arguments a cached one. `change` derives the final key from the usual one.
     pub(crate) fn rekey(
         &mut self,
         cached: Arc<CacheSettings>,
@@ -193,7 +193,7 @@ impl Call {
         self.arguments.set_key(key.map(change)).map_err(|error| argument_error(self.entry, 0, &error))
     }
 
-    /// Adds to the key of a cached call what the program has `given` to it beside its arguments.
+    /// Mixes the call's inputs other than its arguments into its cache key.
     pub(crate) fn add_to_key(&mut self, inputs: &InputsDigest) {
         if let Some(key) = self.arguments.key() {
             self.set_digest(inputs.mix_into(key));
@@ -259,7 +259,7 @@ impl Call {
         self.extra.as_ref().map_or(&[], |extra| &extra.dependencies)
     }
 
-    /// Bytes of the arrays that the caller has stored for this call. They count for the window.
+    /// Bytes of the arrays that the caller has stored for this call. They count towards the limit on data in flight.
     pub(crate) fn stored_bytes(&self) -> usize {
         self.extra.as_ref().map_or(0, |extra| extra.stored_bytes)
     }
@@ -319,7 +319,7 @@ impl Call {
         self.encode_options(self.options(defaults), BatchOptions::default()).0
     }
 
-    /// The function's name between processes.
+    /// The name by which other processes find the function.
     ///
     /// # Errors
     /// The function, or a predicate of the call, is not in the executable.
@@ -332,7 +332,7 @@ impl Call {
         self.entry.name()
     }
 
-    /// The batch of a call that is submitted alone, with the variables `env` before its own.
+    /// The batch specification for a call that is submitted alone. The variables in `env` come before the call's own.
     pub(crate) fn spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
         let base = self.patch().and_then(|patch| patch.base.as_deref());
         let call_options =

@@ -170,7 +170,7 @@ impl<R> fmt::Debug for Delayed<R> {
     }
 }
 
-/// The user's iterator of calls, as a [`Source`].
+/// The user's iterator of calls, as a [`CallSource`].
 pub(crate) struct Calls<R, I: Iterator> {
     calls: Peekable<Fuse<I>>,
     decoder: Option<Decoder<R>>,

@@ -1,4 +1,4 @@
-//! The record of a function in the program, and its name between processes.
+//! The record of a function in the program, and the name by which other processes find it.
 //!
 //! Every function that is delayed somewhere has one read-only [`Entry`] in the executable, with its trampoline and type
 //! information. The function's name is the record's offset from the ELF header of its module, so it is the same in
@@ -61,7 +61,7 @@ pub struct Entry {
     magic: [u8; 16],
     call: CallFn,
     rewrite: RewriteFn,
-    /// The echo of each parameter's type.
+    /// For each parameter's type, a function that decodes a value and encodes it again.
     pub(crate) echoes: &'static [Echo],
     pub(crate) result: ResultType,
     text: TextFn,
@@ -115,7 +115,7 @@ impl Entry {
         self.task
     }
 
-    /// Decodes arguments, and writes them `again`. Skips those whose bit is set in `skipped`.
+    /// Decodes arguments, and encodes them into `writer`. Skips those whose bit is set in `skipped`.
     pub(crate) fn rewrite(
         &self,
         codec: Codec,
@@ -131,7 +131,7 @@ impl Entry {
         if extension::name(self).is_some() { Codec::Bincode } else { Codec::Described }
     }
 
-    /// The function's name between processes that run this program.
+    /// The name by which other processes of this program find the function.
     ///
     /// # Errors
     ///
@@ -168,8 +168,7 @@ impl Entry {
             return None;
         }
         let record = std::ptr::with_exposed_provenance::<Self>(address);
-        // SAFETY: `address` is aligned, and the size of an entry from it on lies in a readable
-        // segment of the program, which is mapped for as long as the process lives.
+        // SAFETY: `address` is aligned, and a whole entry at it lies in a readable segment of the program, which is mapped for as long as the process lives.
         let magic = unsafe { record.cast::<[u8; 16]>().read_volatile() };
         let call = std::ptr::with_exposed_provenance::<usize>(address + offset_of!(Self, call));
         // SAFETY: as above, further on in the record; read as a number, not as a function yet.
@@ -178,8 +177,7 @@ impl Entry {
         if magic != MAGIC || !program.contains(code, 1, Access::Execute) {
             return None;
         }
-        // SAFETY: an aligned record of this program with the magic and a pointer into code behind
-        // it: only a `static` entry made by `Typed` looks like this, and those are never written.
+        // SAFETY: the record is aligned, lies in this program, and has the magic followed by a pointer into code. Only a static entry, as `TypedEntry` makes it, looks like this, and those are never written.
         Some(unsafe { &*record })
     }
 }
@@ -271,7 +269,7 @@ pub trait Marker {
     const WRAPS: Option<Wrapped> = None;
 }
 
-/// Gives the type and the name of a function.
+/// Functions that return the type id and the name of a wrapped function.
 pub(crate) type Wrapped = (fn() -> TypeId, fn() -> &'static str);
 
 /// Marks a function that came through `delayed`.
@@ -420,9 +418,7 @@ impl<R, K, F: RetryWhen<R, K>> PredicateEntry<F, R, K> {
 
     /// Returns `Done` to retry, `Failed` not to.
     fn call(codec: Codec, strings: &[&[u8]], _: &mut Vec<u8>) -> CallStatus {
-        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one.
-        // It is inhabited: the only way to this code, `judge_of`, was given a value. It is
-        // `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
+        // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one. It is inhabited: the only way to this code, `for_predicate`, was given a value. It is `Copy + Send + Sync + 'static`, so one more of it on this thread is no more than a copy.
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
         let should_retry = predicate::parse_failure(strings).and_then(|judged| predicate.judge(codec, judged));
         match should_retry {

@@ -261,10 +261,10 @@ impl<T: Referent + ?Sized, U: Referent + ?Sized> Form for (ByReference<T>, ByRef
     }
 }
 
-/// Marks a closure that does just what the user's `F` does: it has the name and the `#[task]` of `F`.
+/// Marks a closure that only forwards to the user's function `F`, and so gets the name and the `#[task]` of `F`.
 pub(crate) struct SameAs<F>(PhantomData<F>);
 
-/// Marks a closure that uses `F`: it has its name. It must not have its cache, whose keys know only the arguments of `F`.
+/// Marks a closure that wraps `F`, and gets only its name. It must not share the cache of `F`, whose keys cover only the arguments of `F`.
 pub(crate) struct WrapperOf<F>(PhantomData<F>);
 
 impl<F: CapturesNothing> Marker for SameAs<F> {

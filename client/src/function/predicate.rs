@@ -1,5 +1,4 @@
-//! Functions that judge a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a recurrent task
-//! has finished ([`Recurs`]).
+//! Predicates on a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a recurrent task has finished ([`Recurs`]).
 //!
 //! They run in the executor right after the task, because the types are known there. The cluster sees only their verdict. Like a task's function, each has a record in the program and is sent by name.
 
@@ -52,7 +51,7 @@ pub enum EncodedFailure<'a> {
 #[derive(Debug)]
 pub enum ByError {}
 
-/// Marks a predicate on its text.
+/// Marks a predicate on the error's text.
 #[derive(Debug)]
 pub enum ByText {}
 
@@ -162,7 +161,7 @@ pub(crate) fn call_recurs<R: Recurs>(
 pub struct Predicate(pub(crate) &'static Entry);
 
 impl Predicate {
-    /// The function's name between processes.
+    /// The name by which other processes find the function.
     pub(crate) fn name(self) -> Result<FunctionName, NotInExecutable> {
         self.0.name()
     }

@@ -1,8 +1,6 @@
 //! The program's `#[task]` functions, and this process's state for each function that it calls.
 //!
-//! `#[task]` puts a [`Task`] into a slice that the linker collects. So `delayed(heavy)` can find, by the type of
-//! `heavy`, the name and policy from its attribute. The result is kept per entry in a [`KnownFunction`]: consecutive
-//! calls of one function pay for one comparison each.
+//! `#[task]` puts a [`Task`] into a slice that the linker collects. So `delayed(f)` can find, by the type of `f`, the name and policy from its attribute. The result is kept per entry in a `FunctionState`: consecutive calls of one function pay for one comparison each.
 
 mod cached;
 mod state;
@@ -35,7 +33,7 @@ pub struct Task {
     pub caching: Option<TaskCaching>,
     /// A bit for each argument whose executions must end before the task starts.
     pub wait: u8,
-    /// Its whole path, with the functions that it is inside of.
+    /// The function's full path, including any enclosing functions.
     pub path: fn() -> &'static str,
     /// Types of the functions that this task applies to. Empty for a generic function.
     pub functions: &'static [TypeId],

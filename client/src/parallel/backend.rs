@@ -25,7 +25,7 @@ const ASSUMED_SLOTS: u32 = 256;
 /// How long a task yields its slot when it checks whether its calls have ended. Those calls may need the slot.
 const END_CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The carrier that takes a `Parallel`'s tasks, and its cluster.
+/// The connection through which a `Parallel` sends its tasks, and the cluster that runs them.
 #[derive(Debug)]
 pub(super) struct Backend {
     carrier: Arc<dyn Carrier>,

@@ -44,7 +44,7 @@ pub struct Batch<R, M = FailFast> {
 }
 
 enum Stage<R> {
-    /// On a cluster.
+    /// The batch was sent to a cluster.
     Sent(Box<Outcomes>, Decoder<R>),
     /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining outcomes.
     RanInline(usize, std::vec::IntoIter<Result<R, TaskError>>),
@@ -170,7 +170,7 @@ impl<R, M: OnError> IntoFuture for Batch<R, M> {
 #[must_use = "a future does nothing until it is awaited"]
 pub struct Collected<R, M = FailFast>(Option<Batch<R, M>>);
 
-// Nothing in them is pinned.
+// Neither type pins any of its fields.
 impl<R, M> Unpin for Batch<R, M> {}
 impl<R, M> Unpin for Collected<R, M> {}
 

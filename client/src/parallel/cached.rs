@@ -26,7 +26,7 @@ pub(super) struct CachedCalls {
     initializer: Option<[u8; 32]>,
     /// The digest of the settings above. It is computed on first use, because the files may be large.
     settings_digest: Option<Option<InputsDigest>>,
-    /// Whether any call was entered into `doubts`. Others pay for no lock.
+    /// Whether any call was added to `stale_checks`. Runs without such calls skip the lock.
     has_stale_checks: bool,
     stale_checks: Mutex<BTreeMap<usize, StaleCheck>>,
 }
@@ -35,7 +35,7 @@ pub(super) struct CachedCalls {
 #[derive(Debug)]
 enum StaleCheck {
     Unchecked(Box<Call>),
-    /// It was stale, and the call was submitted again.
+    /// The result was stale, and the call was submitted again.
     Resubmitted(Result<UntypedExecution>),
 }
 
@@ -66,13 +66,13 @@ impl CachedCalls {
         }
     }
 
-    /// The variable that the tasks need for the keys of their own cached calls, if any.
+    /// The environment variable that the tasks need to compute the keys of their own cached calls, if any.
     pub(super) fn env_variable(&mut self) -> Result<Option<(String, String)>> {
         let given = if InputsDigest::is_needed_by_tasks() { self.settings_digest()? } else { None };
         Ok(given.as_ref().map(InputsDigest::variable))
     }
 
-    /// Prepares the call with this `index`, which has a key.
+    /// Prepares a cached call for sending: adds the run's settings to its key, and schedules a check if its result may be stale.
     #[cold]
     pub(super) fn prepare(
         &mut self,
@@ -92,10 +92,10 @@ impl CachedCalls {
         Ok(())
     }
 
-    /// Has the result with this `index` checked against its type, and `call` repeated if it does not fit.
+    /// Schedules a check that the result with this `index` still decodes as its type. If it does not, `call` is submitted again.
     pub(super) fn add_stale_check(&mut self, call: &Call, index: usize, inbox: &Inbox) {
         self.has_stale_checks = true;
-        // Only a result that has come here can be checked.
+        // The check needs the result's bytes, so large results must not stay on the workers.
         inbox.leave_large_on_workers(false);
         self.stale_checks().insert(index, StaleCheck::Unchecked(Box::new(call.clone())));
     }

@@ -15,7 +15,7 @@ use super::{FailFast, OnError, Parallel};
 use crate::error::TaskError;
 use crate::function::delayed::Delayed;
 
-/// The most calls that wait between the thread and the window. Each may be large, and more would save few wake-ups.
+/// The capacity of the channel from the reading thread. Each call may be large, and a larger channel would save few wake-ups.
 const WAITING_CALLS_MAX: usize = 16;
 
 impl<M: OnError> Parallel<M> {

@@ -10,13 +10,13 @@ use futures_util::task::AtomicWaker;
 
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    /// Calls that the thread has passed on. `usize::MAX` once it has ended.
+    /// The number of calls that the thread has put into the channel, or `usize::MAX` once it has ended.
     ready_calls: AtomicUsize,
     waker: AtomicWaker,
 }
 
 impl Gate {
-    /// Whether asking for the call with this index returns at once.
+    /// Whether the call with this index can be read without blocking.
     pub(super) fn is_ready(&self, index: usize) -> bool {
         self.ready_calls.load(Ordering::Acquire) > index
     }
@@ -26,8 +26,7 @@ impl Gate {
         self.waker.wake();
     }
 
-    /// Waits for the call with this index. `also` registers a waker for another reason to wake, or returns `false` if that has
-    /// come. With a `waker` this does not block, and returns whether that will be woken.
+    /// Waits for the call with this index. `register_other` registers the waker for a second event, or returns `false` if that event has already happened. With a `waker`, this does not block, and returns whether the caller must wait to be woken.
     pub(super) fn wait(
         &self,
         index: usize,

@@ -49,7 +49,7 @@ pub(super) struct Gather {
 enum Target {
     /// There are no calls.
     Empty,
-    /// In this thread, when the outcomes are read. It ends after so many failures.
+    /// The calls run on this thread, when the outcomes are read. The second field is the number of failures that ends the run.
     Inline(Box<Inline>, Option<u32>),
     Cluster(Box<Run>),
 }
@@ -143,7 +143,7 @@ impl Gather {
         }
     }
 
-    /// The outcomes of calls that were all sent to a cluster, and their display. Otherwise this is returned, to be finished.
+    /// Returns the outcome stream and the progress display, if all calls were sent to a cluster. Otherwise returns `self`, on which the caller must call `finish`.
     #[expect(clippy::result_large_err, reason = "it is no error")]
     pub(super) fn into_stream(self) -> Result<(Box<Outcomes>, Option<ProgressDisplay>), Self> {
         match self {
@@ -250,7 +250,7 @@ fn send_some(
     Ok(None)
 }
 
-/// Whether fewer tasks are in flight than [`Run::least_ahead`] requires.
+/// Whether fewer tasks are in flight than [`Run::min_in_flight`] requires.
 #[cold]
 fn has_too_few_in_flight(run: &Run) -> bool {
     let least = run.min_in_flight() as u64;
@@ -271,7 +271,7 @@ impl Window {
     #[cold]
     fn wait_condition(self, run: &Run) -> Option<WaitCondition> {
         let (enough, wanted) = match self.tasks {
-            // A quarter of a large window at a time, as with bytes.
+            // Sending resumes when a quarter of the window is free, as it does for a window of bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
                 // The tasks of an incomplete range would never end.
@@ -297,7 +297,7 @@ fn stop_reason(at_first: bool, failures: u64, first: TaskError) -> Reason {
     if at_first { Reason::Task(first) } else { Reason::TooManyFailures { failures, first } }
 }
 
-/// Gives the outcomes of a call that is over to `sink`. If a function's own `Err` has ended it, that is the only value.
+/// Gives the outcomes of a finished run to `sink`. If a function's own `Err` has ended the run, `sink` gets only that value.
 pub(super) fn deliver_outcomes(
     run: &Run,
     mut arrived: Vec<ArrivedSegment>,
@@ -327,7 +327,7 @@ pub(super) fn deliver_outcomes(
 /// Where the outcomes of neighbouring tasks are.
 enum RowSource<'a> {
     Segment(&'a ArrivedSegment),
-    /// Nowhere. The rows count from this task of this part.
+    /// The outcomes have not arrived. Row 0 stands for task `task` of part `part`.
     Missing {
         part: u32,
         task: u32,

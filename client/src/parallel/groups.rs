@@ -14,14 +14,14 @@ const FIRST_GROUP_SIZE: usize = 16;
 /// The largest group when results are taken while calls are sent: a quarter of the calls in flight.
 const STREAMED_GROUP_MAX: usize = 1024;
 
-/// Where the calls of a task are cut.
+/// The boundaries between the groups of a task's calls.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Groups {
     /// The total count of calls at which the open group is complete.
     pub(super) end: usize,
     /// The size of the open group. 0 if calls are not grouped.
     pub(super) size: usize,
-    /// The largest group. Each size is rounded up to a multiple of `of`.
+    /// The size of the largest group. Each size is rounded up to a multiple of `multiple_of`.
     max_size: usize,
     multiple_of: usize,
 }

@@ -21,7 +21,7 @@ use crate::function::{Args, Function, NoCapture, Ret};
 use crate::payload::{ArgWriter, Arguments, compact_form_is_lossy};
 use crate::shared::put::store;
 
-/// Longer arguments are stored, because every batch repeats its variables.
+/// Arguments above this size are stored as a blob instead of in an environment variable, because every batch repeats its variables.
 const VARIABLE_BYTES_MAX: usize = 1 << 10;
 
 /// The longest name that an error shows.
@@ -107,7 +107,7 @@ impl Initializer {
         Ok(Self { digest, name, label, segment: segment.finish(), arrays: call.arrays().to_vec() })
     }
 
-    /// The variable for tasks on `cluster` or, with `None`, for the calls of a task. Adds the arrays that they need to `named`.
+    /// Returns the environment variable that passes the initializer to tasks on `cluster` or, with `None`, to the calls of a task. Adds the arrays that it needs to `arrays`.
     pub(super) fn env_variable(
         &self,
         cluster: Option<&Cluster>,
@@ -131,7 +131,7 @@ impl Initializer {
     }
 }
 
-/// Names this run of the program. A later run must not get its processes: the initializer may have read files that have changed.
+/// Identifies this run of the program. A later run must not reuse its processes, since the initializer may have read files that have changed.
 fn program_run_id() -> String {
     static RUN_ID: LazyLock<[u8; 16]> = LazyLock::new(|| random_id().unwrap_or_default());
     match is_executor() {

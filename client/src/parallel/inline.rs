@@ -38,7 +38,7 @@ pub(super) struct Inline {
     errors_count: bool,
     /// A made-up batch id for the context, so that it is decoded only once.
     batch: BatchId,
-    /// Tasks so far.
+    /// The number of tasks that were started so far.
     pub(super) started: usize,
     /// Encoded result of the last task.
     last_result: Vec<u8>,
@@ -46,7 +46,7 @@ pub(super) struct Inline {
     arrays: Vec<Arc<Mapping>>,
 }
 
-/// A task's error, unless its value was decoded.
+/// How a task ended. `Ok` means that its value was decoded.
 type TaskResult = Result<(), TaskError>;
 
 impl Inline {
@@ -64,7 +64,7 @@ impl Inline {
         }
     }
 
-    /// Runs a task, with the retries that its policy allows. `decode` gets its result, also an `Err` that counts as a failure.
+    /// Runs a task, with the retries that its policy allows. `decode` gets its result, even if that is an `Err` that counts as a failure.
     pub(super) fn run(&mut self, mut call: Call, decode: Decode<'_>) -> Result<TaskResult, Reason> {
         let index = self.started;
         self.started += 1;
@@ -230,7 +230,7 @@ fn back_off(pause: Duration) {
     std::thread::sleep(pause);
 }
 
-/// The encoded outcomes so far, for the error if the call fails later.
+/// The encoded outcomes so far. They become the partial results of a `RunError` if the run fails later.
 pub(super) struct DoneSegments {
     open_segment: SegmentBuilder,
     /// The index in the call of the open segment's first task.

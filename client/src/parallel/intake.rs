@@ -1,11 +1,11 @@
-//! Reads the calls of a `Parallel` from their source. It holds none while it asks for the next, because a source may block.
+//! Reads the calls of a `Parallel` from their source. No call is held back while the next is read, because a source may block.
 
 use std::sync::Arc;
 
 use super::gate::Gate;
 use crate::function::call::{Call, CallOptions, CallSource};
 
-/// Each method borrows the source. Held here, it would decide whether the user's futures and iterators are `Send`.
+/// The position in a source of calls. The source is passed to each method: as a field, it would keep the user's futures and iterators from being `Send`.
 #[derive(Debug)]
 pub(super) struct Intake {
     /// The first call, if it was read to see where the calls run.
@@ -13,7 +13,7 @@ pub(super) struct Intake {
     inline: bool,
     /// Set if another thread reads the source.
     pub(super) gate: Option<Arc<Gate>>,
-    /// How often the source was asked.
+    /// The number of reads from the source so far.
     pub(super) reads: usize,
     is_closed: bool,
 }

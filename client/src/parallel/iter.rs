@@ -39,13 +39,13 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         Self { reader: Reader::open(plan, &mut source, ordered), source }
     }
 
-    /// Asks for a call only when `gate` says that it is there.
+    /// Reads a call from the source only when `gate` reports that it is ready.
     pub(super) fn with_gate(mut self, gate: Arc<Gate>) -> Self {
         self.reader.calls.gate = Some(gate);
         self
     }
 
-    /// Ends the call with `error`. If it is a named run, this process may take it up again.
+    /// Ends the run with `error`. If it is a named run, this process may resume it later.
     pub(super) fn fail(self, error: TaskError) -> RunError {
         if let Engine::Cluster(cluster) = &self.reader.engine {
             cluster.run.outcomes.run.mark_failed();
@@ -86,7 +86,7 @@ impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
     }
 }
 
-/// [`Results`] in bytes.
+/// The non-generic part of [`Results`], which works on encoded values.
 struct Reader {
     engine: Engine,
     calls: Intake,
@@ -293,7 +293,7 @@ impl ClusterEngine {
         }
         let run = &self.run.outcomes.run;
         if self.unsent > 0 || !calls.is_ready() || calls.next(source).is_some() {
-            // A source that has no call ready is not waited for: one error tells that the run is over.
+            // Do not wait for a source that has no call ready. A single error reports that the run is over.
             if self.unsent == 0 && !calls.is_ready() {
                 calls.close();
             }

@@ -1,5 +1,4 @@
-//! Sends the calls that the cache must be asked about first: those with `cache_validation`, and those of a named run that has
-//! earlier results.
+//! Sends the calls that need a cache lookup first: those with `cache_validation`, and those of a named run that has earlier results.
 //!
 //! A lookup costs a round trip, so it should cover many calls. But a call must not wait for the next one, and the source may
 //! block. So a second thread looks up and sends whatever has been read, while the caller's thread reads on.
@@ -15,10 +14,10 @@ use super::run::{AppendStatus, Run, check_in_parallel};
 use crate::error::Reason;
 use crate::function::call::{Call, validate};
 
-/// The most calls that one such thread takes. Their keys are 128 KiB.
+/// The most calls that one lookup thread handles. Their keys take 128 KiB.
 pub(super) const LOOKUP_CALLS_MAX: usize = 4096;
 
-/// It takes no further call once their arguments have this size: they stay in memory meanwhile.
+/// A lookup thread accepts no more calls once their arguments reach this size, because they stay in memory until they are sent.
 const LOOKUP_BYTES_MAX: usize = 1 << 20;
 
 impl Run {
@@ -39,8 +38,7 @@ impl Run {
         self.append_keyed(call, false)
     }
 
-    /// Sends `first`, and calls from `more` until they are `room` or the inbox has what is `wanted`. Returns how many were
-    /// not sent, because the run is over.
+    /// Looks up and sends `first`, and then calls from `more`, until `room` calls are sent or the inbox meets `wanted`. Returns how many were not sent, because the run is over.
     #[cold]
     pub(super) fn append_after_lookup(
         &mut self,

@@ -1,4 +1,4 @@
-//! `map` and its relatives, which run one function on each item, as rayon's methods of the same names do.
+//! `map` and similar methods, which run one function on each item, as rayon's methods of the same names do.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -153,7 +153,7 @@ impl Parallel {
         results.try_for_each(|(_, result)| result).map_err(|error| results.fail(error))
     }
 
-    /// `W` marks the user's function.
+    /// Implements `find_any`. The marker type `W` identifies the user's function.
     #[track_caller]
     pub(super) fn find<I, W, F>(
         &self,

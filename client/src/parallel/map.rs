@@ -31,7 +31,7 @@ use crate::shared::{Shared, put};
 /// Replaces the codec byte when a handle on a stored context follows.
 const STORED_CONTEXT_TAG: u8 = u8::MAX;
 
-/// What the calls of a `Parallel` with `options` need in order to borrow `context`.
+/// Encodes `context`, so that the calls of a `Parallel` with `options` can borrow it.
 pub(super) fn share<C: Referent + ?Sized>(
     options: &Options,
     context: &C,
@@ -89,7 +89,7 @@ thread_local! {
 struct DecodedContext {
     batch: BatchId,
     context: Rc<dyn Any>,
-    /// Files in place that the context refers to. Every task that borrows the context uses them.
+    /// The file-backed arrays that the context refers to. Every task that borrows the context uses them.
     file_arrays: Vec<Arc<Mapping>>,
 }
 

@@ -16,7 +16,7 @@ pub trait OnError: sealed::Sealed + Copy + Send + Sync + 'static {
     #[doc(hidden)]
     fn stop_after(self) -> Option<u32>;
 
-    /// Room for the outcomes of `tasks` tasks.
+    /// Creates an empty output with capacity for `tasks` outcomes.
     #[doc(hidden)]
     fn with_capacity<R>(tasks: usize) -> Self::Out<R>;
 

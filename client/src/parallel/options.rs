@@ -53,10 +53,10 @@ pub(crate) struct Options {
     pub(crate) outputs: Vec<PathBuf>,
     /// The call that prepares each process, or why it cannot be sent.
     pub(super) initializer: Option<Result<Arc<Initializer>, String>>,
-    /// Whether a Rust program prefers threads. An interpreter's executors have a lower limit on them.
+    /// Whether a Rust program has chosen `Prefer::Threads`. An interpreter leaves this unset, as its executors have a lower thread limit.
     pub(super) has_many_threads: bool,
     pub(crate) name: Option<String>,
-    /// The name under which a later program takes these calls up.
+    /// The name under which a later program can resume these calls.
     pub(crate) resume: Option<String>,
     /// Whether the run uses results of other builds, if the program says so.
     pub(crate) any_build: Option<bool>,
@@ -93,20 +93,19 @@ impl Options {
         }
     }
 
-    /// Options with what the shell has named.
+    /// Options with the settings from `ALLHANDS_FILES`, `ALLHANDS_OUTPUTS` and `ALLHANDS_ENV`.
     fn named(call_options: CallOptions) -> Self {
         let named = env_settings::at_startup();
         let (env, outputs) = (named.env.clone(), named.outputs.clone());
         Self { env, files: named.existing_files(), outputs, ..Self::from_policy(call_options) }
     }
 
-    /// What goes into the keys of cached calls. Reads the files.
+    /// The digest of the settings that go into the keys of cached calls. Computing it reads the files.
     pub(super) fn settings_digest(&self) -> crate::Result<Option<InputsDigest>> {
         InputsDigest::compute(&self.env, &self.files, &self.outputs, self.initializer_digest())
     }
 
-    /// The options of batches on `cluster`, with the files and the initializer. Adds the arrays that the tasks need for that to
-    /// `named`, which must be kept until they have ended.
+    /// The options of batches on `cluster`, with the files and the initializer. Adds the initializer's arrays to `arrays`, which must be kept until the tasks have ended.
     pub(super) fn batch_options(
         &self,
         cluster: Option<&Cluster>,
@@ -157,7 +156,7 @@ impl Options {
         ProgressDisplay::new(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
     }
 
-    /// Whether tasks run in the caller's thread, as far as these options allow. A call's own options may not.
+    /// Whether these options let tasks run in the caller's thread. A call's own options may still require a cluster.
     pub(super) fn runs_inline(&self) -> bool {
         let is_remote = |cluster: &Cluster| cluster.data().data_plane().is_some();
         self.call_options.n_jobs == Some(1)
@@ -170,13 +169,13 @@ impl Options {
             && !self.cluster.as_ref().is_some_and(is_remote)
     }
 
-    /// How many threads the call asks for by number, unless `pre_dispatch` holds calls back.
+    /// The number of threads that `n_jobs` explicitly requests. It is 0 for processes, or if `pre_dispatch` is set.
     pub(super) fn requested_threads(&self) -> usize {
         let wanted = self.call_options.n_jobs.and_then(|n| usize::try_from(n).ok()).unwrap_or(0);
         if self.has_many_threads && self.pre_dispatch.is_none() { wanted } else { 0 }
     }
 
-    /// The name of the run, if it can be taken up again. The calls of a task end with it.
+    /// The name of the run, if it can be resumed. A run inside a task cannot, because its calls end with the task.
     pub(super) fn run_name(&self) -> Option<&str> {
         self.resume.as_deref().filter(|_| !executor::is_executor())
     }
@@ -234,7 +233,7 @@ impl Options {
         Ok(())
     }
 
-    /// Says once which options a task cannot have. Earlier releases accepted them, so they are no error.
+    /// Warns once about options that have no effect inside a task. Earlier releases accepted them, so they are not errors.
     fn warn_in_task(&self) {
         static WARNED: [Once; 2] = [const { Once::new() }; 2];
         if self.resume.is_some() {
@@ -471,7 +470,7 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// Makes this a named run, which the program takes up again when it is started again.
+    /// Makes this a named run, which the program resumes when it is started again.
     ///
     /// It then gets the finished results, waits for the calls that still run, and runs only those
     /// that are missing or have failed. On a cluster, the calls that were sent go on when the
@@ -489,8 +488,7 @@ impl<M: OnError> Parallel<M> {
     /// program are separate calls. With `n_jobs(1)` the calls run on the cluster, one at a time. This
     /// option has no effect inside a task, where it prints a warning.
     ///
-    /// The run says on standard error how many results it has reused, and how many of
-    /// [other builds](Self::resume_any_build) it has not.
+    /// The run reports on standard error how many results it has reused, and how many results of [other builds](Self::resume_any_build) it has ignored.
     pub fn resume(mut self, name: impl Into<String>) -> Self {
         let name = self.options.resume.insert(name.into());
         self.options.name.get_or_insert_with(|| name.clone());

@@ -36,7 +36,7 @@ impl Run {
         self.read_arrived(arrived, row, index, decode)
     }
 
-    /// The same, even if the value is stale.
+    /// Like [`read`](Self::read), but reads the value that has arrived even if it is stale.
     #[inline]
     pub(super) fn read_arrived(
         &self,

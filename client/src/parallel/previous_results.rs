@@ -24,7 +24,7 @@ use crate::function::call::{Call, find};
 use crate::function::registry::CacheSettings;
 use crate::payload::Arguments;
 
-/// The variable that decides if the program does not.
+/// The environment variable that applies if the program does not call `resume_any_build`.
 const RESUME_VARIABLE: &str = "ALLHANDS_RESUME";
 
 impl<M> Parallel<M> {
@@ -42,7 +42,7 @@ impl<M> Parallel<M> {
     }
 }
 
-/// What the cache has for one named run.
+/// The cached results of one named run.
 #[derive(Debug)]
 pub(super) struct PreviousResults {
     run_name: String,
@@ -56,7 +56,7 @@ pub(super) struct PreviousResults {
     reused: u64,
     /// Calls that have no result.
     missing: u64,
-    /// The keys of calls that were sent without a lookup, and when the run's first such call was.
+    /// The keys of calls that were sent without a lookup, and the time when the first such call was sent.
     uncounted: Option<(Vec<CacheKey>, Instant)>,
 }
 
@@ -76,7 +76,7 @@ struct OtherBuild {
 /// A call that has just got its key.
 pub(super) struct KeyedCall<'a> {
     pub(super) call: &'a mut Call,
-    /// Its place in the run.
+    /// The call's index in the run.
     pub(super) index: usize,
     /// The arguments without the key, if there are other builds.
     pub(super) arguments: Option<Arguments>,
@@ -93,12 +93,12 @@ pub(super) fn plain_name(label: &str) -> &str {
     label.rsplit_once(" (").filter(|_| has_location).map_or(label, |(name, _)| name)
 }
 
-/// What makes functions of two builds the same: the name, and the rank among the functions of that name.
+/// Identifies a function across builds, by its name and its rank among the functions of that name.
 fn identity<'a>(function: &'a str, version: &'a str) -> (&'a str, Option<&'a str>) {
     (plain_name(function), version.split_once('#').map(|(_, rank)| rank))
 }
 
-/// The build in a version. Python's versions have none.
+/// Extracts the build id from a function's version. Python's versions have none.
 fn build_of(listed: &CachedFunction) -> Option<&str> {
     listed.version.split_once('+').map(|(build, _)| build)
 }
@@ -119,7 +119,7 @@ impl PreviousResults {
         }
     }
 
-    /// Whether the cache may have results of this run. The first call asks it.
+    /// Whether the cache may have results of this run. The cache is queried only once.
     pub(super) fn may_exist(&mut self, cluster: &Cluster) -> bool {
         if self.may_exist.is_none() {
             self.may_exist = Some(self.load_functions(cluster));
@@ -163,7 +163,7 @@ impl PreviousResults {
         more > 0 || !functions.is_empty()
     }
 
-    /// Whether to use other builds' results. `None` if nobody has said.
+    /// Whether to use other builds' results. `None` if neither the program nor the variable sets it.
     fn any_build_setting(&self) -> Result<Option<bool>, Reason> {
         let variable = std::env::var_os(RESUME_VARIABLE).filter(|it| !it.is_empty());
         match variable.filter(|_| self.any_build.is_none()) {
@@ -184,8 +184,7 @@ impl PreviousResults {
         Ok(ages.map(|age| age.filter(|age| *age <= self.keep_ms)).collect())
     }
 
-    /// Counts the calls that have a result. If the user wants that, gives the others the key of another build's result.
-    /// `reused` sees those before that.
+    /// Counts the calls that have a result. If other builds are allowed, gives each remaining call the key of another build's result, if there is one. `on_reuse` is called before a key is replaced.
     ///
     /// # Errors
     /// The cache does not answer.
@@ -240,7 +239,7 @@ impl PreviousResults {
         }
     }
 
-    /// Counts the noted calls that have reused a result. Others may have one by now, but it is younger than the run.
+    /// Counts how many of the calls from `count_later` have reused a result. Results that are younger than this run were computed by it, and do not count.
     pub(super) fn count_reused(&mut self, cluster: &Cluster) {
         let Some((keys, begun)) = &mut self.uncounted else { return };
         let found = find(std::mem::take(keys), Some(cluster)).unwrap_or_default();
@@ -251,7 +250,7 @@ impl PreviousResults {
             found.iter().flatten().filter(|it| earlier.contains(&it.age_ms)).count() as u64;
     }
 
-    /// The first call that has to run is the moment to mention the other builds.
+    /// Counts a call without a result. At the first one, tells the user that other builds have results.
     fn record_missing(&mut self, any_build: Option<bool>) {
         // A program may use one name for many `Parallel` calls.
         static NOTIFIED_RUNS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -270,7 +269,7 @@ impl PreviousResults {
         }
     }
 
-    /// "12 results of another build of this program".
+    /// Returns a text such as "12 results of another build of this program".
     fn describe_other_builds(&self, which: impl Fn(&OtherBuild) -> bool) -> String {
         let mut builds = BTreeMap::<_, u64>::new();
         for OtherBuild { listing, .. } in self.other_builds.iter().filter(|other| which(other)) {

@@ -2,8 +2,7 @@
 //!
 //! The calls run as those of `run_unordered` do. Their results are buffered in groups, and whenever enough have arrived, a *round* of tasks combines the complete groups. Its results go to the next level of the tree. The tree's shape depends only on the number of calls, not on the timing of the rounds. A large result stays on its worker, and only its handle is sent to the program.
 //!
-//! `tree` decides on the rounds, `flow` runs the calls of one level, and a `piece` is a result or its handle.
-//! `merged` has the calls that cannot go by range.
+//! `tree` schedules the rounds, `level_run` runs the calls of one level, and a `piece` is a result or its handle. `merged` handles the calls that must be submitted one by one.
 
 mod level_run;
 mod merged;
@@ -44,8 +43,7 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// Calls are read as tasks end. Results above 1 MiB stay on the workers. Shorter ones pass
-    /// through this program, which holds only some of them at a time.
+    /// Calls are read as tasks end. Results above 1 MiB stay on the workers. Smaller ones pass through this program, which holds only some of them at a time.
     ///
     /// All options apply to the calls. They apply to the tasks of `f` too, except for `batch_size`,
     /// `pre_dispatch`, `resume` and the progress. `n_jobs(1)` runs one task at a time on the cluster.
@@ -115,7 +113,7 @@ impl<M: OnError> Parallel<M> {
     }
 }
 
-/// The entry of the function that combines neighbours with `f`. `W` marks the user's function.
+/// The entry of the function that combines neighbouring results with `f`. The marker type `W` identifies the user's function.
 #[track_caller]
 pub(super) fn combiner_entry<W: Marker, R: Arg, F>(f: F) -> &'static Entry
 where

@@ -26,15 +26,14 @@ use crate::function::registry::CacheSettings;
 /// The first half of a call's key, and its number among the equal calls of this process.
 type Occurrence = ([u8; 16], u32);
 
-/// The calls that this process has made. The next equal one is another call, even in another `Parallel`: it may be random.
+/// The calls that this process has made. An equal call gets a new key, even in another `Parallel`, because its result may be random.
 static OCCURRENCES: Mutex<BTreeSet<Occurrence>> = Mutex::new(BTreeSet::new());
 
 fn occurrences() -> MutexGuard<'static, BTreeSet<Occurrence>> {
     OCCURRENCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What follows the listed version of the second function of one name in a run, and so on. The closures in a function have one
-/// name, and their lines move, so another build tells them apart by the order of their first calls.
+/// Returns a suffix for the version: nothing for the first function of a name in a run, `#2` for the second, and so on. The closures in a function share one name, and their line numbers change, so another build tells them apart by the order of their first calls.
 fn rank_suffix(run: &str, function: &str, offset: u64) -> String {
     static OFFSETS_BY_NAME: Mutex<BTreeMap<(String, String), Vec<u64>>> = Mutex::new(BTreeMap::new());
     let mut used = OFFSETS_BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
@@ -163,7 +162,7 @@ impl RunKeys {
         occurrence_key(call, number)
     }
 
-    /// Lets this process take the run up again, because it has failed.
+    /// Releases the keys of a failed run, so that this process can resume it.
     pub(super) fn release(&self) {
         let mut taken = occurrences();
         self.occurrences.iter().for_each(|turn| _ = taken.remove(turn));

@@ -50,10 +50,10 @@ pub(crate) struct Run {
     last_plain: Option<Target>,
     /// The options and target of the last task with options of its own.
     last_patched: Option<(Patch, Target)>,
-    /// Those of the next task.
+    /// The defaults of the next task.
     defaults: Arc<PartDefaults>,
     started_at: Instant,
-    /// Tasks that were taken from the iterator.
+    /// The number of tasks that were taken from the iterator.
     pub(super) appended: usize,
     /// Tasks that had ended at the last check of the window.
     pub(super) finished_at_last_check: u64,
@@ -62,14 +62,14 @@ pub(crate) struct Run {
     offloader: Offloader,
     /// How many of the inbox's segments were already released from `keep_alives`.
     released_segments: usize,
-    /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
+    /// Whether segments were sent since the last call of [`take_sent_flag`](Self::take_sent_flag).
     has_sent: bool,
     groups: Groups,
     /// How many threaded calls may wait for each other, and so must be in flight whatever their size.
     threads: usize,
-    /// Its share of the job's total. `None` in a task, and once all its tasks are given.
+    /// This run's share of the job's expected task count. `None` in a task, and once all tasks are appended.
     expected_total: Option<plan::Plan>,
-    /// Set in a named run.
+    /// The cache keys of a named run. `None` for other runs.
     pub(super) keys: Option<Box<RunKeys>>,
     pub(super) cached: CachedCalls,
 }
@@ -84,7 +84,7 @@ pub(super) struct Plan<'a> {
     pub(super) shared: MapContext,
 }
 
-/// What a part has, unless its calls override it. Calls with other defaults go to other parts.
+/// The settings of a part, unless its calls override them. Calls with other defaults go to other parts.
 #[derive(Debug, Clone)]
 pub(super) struct PartDefaults {
     pub(super) call_options: CallOptions,
@@ -120,7 +120,7 @@ pub(super) struct OpenBatch {
     /// The encoded options of its calls, without the variables and files of `defaults`.
     encoded_options: (Policy, BatchOptions),
     pub(super) defaults: Arc<PartDefaults>,
-    /// Its functions, by number.
+    /// The part's functions, indexed by their number.
     pub(super) entries: Vec<&'static Entry>,
     pub(super) indices: Indices,
     /// Whether the batch is closed to new tasks.
@@ -152,7 +152,7 @@ impl Run {
         let mut call_options = options.call_options.clone();
         let unreadable = |error| RunError::new(Reason::Cluster(error), PartialOutcomes::default());
         let keys = RunKeys::new(options, &shared.canonical).map_err(unreadable)?.map(Box::new);
-        // Failures stop a named run only while its program is there to hear of them.
+        // The cluster must not stop a named run on failures, since the run may outlive its program. Only the program stops it.
         call_options.fail_after = stop_after.filter(|_| keys.is_none());
         call_options.errors_count = Some(errors_count);
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
@@ -198,17 +198,17 @@ impl Run {
         })
     }
 
-    /// Notes that the call has failed. If it is a named run, this process may take it up again.
+    /// Records that the run has failed. If it is a named run, this process may resume it later.
     pub(super) fn mark_failed(&self) {
         self.keys.iter().for_each(|keys| keys.release());
     }
 
-    /// Says how many tasks the call has in all, for those who watch its job. Until then that is unknown.
+    /// Reports the run's total number of tasks, for the job's progress display.
     pub(super) fn set_total(&mut self, total: Option<u64>) {
         self.expected_total.iter_mut().for_each(|planned| planned.set(total));
     }
 
-    /// The call gets no more tasks than it has.
+    /// Sets the total to the number of tasks so far, since no more will follow.
     fn finalize_total(&mut self) {
         self.set_total(Some(self.appended as u64));
         self.expected_total = None;
@@ -268,7 +268,7 @@ impl Run {
         Ok(())
     }
 
-    /// As [`give`](Self::give), after [`complete_key`](Self::complete_key).
+    /// As [`append`](Self::append), after [`complete_key`](Self::complete_key).
     #[inline]
     pub(super) fn append_keyed(&mut self, call: &mut Call, last: bool) -> Result<AppendStatus, Reason> {
         let target = match self.last_plain {

@@ -34,7 +34,7 @@ impl<R, M: OnError> Sink for Collector<R, M> {
     }
 
     fn push_value(&mut self, codec: Codec, bytes: &[u8]) -> Result<(), DecodeError> {
-        // Only an error is refused.
+        // `push` fails only for an `Err`, so its result can be ignored.
         _ = M::push(&mut self.out, Ok((self.decoder.0)(codec, bytes)?));
         Ok(())
     }

@@ -35,11 +35,11 @@ pub(crate) struct Outcomes {
     /// Counts of outcome segments, for each part.
     counts: Vec<SegmentCounts>,
     arrivals: usize,
-    /// Tasks taken.
+    /// The number of outcomes that the caller has taken.
     pub(super) taken: usize,
     /// Bytes of buffered outcomes.
     pub(super) bytes: usize,
-    /// The length of the longest result so far.
+    /// The size of the largest result so far, in bytes.
     pub(super) largest_bytes: u64,
     /// Once the call is over: the tasks without an outcome, as (part, task), in reverse order.
     missing: Option<Vec<(u32, u32)>>,
@@ -62,7 +62,7 @@ struct SegmentCounts {
 struct Piece {
     arrived: Arc<ArrivedSegment>,
     run: IndexRun,
-    /// How many were taken.
+    /// How many of these outcomes the caller has taken.
     taken: u32,
 }
 

@@ -1,4 +1,4 @@
-//! `Parallel` inline, and on a coordinator that the test plays on the session's own thread.
+//! Tests of `Parallel`, inline and against a fake coordinator that runs on the session's thread.
 
 pub(crate) mod fake;
 mod inline;

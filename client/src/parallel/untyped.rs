@@ -1,6 +1,6 @@
 //! A `Parallel` in bytes: open it, append calls while its window has room, read outcomes, drop it to cancel the rest.
 //!
-//! The iterators and streams of `Parallel` stand on this, and so does an interpreter. Nothing here has a type of the user.
+//! The iterators and streams of `Parallel` are built on this, and so is the Python extension. Nothing here is generic over the user's types.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,10 +30,10 @@ pub use super::window::ReadAhead;
 pub struct UntypedRun {
     pub(super) outcomes: Outcomes,
     window: Window,
-    /// The defaults that its options give.
+    /// The defaults of all parts, from the run's options.
     base: Arc<PartDefaults>,
     is_sealed: bool,
-    /// The unread ones of the calls that came after the run had stopped, counted from the first such call.
+    /// Calls that were appended after the run had stopped, and whose errors are not read yet. They are numbered from the first such call.
     refused: Range<usize>,
 }
 
@@ -101,12 +101,12 @@ impl UntypedRun {
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
-    /// Cancels the rest because the run has failed. If it is named, this process may take it up again.
+    /// Cancels the remaining calls because the run has failed. If it is named, this process may resume it later.
     pub fn fail(self) {
         self.outcomes.run.mark_failed();
     }
 
-    /// Says how many calls there are in all, for those who watch the job.
+    /// Reports the total number of calls, for the job's progress display.
     pub fn set_total(&mut self, total: Option<u64>) {
         self.outcomes.run.set_total(total);
     }
@@ -125,7 +125,7 @@ impl UntypedRun {
         !self.is_sealed && self.window.has_room(&self.outcomes)
     }
 
-    /// How many more calls the window takes, by their count alone.
+    /// How many more calls fit into the window, ignoring their size.
     pub const fn room(&self) -> usize {
         self.window.tasks.saturating_sub(self.unread())
     }
@@ -140,7 +140,7 @@ impl UntypedRun {
         self.outcomes.run.appended + self.refused.end
     }
 
-    /// How many of those have not been read.
+    /// How many appended calls have an outcome that was not read yet.
     pub const fn unread(&self) -> usize {
         self.appended() - self.outcomes.taken - self.refused.start
     }
@@ -204,7 +204,7 @@ impl UntypedRun {
         self.window.remove_task_limit();
     }
 
-    /// Updates the window after a call was given.
+    /// Updates the window after a call was appended.
     #[inline]
     fn after_append(&mut self, added: AppendStatus) {
         let run = &mut self.outcomes.run;
@@ -290,7 +290,7 @@ impl Part {
 }
 
 impl UntypedCall {
-    /// Sets the digest of the function and the arguments, which every call of a named run needs. It adds a last string.
+    /// Sets the digest of the function and the arguments, which every call of a named run needs. It is appended to the call's byte strings.
     #[must_use]
     pub fn with_digest(mut self, digest: Option<[u8; 32]>) -> Self {
         digest.into_iter().for_each(|digest| self.call.set_digest(CacheKey(digest)));

@@ -16,23 +16,23 @@ const TASKS_MAX: usize = 1 << 20;
 /// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
-/// The window grows if it is worked off faster than so many ranges, plus `LAP_TRIPS` round trips. One such pass is a *lap*.
+/// A *lap* is the time in which one window of calls is completed. The window grows if a lap is shorter than the target duration of this many ranges, plus `LAP_ROUND_TRIPS` round trips.
 const LAP_RANGES: u64 = 5;
 const LAP_ROUND_TRIPS: u32 = 3;
 
 /// The size at which a window starts.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadAhead {
-    /// Calls for each slot that they may use.
+    /// The number of calls for each usable slot.
     pub per_slot: usize,
-    /// The fewest calls.
+    /// The minimum number of calls, however few slots there are.
     pub calls: usize,
     /// Whether it grows while calls are quick.
     pub grows: bool,
 }
 
 impl ReadAhead {
-    /// `pre_dispatch`, or else enough that no executor waits for its next task.
+    /// Uses `pre_dispatch` if it is set. The default is large enough that no executor waits for its next task.
     pub(super) const fn from_options(options: &Options) -> Self {
         match options.pre_dispatch {
             Some(calls) => Self { per_slot: 0, calls, grows: false },
@@ -48,7 +48,7 @@ pub(super) struct Window {
     pub(super) tasks: usize,
     /// Whether it has grown because calls are quick, and not only because the cluster is large.
     pub(super) has_grown: bool,
-    /// So many tasks are sent whatever their bytes: every slot needs one.
+    /// This many tasks are sent regardless of their size, because every slot needs one.
     min_tasks: usize,
     /// Whether the bytes in flight have reached their limit.
     pub(super) is_at_byte_limit: bool,
@@ -127,7 +127,7 @@ impl Window {
                 lap if lap < fast => 2,
                 _ => 1,
             };
-            // A lap of two calls for each slot would be fast on a small cluster too.
+            // Growth counts as due to quick calls only if a lap of two calls for each slot would be fast on a small cluster too.
             self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.tasks as u32;
             self.tasks = (factor * self.tasks).min(TASKS_MAX);
         }

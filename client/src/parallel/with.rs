@@ -1,4 +1,4 @@
-//! `with`: `map` and its relatives for functions that borrow a context, in place of what a rayon closure captures.
+//! `with`: variants of `map` and similar methods whose function borrows a context, in place of what a rayon closure captures.
 
 use std::iter;
 
@@ -11,7 +11,7 @@ use crate::function::delayed::Delayed;
 use crate::function::items::{WrapperOf, Decoded, Form, Items, Lent, Referent, calls, entry_of};
 use crate::function::{Arg, CapturesNothing, Ret, Value};
 
-/// A task of `fold` takes one item for so many earlier ones. So few items still make many tasks, and many items make few.
+/// The size of a `fold` task is the number of earlier items divided by this. Thus a small input still makes many tasks, and a large one makes relatively few.
 const FOLD_SIZE_DIVISOR: usize = 64;
 
 /// The most items in a task of `fold`. More would save little, and make the last tasks long.

@@ -14,10 +14,10 @@ use allhands_os::buffer::allocate_buffer;
 use super::described::rows::{self, Row};
 use super::{Arg, Codec, DecodeError, Encode, EncodeError, decode_argument};
 
-/// Shorter values are encoded each time: that is as fast as the lookup.
+/// Smaller values are encoded each time, which is as fast as the lookup.
 const CACHED_BYTES_MIN: usize = 64 << 10;
 
-/// Values that an executor keeps decoded: the most recently read ones.
+/// How many recently decoded values an executor keeps.
 const DECODED_MAX: usize = 4;
 
 /// A large argument, with its encoded, canonical and stored forms.
@@ -158,8 +158,7 @@ type Key = (usize, TypeId, Codec);
 /// Encoded values that a call may still hold.
 static ENCODED: Mutex<Vec<(Key, Weak<LargeArgument>)>> = Mutex::new(Vec::new());
 
-/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is short or of another
-/// type. For the canonical codec, this only finds an existing encoding, in any codec.
+/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is small or of another type. For the canonical codec, this only finds an existing encoding, in any codec.
 pub(super) fn get_or_encode(
     codec: Codec,
     value: &dyn Any,
@@ -246,7 +245,7 @@ fn find_decoded(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn 
 fn cache_decoded(content: Content, codec: Codec, value: &dyn Any) {
     let Some(recognised) = recognise(value) else { return };
     let mut all = DECODED.lock().unwrap_or_else(PoisonError::into_inner);
-    // Another lane may have read it meanwhile.
+    // Another thread may have decoded the same value meanwhile.
     if all.iter().any(|read| read.matches(content, codec, value.type_id())) {
         return;
     }

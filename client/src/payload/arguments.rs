@@ -49,7 +49,7 @@ pub(crate) struct Arguments {
     count: u8,
     has_key: bool,
     codec: Codec,
-    /// A bit for each argument that is a stand-in for outcomes of executions. In canonical form: for each ignored argument.
+    /// A bit for each argument that is a placeholder for the outcomes of executions. In canonical form, the bits mark ignored arguments instead.
     stand_ins: u8,
     /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in `buffer` are placeholders.
     external: Option<Box<[Option<Arc<LargeArgument>>; ARGUMENTS_MAX]>>,
@@ -60,7 +60,7 @@ pub(crate) struct Arguments {
 struct Buffer {
     inline: [u8; INLINE_BYTES_MAX],
     inline_len: u8,
-    /// All bytes once they have moved; without an allocation until then.
+    /// Holds all bytes once they have outgrown `inline`. Until then it is empty, and has no allocation.
     heap: Vec<u8>,
 }
 
@@ -180,7 +180,7 @@ impl Arguments {
         ArgWriter::new(self).end_argument(type_name::<CacheKey>())
     }
 
-    /// Whether the last byte string is a key, or stands for one.
+    /// Whether the last byte string is a cache key, which may be empty.
     #[inline]
     pub(crate) const fn has_key(&self) -> bool {
         self.has_key

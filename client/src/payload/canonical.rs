@@ -33,7 +33,7 @@
 //!
 //! # Values
 //!
-//! Numbers are little-endian. A *name* (of a type, a field, a variant: as serde has them) is its text and `ff`.
+//! Numbers are little-endian. A *name* is serde's name of a type, field or variant, followed by `ff`.
 //!
 //! | value | bytes |
 //! |---|---|
@@ -124,14 +124,14 @@ enum Kind {
     Struct = 0x1f,
     StructVariant = 0x20,
     Field = 0x21,
-    /// The hash of elements.
+    /// A hash that replaces `PAGE_BYTES` or more of elements.
     Page = 0x22,
     OrderedMap = 0x23,
     End = 0xff,
 }
 
 thread_local! {
-    /// While a canonical form is written: how many more levels the stack holds. Below zero once it needed more.
+    /// How many more levels of nesting the stack can hold, while a canonical form is being written. It is negative once the value has exceeded them.
     static DEPTH_LEFT: Cell<Option<i64>> = const { Cell::new(None) };
 }
 
@@ -443,7 +443,7 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(())
     }
 
-    /// The compact form. Where it lacks something, `function/call/key.rs` adds the other.
+    /// Selects a type's compact form. If that form omits data, `function/call/key.rs` adds the human-readable form to the key.
     fn is_human_readable(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! The typed end of reading a result.
+//! The generic part of reading a result: decodes its bytes into the user's type.
 
 use std::any::type_name;
 use std::fmt;
@@ -7,11 +7,11 @@ use serde::de::DeserializeOwned;
 
 use super::{Codec, Decode, DecodeError, decode};
 
-/// Reads results of type `R`, where no bound says that `R` can be read.
+/// A function that decodes results of type `R`, for code that has no `Deserialize` bound on `R`.
 pub(crate) struct Decoder<R>(pub(crate) fn(Codec, &[u8]) -> Result<R, DecodeError>);
 
 impl<R> Decoder<R> {
-    /// The decoder of no calls, which have no results.
+    /// The decoder for an empty source of calls. It is never called.
     pub(crate) const NONE: Self = Self(|_, _| {
         Err(DecodeError::new(type_name::<R>(), &"no call has this type; this is a bug in allhands"))
     });
@@ -23,7 +23,7 @@ impl<R> Decoder<R> {
         Self(decode::<R>)
     }
 
-    /// Lends `read` a [`Decode`]. Returns what `read` returns, and the value if it has decoded one.
+    /// Calls `read` with a [`Decode`] callback. Returns what `read` returns, and the value if one was decoded.
     #[inline]
     pub(crate) fn with_decode<T>(self, read: impl FnOnce(Decode<'_>) -> T) -> (T, Option<R>) {
         let mut value = None;

@@ -12,8 +12,7 @@
 //!
 //! * `write` and `read` are the serializer and the deserializer. `names` builds the table, and `parse` takes bytes apart.
 //! * `rows` moves vectors of numbers in bulk. `depth` finds a stack for deeply nested values.
-//! * `reading` decides how to read a type whose `Serialize` and `Deserialize` are no mirror images. `compare`, `transcode`
-//!   and `positional` serve it.
+//! * `fallback` decides how to read a type whose `Serialize` and `Deserialize` are not symmetric. It uses `compare`, `transcode` and `positional`.
 //!
 //! `docs/decisions/0029-one-encoding-for-values.md` says why this is not a library.
 
@@ -35,36 +34,36 @@ pub(super) use positional::decode as decode_bincode;
 pub(crate) use fallback::{Echo, decode, echo, skip_fallbacks, compact_form_is_lossy, register_echo};
 pub(super) use write::encode;
 
-/// A tag. Beyond a byte there are layouts with high numbers, and what the reader makes up.
+/// The tag that precedes a value. Tags above 255 stand for layouts with high numbers, or are internal to the reader.
 type Tag = u32;
 
 const UNIT: Tag = 0x00;
 const FALSE: Tag = 0x01;
 const TRUE: Tag = 0x02;
 const NONE: Tag = 0x03;
-/// A value follows.
+/// This tag is followed by a value.
 const SOME: Tag = 0x04;
-/// A `u32` follows.
+/// This tag is followed by a `u32`.
 const CHAR: Tag = 0x05;
-/// A count follows, and so many bytes.
+/// `TEXT` and `BYTES` are followed by a count, and that many bytes.
 const TEXT: Tag = 0x06;
 const BYTES: Tag = 0x07;
-/// A count follows, and so many values.
+/// `SEQUENCE` and `TUPLE` are followed by a count, and that many values.
 const SEQUENCE: Tag = 0x08;
 const TUPLE: Tag = 0x09;
-/// A count follows, and so many keys and values in turn.
+/// This tag is followed by a count, and that many pairs of key and value.
 const MAP: Tag = 0x0a;
-/// A value follows. These two variants are so common that they need no table.
+/// `OK` and `ERR` are followed by a value. These two variants are so common that they have tags instead of layouts.
 const OK: Tag = 0x0b;
 const ERR: Tag = 0x0c;
 /// Stands for a field that `skip_serializing_if` has left out.
 const GAP: Tag = 0x0d;
-/// Two values follow: what a type that asks `is_human_readable` writes for `false`, and for `true`.
+/// For a type that checks `is_human_readable`, this tag is followed by two values: the compact form, and the human-readable one.
 const TWO_FORMS: Tag = 0x0e;
-/// The number of a layout follows, as a count.
+/// This tag is followed by the number of a layout that is too high to fit into a tag byte.
 const FAR_LAYOUT: Tag = 0x0f;
 
-/// The number follows.
+/// The tag of a number type is followed by the number's bytes.
 const U8: Tag = 0x10;
 const U16: Tag = 0x11;
 const U32: Tag = 0x12;
@@ -78,11 +77,11 @@ const I128: Tag = 0x19;
 const F32: Tag = 0x1a;
 const F64: Tag = 0x1b;
 
-/// Added to the tag of a number: a *row*. A count follows, and so many numbers without tags.
+/// Adding this to the tag of a number type gives the tag of a *row*, which is followed by a count, and that many untagged numbers.
 const ROW: Tag = 0x10;
 const TUPLE_ROW: Tag = 0x20;
 
-/// Added to the number of a layout. The values of the fields follow, or the content of the variant.
+/// Adding this to the number of a layout gives the tag of a struct or variant, which is followed by its fields or its content.
 const LAYOUT: Tag = 0x40;
 
 /// The kinds of layout.

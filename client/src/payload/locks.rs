@@ -21,7 +21,7 @@ const MUTABLE_TYPE_MODULES: [&str; 11] = [
     "spin::",
 ];
 
-/// What serde writes as its content, without a word to the serializer.
+/// Pointer types that serde serialises transparently, so that the serializer never sees the pointee's type name alone.
 const POINTERS: [&str; 7] = [
     "&mut ",
     "&",
@@ -56,9 +56,9 @@ pub(crate) fn while_sending<R>(write: impl FnOnce() -> R) -> R {
 /// Checks the type of a value that is being written. This runs for every field, so a known type costs only one comparison.
 #[inline]
 pub(super) fn check_type(type_name: &'static str) {
-    // Numbers have no path.
+    // Skip the primitive types, whose names are short as they have no module path.
     if type_name.len() > "usize".len() {
-        // One name may be the beginning of another.
+        // The length is included, because a name may share its address with a longer one that begins with it.
         let mark = type_name.as_ptr().addr() ^ type_name.len() << 48;
         let slot = &CHECKED_TYPES[mark.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55];
         if slot.load(Ordering::Relaxed) != mark && warn_if_mutable(type_name) {
@@ -67,6 +67,7 @@ pub(super) fn check_type(type_name: &'static str) {
     }
 }
 
+/// Returns whether the type needs no further check.
 #[cold]
 fn warn_if_mutable(type_name: &str) -> bool {
     static WARNING: Once = Once::new();

@@ -24,7 +24,7 @@ impl Writer for VecWriter<'_> {
     }
 }
 
-/// Appends `value` in bincode. No call has another of these codecs.
+/// Appends `value` in bincode. CBOR is only read: no new call uses it.
 #[inline(never)]
 pub(super) fn encode<T: Serialize + ?Sized>(
     codec: Codec,
@@ -57,7 +57,7 @@ pub(super) fn decode_bincode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
     described::decode_bincode(bytes).map_err(|cause| DecodeError::new(type_name::<T>(), &cause))
 }
 
-/// Whether the value is written as the same bytes again, in any order: a `HashMap` has a new one each time that it is read.
+/// Whether decoding and encoding the value gives the same bytes, in any order. A `HashMap` has another order each time that it is read.
 pub(super) fn fits<T: Serialize + DeserializeOwned>(codec: Codec, bytes: &[u8]) -> bool {
     let (Ok(value), mut again) = (decode::<T>(codec, bytes), Vec::new()) else { return false };
     let is_written = match codec {
@@ -73,7 +73,7 @@ fn byte_histogram(bytes: &[u8]) -> [usize; 256] {
     counts
 }
 
-// The errors of both libraries print themselves as debug values.
+// Both libraries display their errors in `Debug` format, so these functions extract the plain message.
 
 #[cold]
 fn bincode_encode_error(type_name: &'static str, cause: bincode::error::EncodeError) -> EncodeError {

@@ -1,4 +1,4 @@
-//! What releases up to 0.1.1 have stored is still read, and found not to fit if its type has changed.
+//! Tests that values stored by releases up to 0.1.1 are still read, and are rejected if their type has changed.
 
 use std::collections::HashMap;
 

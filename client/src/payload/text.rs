@@ -127,7 +127,7 @@ impl Write for Truncated {
     }
 }
 
-/// Formats arguments in parentheses. `stand_ins` has a bit for each stand-in.
+/// Formats arguments in parentheses. `stand_ins` has a bit for each argument that is a placeholder for a blob or for executions.
 pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
     let text = |(place, string): (usize, &&[u8])| match StandIn::from_bytes(string) {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {

@@ -43,7 +43,7 @@ pub(super) struct OffloadedArguments<'a> {
 }
 
 impl<'a> OffloadedArguments<'a> {
-    /// The arguments as they are.
+    /// Wraps the arguments without offloading any.
     pub(super) fn unchanged(arguments: &'a Arguments) -> Self {
         let strings = arguments.iter().map(Cow::from).collect();
         Self { strings, stand_ins: arguments.stand_ins(), stored_bytes: 0, keep_alives: Vec::new() }
@@ -65,7 +65,7 @@ impl Offloader {
         Self { threshold: max_nbytes.unwrap_or(usize::MAX), repeats: BTreeMap::new(), has_warned: false }
     }
 
-    /// The threshold. A call whose arguments together are no longer than this needs no offloading.
+    /// A call whose arguments together are no larger than this needs no offloading.
     #[inline]
     pub(crate) const fn threshold(&self) -> usize {
         self.threshold

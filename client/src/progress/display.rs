@@ -71,7 +71,7 @@ impl ProgressDisplay {
         }
     }
 
-    /// Shows the end.
+    /// Shows the final progress.
     pub(crate) fn finish(self, done: u64, failed: u64) {
         self.draw(done, failed, self.started_at.elapsed());
         if let Output::Bar(bar) = &self.output {

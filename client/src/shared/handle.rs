@@ -22,7 +22,7 @@ const AXES_MAX: usize = 16;
 #[serde(rename = "Shared")]
 struct Handle {
     content: Content,
-    /// First byte in the content.
+    /// The offset of the array's first byte in the content.
     offset: u64,
     shape: Vec<u64>,
     /// The size of an element, to detect a handle that is read with another type.
@@ -72,7 +72,7 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
     }
 }
 
-/// The bytes of an array of this shape that begins at byte `offset` of its content.
+/// The byte range of an array of this shape that begins at byte `offset` of its content.
 pub(super) fn byte_range<T: Pod>(
     offset: u64,
     shape: &[u64],

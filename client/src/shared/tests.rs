@@ -1,4 +1,4 @@
-//! Handles on files in place: parts, shapes, errors, how they travel and are found again.
+//! Tests of handles on files in place: slices, shapes, errors, serialisation, and finding the file again.
 
 #[cfg(feature = "embedded")]
 mod between_machines;

@@ -61,8 +61,7 @@ impl<T: Pod> ArrayWriter<T> {
     /// Starts a one-dimensional array.
     ///
     /// # Errors
-    /// The cluster is unavailable, or the system refuses a pipe or a thread. This also fails on a
-    /// thread of a task that [cannot be known](crate::Context::enter).
+    /// The cluster is unavailable, or the system refuses a pipe or a thread. This also fails on a thread that [cannot be attributed to a task](crate::Context::enter).
     pub fn new() -> Result<Self> {
         Self::of_rows(&[])
     }
@@ -107,7 +106,7 @@ impl<T: Pod> ArrayWriter<T> {
             );
             return Err(Error::new(ErrorKind::Shape(what)));
         }
-        // An element without bytes is refused when this is compiled.
+        // This rejects zero-sized elements at compile time.
         _ = size_of_element::<T>();
         Ok(Self { row_shape, elements: 0, sink: Some(sink), element_type: PhantomData })
     }

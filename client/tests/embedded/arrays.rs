@@ -1,4 +1,4 @@
-//! Shared arrays on the embedded cluster: the tasks are in executor processes, and map what this one has.
+//! Tests of shared arrays on the embedded cluster. The tasks run in executor processes, and map this process's arrays.
 
 use std::sync::Arc;
 

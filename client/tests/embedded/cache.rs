@@ -374,7 +374,7 @@ fn callers_can_validate_cached_results() {
     assert_eq!((ask(true), ask(true), place.counted()), (4, 4, 1));
     assert_eq!((ask(false), ask(false), place.counted()), (4, 4, 3));
 
-    // What takes long is worth keeping.
+    // Results that took long to compute are worth keeping.
     for _ in 0..2 {
         let took_long = |found: &CachedResult| found.task_us > 250_000;
         let call = slow::delayed(2, &place.counts).cache_validation(took_long);

@@ -1,5 +1,4 @@
-//! Calls that are one call, and calls that are of one group, on an embedded cluster. What tasks have done is counted in
-//! files, because each may run in another process.
+//! Tests of equal calls that are merged, and of groups of calls, on an embedded cluster. Tasks count their runs in files, because each may run in another process.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! How long arrays live that tasks give to tasks that they call, and take from them: as long as somebody needs them. On an
-//! embedded cluster, whose store removes at once what nobody has.
+//! Tests that arrays which pass between a task and its children live exactly as long as they are needed. The embedded cluster's store removes unreferenced arrays at once.
 
 use std::path::{Path, PathBuf};
 

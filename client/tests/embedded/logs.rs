@@ -1,4 +1,4 @@
-//! What tasks say while they run reaches the program that has called them: real executor processes.
+//! Tests that the messages of running tasks reach the calling program, with real executor processes.
 
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};

@@ -1,4 +1,4 @@
-//! `map` and its relatives: borrowed items, contexts, and what a program of the first release may have written.
+//! Tests of `map` and similar methods: borrowed items, contexts, and code written for the first release.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

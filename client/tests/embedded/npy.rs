@@ -1,4 +1,4 @@
-//! Files of NumPy as people save them (feature `npy`).
+//! Tests of reading the kinds of `.npy` file that NumPy users save (feature `npy`).
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! Arrays that tasks leave behind: handles as results, on the embedded cluster, whose executors are processes, and
-//! inline.
+//! Tests of arrays that tasks return as handles, both on the embedded cluster and inline.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -1,4 +1,4 @@
-//! What an embedded cluster writes and keeps. Each test counts for its whole process, so it runs in one of its own.
+//! Tests what an embedded cluster writes and keeps. The measurements cover a whole process, so each test runs in its own.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A cluster that is not there, or not for us: a clear error, soon.
+//! Tests that a missing or foreign cluster promptly gives a clear error.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

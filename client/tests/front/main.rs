@@ -1,5 +1,4 @@
-//! Every form of `delayed`, `call` and `#[task]`: written, found by its name, called, read back, in
-//! this process, the way that an executor and its client do it together.
+//! Tests every form of `delayed`, `call` and `#[task]` in one process. Each call is encoded, resolved by name, run and decoded, as a client and its executor would do.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
 mod compiler;

@@ -1,5 +1,4 @@
-//! Without `init()`: nothing is started. (No test of this binary is an `#[allhands::test]`: one would enter for
-//! all.)
+//! Tests that nothing starts without `init()`. No test of this binary is an `#[allhands::test]`, because that would initialise the whole process.
 
 use allhands::EmbeddedBuilder;
 use allhands::prelude::*;

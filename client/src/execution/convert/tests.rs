@@ -1,4 +1,4 @@
-//! Each conversion, by hand: what is written, and what its entry makes of outcomes.
+//! Tests each conversion directly: the stand-in that it writes, and the argument that its entry builds from outcomes.
 
 use allhands_common::execution::{Awaited, StandIn};
 use allhands_common::id::{BatchId, TaskId};

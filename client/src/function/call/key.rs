@@ -1,5 +1,4 @@
-//! Computes the cache key of a call, by encoding its arguments again in canonical form. Two more things may be added to it:
-//! what the program gives to the call beside its arguments, and an argument that has more than its canonical form shows.
+//! Computes the cache key of a call, by encoding its arguments again in canonical form. Two more things may be mixed in: the call's other inputs, such as files, and the full encoding of any argument whose canonical form loses information.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,14 +13,14 @@ use crate::function::entry::Entry;
 use crate::function::registry::{CacheSettings, TASKS};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, compact_form_is_lossy};
 
-/// Carries a [`Given`] to tasks, whose calls inherit what they were given.
+/// The variable that passes an [`InputsDigest`] to tasks, whose own calls inherit it.
 const INPUTS_VARIABLE: &str = "ALLHANDS_GIVEN";
 
-/// A digest of what a program gives to a call beside its arguments: variables, named files, outputs and an initializer.
+/// A digest of a call's inputs other than its arguments: variables, named files, outputs and an initializer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InputsDigest(blake3::Hash);
 
-/// What the tasks of this executor were given.
+/// In an executor, the digest that its tasks inherit from their caller.
 pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
     static INHERITED: LazyLock<Option<InputsDigest>> =
         LazyLock::new(|| std::env::var(INPUTS_VARIABLE).ok()?.parse().ok().map(InputsDigest));
@@ -29,7 +28,7 @@ pub(crate) fn inherited_inputs() -> Option<InputsDigest> {
 }
 
 impl InputsDigest {
-    /// `None` if nothing is given. Reads the `files`.
+    /// Computes the digest, which reads the `files`. Returns `None` if there are no such inputs.
     pub(crate) fn compute(
         env: &[(String, String)],
         files: &[PathBuf],
@@ -48,7 +47,7 @@ impl InputsDigest {
         add(&if files.is_empty() { [0; 16] } else { digest_files(files)? });
         add(initializer.map_or(&[], |digest| digest));
         env.iter().flat_map(|(name, value)| [name, value]).for_each(|text| add(text.as_bytes()));
-        // A result that was cached without its files is of no use.
+        // The outputs are part of the key, because a result that was cached without its output files is of no use.
         resolved(outputs)?.iter().for_each(|path| add(path.as_os_str().as_encoded_bytes()));
         Ok(Some(Self(hasher.finalize())))
     }
@@ -58,7 +57,7 @@ impl InputsDigest {
         TASKS.iter().any(|task| task.caching.is_some())
     }
 
-    /// The variable that gives this to the calls of tasks.
+    /// The environment variable that passes this digest on to calls made by tasks.
     pub(crate) fn variable(&self) -> (String, String) {
         (INPUTS_VARIABLE.to_owned(), self.0.to_string())
     }
@@ -73,7 +72,7 @@ fn extend_key(key: CacheKey, more: &[u8]) -> CacheKey {
     CacheKey(hasher.update(&key.0).update(more).finalize().into())
 }
 
-/// `key`, with the encoding of each argument whose compact form lacks something. `ignored` has a bit for those that do not count.
+/// Extends `key` with the full encoding of each argument whose compact form loses information. `ignored` has a bit for each argument that is left out of the key.
 fn with_readable_forms(
     key: CacheKey,
     entry: &Entry,
@@ -117,7 +116,7 @@ pub(super) fn write(
     arguments.set_key(key).map_err(|error| argument_error(entry, position, &error))
 }
 
-/// The key of a call whose values are gone. They are decoded, because the order of a map's entries must not count.
+/// Computes the key of a call from its encoded arguments. They are decoded first, because the order of a map's entries must not count.
 pub(super) fn from_encoded(
     entry: &'static Entry,
     cached: &CacheSettings,

@@ -25,12 +25,12 @@ pub(crate) struct ParallelOptions {
     /// The variables and files of the batches.
     pub(crate) options: BatchOptions,
     pub(crate) call: Option<CallNumber>,
-    /// What goes into the keys of cached calls.
+    /// The digest of other inputs that goes into the keys of cached calls.
     pub(crate) inputs: Option<InputsDigest>,
 }
 
 impl ParallelOptions {
-    /// Submitted calls share batches that stay open, so a batch has neither a deadline nor a range to fill.
+    /// Submitted calls share batches that stay open. So the deadline applies to each task instead of the batch, and there is no fixed batch size.
     pub(crate) fn new(
         mut call_options: CallOptions,
         options: BatchOptions,

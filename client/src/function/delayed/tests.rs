@@ -1,4 +1,4 @@
-//! What calls encode, errors that they keep, policies that they say.
+//! Tests how calls encode their arguments, keep encoding errors, and set their policy.
 
 use std::cell::Cell;
 use std::time::Duration;

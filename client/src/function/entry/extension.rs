@@ -1,5 +1,4 @@
-//! Functions of an interpreter's extension. They are named by their place in a list, because the program and its executors
-//! may have different builds of the extension.
+//! Functions of an interpreter's extension. They are identified by their index in a list, because the program and its executors may have different builds of the extension.
 
 use std::any::TypeId;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! A function's result: what is known of its type without naming it, and how an executor writes it.
+//! A type-erased description of a function's result type, and how an executor encodes a result.
 
 use std::any::{TypeId, type_name};
 
@@ -22,7 +22,7 @@ pub(crate) struct ResultType {
     pub(super) id: fn() -> TypeId,
     pub(crate) shape: fn() -> Shape,
     pub(crate) echo: Echo,
-    /// Whether a stored value is one of this type.
+    /// Whether an encoded value still matches this type.
     pub(crate) fits: fn(Codec, &[u8]) -> bool,
 }
 
@@ -37,7 +37,7 @@ impl ResultType {
         }
     }
 
-    /// Lets those who only read the type use its echo.
+    /// Registers the type's echo (a round trip through decoding and encoding), for code that can only deserialise the type.
     pub(crate) fn register_echo(&self) {
         register_echo((self.id)(), self.echo);
     }
@@ -64,7 +64,7 @@ pub(crate) fn write<R: Serialize>(
     status
 }
 
-/// Appends a result to `out`, or nothing.
+/// Appends a result to `out`. On an error, `out` is left unchanged.
 #[inline]
 fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), String> {
     let start = out.len();
@@ -75,7 +75,7 @@ fn append(codec: Codec, encode: Encode<'_>, out: &mut Vec<u8>) -> Result<(), Str
     })
 }
 
-/// Replaces a result that will be checked by its echo. Else a field with `skip_deserializing` would look like a change of the type.
+/// Decodes and re-encodes a result that will later be checked for staleness. Otherwise a field with `skip_deserializing` would look like a change of the type.
 #[cold]
 fn normalize_for_cache(entry: &'static Entry, start: usize, out: &mut Vec<u8>) {
     if state_of(entry).may_have_stale_results(entry)

@@ -1,4 +1,4 @@
-//! Names of entries, found again and forged.
+//! Tests that entries are found by their names, and that forged names are rejected.
 
 use proptest::prelude::*;
 

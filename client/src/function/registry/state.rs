@@ -100,7 +100,7 @@ pub(crate) fn state_of(entry: &'static Entry) -> &'static FunctionState {
 
 #[cold]
 fn look_up(entry: &'static Entry) -> &'static FunctionState {
-    /// By address: one function may have an entry in several crates, each of which is complete.
+    /// The states by entry address. One function may have an entry in several crates, and each gets its own state.
     static STATES: RwLock<Option<HashMap<usize, &'static FunctionState>>> = RwLock::new(None);
     let address = (&raw const *entry).addr();
     let find =

@@ -1,4 +1,4 @@
-//! Runs calls of a reduction, and reads their results as pieces.
+//! Runs the calls of one level of a reduction, and reads each result as a value or a handle.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -21,12 +21,12 @@ use crate::payload::{Codec, Decode, Decoder};
 use crate::progress::ProgressDisplay;
 use crate::shared::{Shared, put};
 
-/// A task stores a longer result, because the arguments of its calls are limited.
+/// Inside a task, a result above this size is stored, because the arguments of a task's calls are limited in size.
 const IN_TASK_BYTES_MAX: usize = CALL_BYTES_MAX / FAN_IN / 2;
 
 /// Calls on a cluster, whose results are read as pieces.
 pub(super) struct LevelRun {
-    /// `None` once the run was left to itself.
+    /// This is `None` after `fail` has ended or detached the run.
     cluster: Option<ClusterEngine>,
     calls: Intake,
     merged: MergeableCalls,
@@ -124,7 +124,7 @@ impl LevelRun {
         }
     }
 
-    /// Ends the run after a failure. With `lets_run`, the remaining calls are sent, and go on without a reader.
+    /// Ends the run after a failure. With `keep_running`, the remaining calls are sent, and run without a reader.
     pub(super) fn fail(&mut self, source: &mut dyn CallSource, keep_running: bool) {
         let Some(mut cluster) = self.cluster.take() else { return };
         let skip = &mut |_: &Run, _: &ArrivedSegment, _, _| Ok(());
@@ -166,7 +166,7 @@ fn stored_on_worker(arrived: &ArrivedSegment, row: u32) -> Option<Long> {
     Some(Long { codec: Codec::from_byte(arrived.outcomes.codec())?.byte(), bytes })
 }
 
-/// Whether the result in `row` has handles on arrays. A call keeps those only if it encodes them itself.
+/// Whether the result in `row` has handles on arrays. Such a result must be decoded, because a call keeps arrays alive only if it encodes their handles itself.
 fn has_arrays(arrived: &ArrivedSegment, row: u32) -> bool {
     let names = arrived.outcomes.names(row).map(ResultRefs::read);
     names.is_some_and(|names| !names.is_ok_and(|names| names.contents.is_empty()))

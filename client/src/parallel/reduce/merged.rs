@@ -1,5 +1,4 @@
-//! Calls of a reduction that have `memo` or `defer`. The cluster merges only submitted calls, so each is submitted alone, and a
-//! call that passes its result on takes its place.
+//! Calls of a reduction that have `memo` or `defer`. The cluster merges equal calls only if they are submitted singly. So each is submitted alone, and replaced in the reduction by a call that forwards its result.
 
 use allhands_common::options::BatchOptions;
 use std::sync::Arc;
@@ -16,7 +15,7 @@ use crate::payload::Decoder;
 /// Submits a call, and returns the one that takes its place.
 pub(super) type ForwardFn = fn(Call, Option<&Cluster>) -> Result<Call>;
 
-/// The [`PassOn`] of calls that return `R`.
+/// The [`ForwardFn`] of calls that return `R`.
 pub(super) fn forward<R: Arg>(call: Call, on: Option<&Cluster>) -> Result<Call> {
     let call = Delayed::<R> { call, decoder: Decoder::new() };
     let execution = match on {
@@ -30,7 +29,7 @@ pub(super) struct MergeableCalls {
     forward: ForwardFn,
     options: Options,
     batch_options: BatchOptions,
-    /// The options of submitted calls, once there is one: it may take reading files.
+    /// The options of submitted calls. They are built on first use, because that may read files.
     base_options: Option<Arc<ParallelOptions>>,
     /// Why a call could not be submitted. The source has ended there.
     pub(super) submit_error: Option<Error>,

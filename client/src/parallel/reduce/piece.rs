@@ -11,6 +11,7 @@ use crate::shared::Shared;
 #[derive(Serialize, Deserialize)]
 pub(super) enum Piece<R> {
     Value(R),
+    /// A large result, which stays in a store.
     Long(Box<Long>),
 }
 

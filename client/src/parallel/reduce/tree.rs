@@ -21,22 +21,22 @@ use crate::parallel::{FailFast, OnError, Options, Parallel, run_error};
 /// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
 pub(super) const FAN_IN: usize = 16;
 
-/// A round begins when complete groups have this many results: enough to make its round trip cheap, and few handles to keep.
+/// A round begins when the complete groups hold this many results. That amortises the round trip, and still bounds the handles in memory.
 const ROUND_RESULTS: usize = 16 << 10;
 
-/// Or when they weigh this many bytes.
+/// A round also begins when the complete groups hold this many bytes.
 const ROUND_BYTES: usize = 32 << 20;
 
 /// The results of one level of the tree that no task has taken yet.
 struct Level<R> {
-    /// The groups from number `first` on. `None` stands for one that is complete.
+    /// The groups from number `first_group` on. `None` stands for one that is complete.
     open_groups: VecDeque<Option<Group<R>>>,
     first_group: usize,
     /// Complete groups, each with its number.
     complete: Vec<(usize, Group<R>)>,
-    /// What the complete groups weigh.
+    /// The total weight of the complete groups, in bytes.
     bytes: usize,
-    /// All results so far.
+    /// The number of results so far.
     results: usize,
 }
 
@@ -71,7 +71,7 @@ impl<R> Level<R> {
         self.complete.len() * FAN_IN >= ROUND_RESULTS || self.bytes >= ROUND_BYTES
     }
 
-    /// All results have come, so the last group is complete too.
+    /// Marks the last group as complete, once all results have arrived.
     fn close_last_group(&mut self) {
         self.complete.extend(self.open_groups.pop_front().flatten().map(|group| (self.first_group, group)));
     }
@@ -197,7 +197,7 @@ impl Tree {
         Ok(results)
     }
 
-    /// Opens the run of the calls, and leaves the options for the rounds.
+    /// Opens the run of the user's calls, and then adjusts the options for the combining rounds.
     fn open(&mut self, source: &mut dyn CallSource, forward: ForwardFn) -> Result<LevelRun> {
         let run =
             LevelRun::open(&self.options, self.shared.clone(), self.stop_after, source, forward)?;
@@ -208,7 +208,7 @@ impl Tree {
         options.pre_dispatch = None;
         options.call_options.batch_size = None;
         (options.verbose, options.progress) = (0, None);
-        // A group may be longer than a call is allowed to be.
+        // A group may exceed the size limit of a call.
         options.max_nbytes.get_or_insert(CALL_BYTES_MAX / 2);
         Ok(run)
     }

@@ -1,5 +1,4 @@
-//! A coordinator, its workers and executors in a few lines, on the session's own thread: it runs
-//! every task at once, in chunks, and speaks the protocol.
+//! A minimal fake cluster on the session's thread. It speaks the protocol, and runs every task immediately, in chunks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

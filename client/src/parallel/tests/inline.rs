@@ -1,4 +1,4 @@
-//! `n_jobs(1)`: the caller's thread.
+//! Tests of `n_jobs(1)`, which runs tasks on the caller's thread.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};

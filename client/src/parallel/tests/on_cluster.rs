@@ -1,4 +1,4 @@
-//! The whole client: caller's thread, session's thread, protocol.
+//! Tests of the whole client: the caller's thread, the session's thread and the protocol.
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Maps and sets. Their order counts, unless their type is known to have none.
+//! The canonical form of maps and sets. The order of entries is part of the key, unless the type is known to be unordered.
 
 use std::any::type_name;
 
@@ -6,7 +6,7 @@ use serde::ser::{Serialize, SerializeMap};
 
 use super::{Canonical, Kind, Refused, hash_full_page, write_nested};
 
-/// Types whose order is arbitrary, or determined by their contents, and the crates in which these names mean that.
+/// Collection types whose order is arbitrary, or determined by their contents. The names count only in `COLLECTION_CRATES`.
 const UNORDERED_TYPES: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
 const COLLECTION_CRATES: [&str; 6] = ["std", "alloc", "hashbrown", "im", "im_rc", "imbl"];
 
@@ -47,7 +47,7 @@ impl<'a> Entries<'a> {
         Ok(())
     }
 
-    /// Ends with the entries in the order of their bytes.
+    /// Finishes the collection, with its entries sorted by their bytes.
     pub(super) fn finish_sorted(self) {
         self.finish(|entries| {
             entries.sort_unstable();
@@ -55,7 +55,7 @@ impl<'a> Entries<'a> {
         });
     }
 
-    /// `arrange` may reorder the entries, or give the whole another kind.
+    /// Finishes the collection. `arrange` may reorder the entries, or return another tag for the collection.
     fn finish(self, arrange: impl FnOnce(&mut [&[u8]]) -> Option<Kind>) {
         let Self { out, start, ends } = self;
         let bytes = out.split_off(start);
@@ -79,8 +79,7 @@ impl<'a> Entries<'a> {
 
 /// A map that is written entry by entry, so that its type is not known.
 ///
-/// Releases up to 0.1.1 ignored the order of all such maps. Their keys stay where there is only one order: for a single entry,
-/// and for the sorted objects of serde_json.
+/// Releases up to 0.1.1 ignored the order of all such maps. Their cache keys remain valid where only one order is possible: for a single entry, and for the sorted objects of serde_json.
 pub(super) struct UnknownMap<'a> {
     entries: Entries<'a>,
     is_json: bool,

@@ -8,7 +8,7 @@ use serde::ser::{Impossible, Serialize, Serializer};
 /// Copies the next numbers of an array into a buffer, until either runs out. Returns the bytes written.
 pub(super) type Fill<'a> = &'a mut dyn FnMut(&mut [u8]) -> Result<usize, OtherNumber>;
 
-/// The [`Fill`] of numbers of `bytes` bytes each.
+/// Returns a [`Fill`] that copies from `numbers`, each of which has `bytes` bytes.
 pub(super) fn filler(
     bytes: usize,
     numbers: impl Iterator<Item: Serialize>,
@@ -28,8 +28,7 @@ pub(super) fn filler(
     }
 }
 
-/// Copies numbers of `BYTES` bytes each into `room`, until either runs out. Returns the bytes written and the iterator.
-/// The iterator is passed by value: behind a reference it could alias `room`, and would be reloaded for each number.
+/// Copies numbers of `BYTES` bytes each into `buffer`, until either runs out. Returns the bytes written and the iterator. The iterator is passed by value: behind a reference it could alias `buffer`, and would be reloaded for each number.
 ///
 /// # Errors
 /// An element is not a number of that size.

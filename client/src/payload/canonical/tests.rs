@@ -1,4 +1,4 @@
-//! What is the same and what differs; and the bytes, which never change.
+//! Tests which values have equal canonical forms, and that the bytes of those forms never change.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::rc::Rc;

@@ -28,7 +28,7 @@ fn digest_of(parser: &mut Parser<'_>, tag: Tag) -> Result<u64> {
     let part = parser.part(tag)?;
     let mut hasher = DefaultHasher::new();
     std::mem::discriminant(&part).hash(&mut hasher);
-    // How many values make one of the entries whose order does not count.
+    // The number of values in each entry of an unordered collection, or 0 if order matters.
     let mut entry_size = 0;
     match part {
         Part::Leaf(tag, bytes) => (tag, bytes).hash(&mut hasher),

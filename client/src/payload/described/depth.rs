@@ -5,17 +5,17 @@ use super::error::{Error, Result};
 /// The deepest value. Each struct, variant, collection, newtype and `Some` is a level.
 pub(super) const LEVELS_MAX: u32 = 32_768;
 
-/// The levels that the caller's own stack must hold: as many as serde_json asks of it.
+/// The levels of nesting that run on the caller's own stack. This equals serde_json's recursion limit.
 const CALLER_STACK_LEVELS: u32 = 128;
 
-/// Several times what a debug build takes for a level of a tagged enum. Only the part that is used takes memory.
+/// The stack size for each level: several times what a debug build needs for a tagged enum. Untouched stack pages take no memory.
 const STACK_BYTES_PER_LEVEL: usize = 32 << 10;
 
 /// How many more levels a value may have.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DepthBudget {
     left: u32,
-    /// A type may swallow the error, or replace it by its own.
+    /// Whether the limit was hit. This is recorded because a user's type may swallow the error, or replace it by its own.
     is_exceeded: bool,
 }
 
@@ -52,7 +52,7 @@ impl DepthBudget {
 pub(super) fn retry_on_larger_stack(attempt: &mut dyn FnMut(DepthBudget) -> Result<()>) -> Result<()> {
     let mut with =
         |levels| stacker::grow(levels as usize * STACK_BYTES_PER_LEVEL, || attempt(DepthBudget::new(levels)));
-    // Few values need the address space of the second stack.
+    // Try a small stack first, since few values need the address space of the full one.
     match with(LEVELS_MAX / 16) {
         Err(error) if error.is_too_deep() => with(LEVELS_MAX),
         done => done,

@@ -1,9 +1,6 @@
-//! Decides how a value is read.
+//! Decodes a value, and falls back to other read modes if the usual one does not work.
 //!
-//! For nearly all types there is one way. But a `Deserialize` need not mirror its `Serialize`: it may know a field by another
-//! name, take only a map, or have a compact form that loses something. Such a type works with serde_json, or with bincode. So
-//! if the usual reading fails or meets a doubt, their ways are tried as well. The one counts whose value is written as the same
-//! bytes again: its *echo*.
+//! The usual mode suits nearly all types. But a `Deserialize` need not mirror its `Serialize`: it may know a field by another name, accept only a map, or have a compact form that loses data. Such a type works with serde_json, or with bincode. So if the usual mode fails or is ambiguous, their behaviour is tried as well. The right mode is the one whose value, encoded again (its *echo*), gives the same bytes.
 
 use std::any::TypeId;
 use std::cell::Cell;
@@ -25,22 +22,22 @@ use super::write::encode;
 /// A way to read a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadMode {
-    /// By names. Of two forms, serde's buffers get the readable one, and all others the compact one.
+    /// Matches fields by name. Where a value has two forms, serde's internal buffers get the readable one, and other types the compact one.
     Usual,
-    /// The same, but all get the compact form.
+    /// Like `Usual`, but every type gets the compact form.
     Compact,
-    /// The same, but all get the readable form.
+    /// Like `Usual`, but every type gets the readable form.
     Readable,
-    /// As serde_json would: structs as maps, in the readable form, with one kind of nothing.
+    /// Reads as serde_json would: structs are maps, the form is the readable one, and `None` and `()` are the same.
     Json,
-    /// By bincode, so by places.
+    /// Reads as bincode would, matching fields by position.
     Bincode,
 }
 
 /// Reads a value of some type, and encodes it again. `None` if either fails.
 pub(crate) type Echo = fn(&[u8], Option<ReadMode>) -> Option<Vec<u8>>;
 
-/// The [`Echo`] of `T`. Without a `reading`, the value is read as [`decode`] does.
+/// The [`Echo`] of `T`. Without a `mode`, the value is read as [`decode`] does.
 pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     bytes: &[u8],
     mode: Option<ReadMode>,
@@ -55,7 +52,7 @@ pub(crate) fn echo<T: Serialize + DeserializeOwned>(
     encode(&value?, &mut again).ok().map(|()| again)
 }
 
-/// Whether the compact form of a value of the type of `echo` lacks something, as that of a `SocketAddrV6` lacks its scope.
+/// Whether the value's compact form loses data, as that of a `SocketAddrV6` loses its scope. `echo` belongs to the value's type.
 pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
     let mut has_two_forms = false;
     _ = depth::with_enough_stack(&mut |levels| {
@@ -67,10 +64,10 @@ pub(crate) fn compact_form_is_lossy(bytes: &[u8], echo: Echo) -> bool {
         && !echo(bytes, Some(ReadMode::Compact)).is_some_and(|again| is_same(bytes, &again))
 }
 
-/// The echoes of the result types of this process's functions. Those who read a result need not be able to write it.
+/// The [`Echo`] of each result type of this process's functions. They are registered here, because code that reads a result has no `Serialize` bound.
 static ECHOES: Mutex<BTreeMap<TypeId, Echo>> = Mutex::new(BTreeMap::new());
 
-/// Makes the echo of the type `of` known to [`decode`].
+/// Registers the echo of a type for [`decode`].
 pub(crate) fn register_echo(type_id: TypeId, echo: Echo) {
     ECHOES.lock().unwrap_or_else(PoisonError::into_inner).insert(type_id, echo);
 }
@@ -83,7 +80,7 @@ thread_local! {
     static SKIP_FALLBACKS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Says that the value which this thread reads fails for a cause outside its bytes, so that no other reading is tried.
+/// Marks the value that this thread is reading as failing for a cause outside its bytes, so that no other mode is tried.
 pub(crate) fn skip_fallbacks() {
     SKIP_FALLBACKS.set(true);
 }
@@ -149,7 +146,7 @@ fn read_as(bytes: &[u8], mode: ReadMode, read: Read<'_>) -> Result<Ambiguity> {
     Ok(ambiguity)
 }
 
-/// Reads the value again, unless the `usual` reading was the right one.
+/// Reads the value again in another mode, unless the `usual` result was right.
 #[cold]
 fn try_other_modes(
     bytes: &[u8],
@@ -171,7 +168,7 @@ fn try_other_modes(
     let ambiguity = match (all.into_iter().skip(usual.is_err().into()).find(is_right), usual) {
         (Some(ReadMode::Usual), _) => return Ok(()),
         (Some(other), _) => return read_as(bytes, other, read).map(drop),
-        // The type itself loses something, as with `skip_deserializing`. Names are the safe way then.
+        // The type itself loses data, as with `skip_deserializing`. Matching by name is then the safe choice.
         (None, Ok(ambiguity)) => ambiguity,
         (None, Err(error)) => read_as(bytes, ReadMode::Compact, read)
             .or_else(|_| read_as(bytes, ReadMode::Json, read))

@@ -1,7 +1,6 @@
 //! Builds the table of layouts while a value is written.
 //!
-//! serde names a struct's fields only as it writes them. So the layouts form a tree with a step for each name. A thread keeps
-//! that tree from value to value, and a struct that it has seen before costs one comparison of addresses for each field.
+//! serde names a struct's fields only as it writes them. So the layouts form a trie with a node for each name. A thread reuses that trie for all values, and a struct that it has seen before costs one pointer comparison for each field.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -11,10 +10,10 @@ use rustc_hash::FxBuildHasher;
 use super::error::{Error, Result};
 use super::{NAME_BYTES_MAX, put_count};
 
-/// The largest tree that a thread keeps. Only a type that leaks its names has more than its program's source.
+/// The most nodes of a trie that a thread keeps. Only a type that creates and leaks names at run time can reach this.
 const NODES_MAX: usize = 1 << 16;
 
-/// A place in the tree: the names of a struct so far.
+/// The index of a node in the trie, which stands for the field names of a struct so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Path(u32);
 
@@ -24,9 +23,9 @@ impl Path {
 
 #[derive(Debug)]
 struct Node {
-    /// The path before this step, and the name that it adds.
+    /// The parent node, and the name that this node adds to it.
     parent: (Path, &'static str),
-    /// The step that followed last time.
+    /// The child that was visited last, with its name.
     last_child: Option<(&'static str, Path)>,
     /// The layout that ended here last time: its kind, its count or index, and its place in [`Names::layouts`].
     last_layout: Option<(u8, u32, u32)>,
@@ -34,9 +33,9 @@ struct Node {
 
 #[derive(Debug)]
 struct Layout {
-    /// Its entry in a table.
+    /// The layout's encoded entry in a table.
     bytes: Vec<u8>,
-    /// The last value that had it, and its number in that value's table.
+    /// The id of the last value that used this layout, and the layout's number in that value's table.
     last_use: (u64, u32),
 }
 
@@ -47,7 +46,7 @@ pub(super) struct Names {
     children: HashMap<(Path, &'static str), Path, FxBuildHasher>,
     layouts: Vec<Layout>,
     layout_index: HashMap<(Path, u8, u32), u32, FxBuildHasher>,
-    /// Counts the values.
+    /// The id of the value that is being written. It grows by one for each value.
     value_id: u64,
     table: Vec<u8>,
     table_entries: u32,
@@ -58,7 +57,7 @@ thread_local! {
 }
 
 impl Names {
-    /// Those of this thread, with an empty table. A value that is written meanwhile gets new ones.
+    /// Takes this thread's `Names`, with an empty table. If another value is written before they are put back, it gets a new instance.
     #[inline]
     pub(super) fn take() -> Box<Self> {
         let mut names = THREAD_NAMES.try_with(Cell::take).ok().flatten().unwrap_or_else(Self::with_root);
@@ -73,7 +72,7 @@ impl Names {
         Box::new(Self { nodes: vec![root], ..Self::default() })
     }
 
-    /// Appends the table, if there are layouts, and keeps the tree for the thread's next value.
+    /// Appends the table, if there are layouts, and keeps the trie for the thread's next value.
     #[inline]
     pub(super) fn finish(self: Box<Self>, out: &mut Vec<u8>) {
         if !self.table.is_empty() {
@@ -90,7 +89,7 @@ impl Names {
         }
     }
 
-    /// `path` with one more name.
+    /// Returns the path that extends `path` by `name`.
     #[inline]
     pub(super) fn child(&mut self, path: Path, name: &'static str) -> Path {
         match self.nodes[path.0 as usize].last_child {
@@ -109,7 +108,7 @@ impl Names {
         next
     }
 
-    /// The number in the table of the layout with the names in `path`. `number` is their count, or the index of a variant.
+    /// Returns the table position of the layout whose names are `path`. `number` is the count of fields, or the index of a variant.
     #[inline]
     pub(super) fn layout(&mut self, kind: u8, number: u32, path: Path) -> Result<u32> {
         let place = match self.nodes[path.0 as usize].last_layout {

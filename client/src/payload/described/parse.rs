@@ -1,4 +1,4 @@
-//! Takes an encoding apart, without a type. No count is believed that the bytes could not hold.
+//! Parses an encoded value without knowing its type. Counts that exceed the remaining bytes are rejected.
 
 use smallvec::SmallVec;
 
@@ -10,7 +10,7 @@ use super::{
     VARIANT, width,
 };
 
-/// The tag that the reader gives to [`Parser::name`]. No bytes have it.
+/// The tag that the reader gives to [`Parser::name`]. It never occurs in encoded bytes.
 pub(super) const NAME: Tag = Tag::MAX;
 
 /// Bytes that are read from the front.
@@ -51,14 +51,14 @@ impl<'de> Cursor<'de> {
         Err(Error::damaged())
     }
 
-    /// The count of things that follow, each of at least one byte.
+    /// Reads the count of the elements that follow. Each takes at least one byte, which bounds the count.
     #[inline]
     pub(super) fn count(&mut self) -> Result<usize> {
         let count = self.varint()?;
         if count <= self.0.len() { Ok(count) } else { Err(Error::damaged()) }
     }
 
-    /// A count, and so many bytes.
+    /// Reads a length-prefixed byte string.
     #[inline]
     pub(super) fn string(&mut self) -> Result<&'de [u8]> {
         let count = self.varint()?;
@@ -80,7 +80,7 @@ pub(super) struct Layout<'de> {
     /// The count of fields, or the index of the variant.
     pub(super) number: u32,
     pub(super) names: Cursor<'de>,
-    /// A list of the reader's that was found to have just these names.
+    /// A field list of the deserialised type that is already known to match these names.
     pub(super) matched_fields: Option<&'static [&'static str]>,
 }
 
@@ -132,7 +132,7 @@ impl Part<'_> {
 
 #[derive(Debug)]
 pub(super) struct Parser<'de> {
-    /// What is left of the value, and the table until that is read.
+    /// The unread bytes of the value. They end in the table until that has been parsed.
     pub(super) rest: Cursor<'de>,
     pub(super) levels: DepthBudget,
     /// The name of a field or variant that is being read as a value.
@@ -244,7 +244,7 @@ impl<'de> Parser<'de> {
         })
     }
 
-    /// Reads the value with this tag, and shows `see` each of its parts but the numbers of rows.
+    /// Reads the value with this tag, and calls `visit` for each of its parts, except for the numbers in rows.
     pub(super) fn walk(&mut self, tag: Tag, visit: &mut dyn FnMut(&Part<'de>)) -> Result<()> {
         let part = self.part(tag)?;
         visit(&part);
@@ -256,7 +256,7 @@ impl<'de> Parser<'de> {
         self.read_children(&part, &mut |parser, tag| parser.walk(tag, visit))
     }
 
-    /// Lets `read` read each value inside `part`.
+    /// Calls `read` for each value directly inside `part`.
     pub(super) fn read_children(
         &mut self,
         part: &Part<'_>,
@@ -280,7 +280,7 @@ impl<'de> Parser<'de> {
         self.walk(tag, &mut |_| ())
     }
 
-    /// Goes back to `earlier`. That may still end in the table, which has been cut off since.
+    /// Rewinds to the position `earlier`. That cursor may still include the table, so it is shortened to the current end.
     pub(super) fn rewind(&mut self, earlier: Cursor<'de>) -> Result<()> {
         let length = self.rest.0.as_ptr_range().end.addr() - earlier.0.as_ptr().addr();
         self.rest = Cursor({ earlier }.take(length)?);
@@ -291,7 +291,7 @@ impl<'de> Parser<'de> {
     #[inline]
     pub(super) fn finish(&mut self) -> Result<()> {
         if !self.rest.0.is_empty() && self.table.is_empty() {
-            // The writer may have taken back the only part that has a layout.
+            // The remaining bytes may be an unused table, if the writer has discarded the only part that had a layout.
             self.layout(LAYOUT)?;
         }
         if self.rest.0.is_empty() { Ok(()) } else { Err(Error::damaged()) }

@@ -1,7 +1,6 @@
 //! Reads bincode's bytes, with integers of fixed size.
 //!
-//! These may be of another type than the reader's. bincode's own decoder would then allocate any length that they claim, count to
-//! 2^64 for a `Vec<()>`, or overflow the stack.
+//! The bytes may be of another type than the one that reads them. bincode's own decoder would then allocate any length that they claim, count to 2^64 for a `Vec<()>`, or overflow the stack.
 
 use serde::de::value::U32Deserializer;
 use serde::de::{
@@ -37,7 +36,7 @@ impl<'de> PositionalReader<'de> {
         Self { rest: Cursor(bytes), levels, elements_left }
     }
 
-    /// Ends the reading of all bytes, which has come to `done`.
+    /// Returns the result `done`, or an error if the value was too deep or bytes are left over.
     pub(super) fn finish(&self, done: Result<()>) -> Result<()> {
         if self.levels.is_exceeded() {
             return Err(Error::too_deep());
@@ -90,7 +89,7 @@ macro_rules! numbers {
     )*};
 }
 
-/// Methods whose further arguments say nothing about the bytes.
+/// Defines methods that ignore their extra arguments, and forward to another method.
 macro_rules! forward_methods {
     ($($method:ident($($unused:ty),*) => $other:ident;)*) => {$(
         fn $method<V: Visitor<'de>>(self, $(_: $unused,)* visitor: V) -> Result<V::Value> {

@@ -24,7 +24,7 @@ use super::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Ambiguity {
     None,
-    /// A part had two forms.
+    /// A part of the value had both a compact and a human-readable form.
     TwoForms,
     /// The type does not know a field or variant, and has another name in its place.
     Renamed,
@@ -35,11 +35,11 @@ pub(super) struct Reader<'de> {
     parser: Parser<'de>,
     /// Whether to read as serde_json would.
     as_json: bool,
-    /// Whether all get the readable form.
+    /// Whether every type gets the human-readable form of a value that has two forms.
     is_readable: bool,
-    /// Whether serde's buffers get the compact form too.
+    /// Whether serde's internal buffers, which tagged enums and flattened structs use, get the compact form too.
     is_compact: bool,
-    /// Whether the key of a map is being read. serde_json has only texts there, so a text may be a number and a number a text.
+    /// Whether the key of a map is being read. serde_json has only string keys, so strings and numbers convert into each other there.
     is_key: bool,
     ambiguity: Ambiguity,
 }
@@ -59,7 +59,7 @@ impl<'de> Reader<'de> {
         }
     }
 
-    /// Ends the reading of a whole encoding, which has come to `done`.
+    /// Checks the result `done` of deserialising, and that all bytes were read.
     #[inline]
     pub(super) fn finish(&mut self, done: Result<()>) -> Result<Ambiguity> {
         if self.parser.levels.is_exceeded() {
@@ -85,7 +85,7 @@ impl<'de> Reader<'de> {
         value
     }
 
-    /// What follows the value with this tag, if it has two forms. Only one of them is read.
+    /// Returns the position after the value with this tag, if it has two forms. Only one form is read, so the reader must jump there afterwards.
     #[inline]
     fn end_of_forms(&mut self, tag: Tag) -> Result<Option<Cursor<'de>>> {
         if tag == TWO_FORMS { self.scan_past_forms().map(Some) } else { Ok(None) }
@@ -108,7 +108,7 @@ impl<'de> Reader<'de> {
         }
     }
 
-    /// The tag of the `readable` or the compact one of two forms.
+    /// Advances to the `readable` or the compact form of a value with two forms, and returns that form's tag.
     #[cold]
     fn select_form(&mut self, mut tag: Tag, readable: bool) -> Result<Tag> {
         while tag == TWO_FORMS {
@@ -120,7 +120,7 @@ impl<'de> Reader<'de> {
         Ok(tag)
     }
 
-    /// Whether the struct with this tag has just these `fields`, in their order. Compares them once.
+    /// Whether the struct with this tag has exactly these `fields`, in this order. A match is cached in the layout.
     #[inline]
     fn has_fields(&mut self, tag: Tag, fields: &'static [&'static str]) -> Result<bool> {
         if !(LAYOUT..NAME).contains(&tag) {
@@ -153,11 +153,11 @@ impl<'de> Reader<'de> {
     }
 }
 
-/// A list of fields, with the names of a layout that were found to be the same.
+/// A type's list of fields, and the encoded names of a layout that match it.
 type FieldMatch = (&'static [&'static str], Vec<u8>);
 
 thread_local! {
-    /// This thread's latest matches. A million small values have the same few.
+    /// A cache of this thread's latest matches. Many small values usually share a few layouts.
     static FIELD_MATCHES: RefCell<[FieldMatch; 16]> = const { RefCell::new([const { (&[], Vec::new()) }; 16]) };
 }
 
@@ -180,7 +180,7 @@ fn names_match(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
         }
         is_same
     };
-    // The thread may be ending.
+    // The thread-local cache is unavailable while the thread exits.
     FIELD_MATCHES.try_with(compare_cached).unwrap_or_else(|_| compare())
 }
 
@@ -188,7 +188,7 @@ fn names_match(names: Cursor<'_>, fields: &'static [&'static str]) -> bool {
 struct Value<'a, 'de> {
     reader: &'a mut Reader<'de>,
     tag: Tag,
-    /// Whether the type has asked `is_human_readable`.
+    /// Whether the type has called `is_human_readable`.
     queried_readable: Cell<bool>,
 }
 
@@ -198,7 +198,7 @@ impl<'a, 'de> Value<'a, 'de> {
         Self { reader, tag, queried_readable: Cell::new(false) }
     }
 
-    /// Goes to what a type means that asks for something other than an option.
+    /// Skips `Some` wrappers and selects one of two forms, for a type that does not expect an option. Returns the inner tag.
     #[inline]
     fn peel(&mut self) -> Result<Tag> {
         if matches!(self.tag, SOME | TWO_FORMS) {
@@ -231,14 +231,14 @@ impl<'a, 'de> Value<'a, 'de> {
         }
     }
 
-    /// The error for a value that the visitor has no use for.
+    /// The error for a value of a type that the visitor does not expect.
     #[cold]
     fn unexpected(self, expected: &dyn Expected) -> Error {
         any::unexpected(&mut self.reader.parser, self.tag, expected)
     }
 }
 
-/// serde_json writes `Some(x)` as `x`, so a type may write the one and read the other.
+/// Skips `Some` wrappers and selects one of two forms. serde_json writes `Some(x)` as `x`, so a type may write one and read the other.
 #[cold]
 fn skip_wrappers(reader: &mut Reader<'_>, mut tag: Tag) -> Result<Tag> {
     while matches!(tag, SOME | TWO_FORMS) {

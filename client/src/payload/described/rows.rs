@@ -22,7 +22,7 @@ macro_rules! each_number {
     ($then:ident: $($number:ident $tag:ident),*) => {{ $($then!($number, $tag);)* }};
 }
 
-/// The most bytes of a tag and a count.
+/// The maximum size of a row's header, which is a tag and a count.
 const HEAD_BYTES_MAX: usize = 11;
 
 /// The numbers of a vector or slice.
@@ -30,7 +30,7 @@ const HEAD_BYTES_MAX: usize = 11;
 pub(crate) struct Row<'a> {
     tag: Tag,
     count: usize,
-    /// The name of their type.
+    /// The name of the element type.
     pub(crate) number: &'static str,
     pub(crate) bytes: &'a [u8],
 }
@@ -43,7 +43,7 @@ impl<'a> Row<'a> {
         unsafe { Self::from_raw(std::ptr::from_ref(collection).cast(), typeid::of::<C>()) }
     }
 
-    /// The same for a value whose type is erased.
+    /// Like [`of`](Self::of), for a value whose type is erased.
     pub(crate) fn of_any(value: &'a dyn Any) -> Option<Self> {
         // SAFETY: the address and the id are those of the value that is borrowed for `'a`.
         unsafe { Self::from_raw(std::ptr::from_ref(value).cast(), value.type_id()) }
@@ -59,7 +59,7 @@ impl<'a> Row<'a> {
             };
             ($number:ident, $tag:ident: $($collection:ty),*) => {$(
                 if kind == TypeId::of::<$collection>() {
-                    // SAFETY: that is its type. Its only lifetime is that of a shared reference, which outlives `'a`.
+                    // SAFETY: the `TypeId` shows that `value` has this type. Its only lifetime is that of a shared reference, which outlives `'a`.
                     let numbers: &'a $collection = unsafe { &*value.cast() };
                     let (count, bytes) = (numbers.len(), bytemuck::cast_slice(numbers));
                     return Some(Self { tag: $tag, count, number: stringify!($number), bytes });
@@ -103,7 +103,7 @@ pub(crate) fn take(value: &mut dyn Any) -> Option<Box<dyn Any + Send + Sync>> {
     None
 }
 
-/// Gives `write` the encoding of `value`, if it is a number. Returns whether it is. An optimised build decides that in advance.
+/// Passes the encoding of `value` to `write` if it is a number, and returns whether it is. An optimised build decides that at compile time.
 #[inline(always)]
 pub(crate) fn write_number(value: &dyn Any, write: impl FnOnce(&[u8])) -> bool {
     macro_rules! find {
@@ -144,7 +144,7 @@ fn is_serde_visitor(visitor: &str) -> bool {
     visitor.starts_with("serde_core::") || visitor.starts_with("serde::")
 }
 
-/// Sets `vector`, for which [`collects`] holds, to the numbers in `bytes`.
+/// Sets `vector`, for which [`is_plain_vec_visitor`] holds, to the numbers in `bytes`.
 #[inline]
 pub(super) fn fill<T>(vector: &mut T, bytes: &[u8]) {
     // SAFETY: the address and the id are those of the `T` that is borrowed mutably.
@@ -157,7 +157,7 @@ unsafe fn fill_at(vector: *mut (), kind: TypeId, bytes: &[u8]) {
     macro_rules! find {
         ($number:ident, $tag:ident) => {
             if kind == TypeId::of::<Vec<$number>>() {
-                // SAFETY: that is its type, which has no lifetimes.
+                // SAFETY: the `TypeId` shows that `vector` has this type, which has no lifetimes.
                 let vector: &mut Vec<$number> = unsafe { &mut *vector.cast() };
                 *vector = numbers(bytes);
                 return;

@@ -1,4 +1,4 @@
-//! The bytes, their limits, and types whose two halves are no mirror images. `tests/embedded/values.rs` has the usual types.
+//! Tests the encoded bytes, their limits, and types whose `Serialize` and `Deserialize` are not symmetric. `tests/embedded/values.rs` has the usual types.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::{self, Debug};

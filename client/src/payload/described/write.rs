@@ -19,7 +19,7 @@ use super::{
 };
 use crate::payload::locks;
 
-/// Fewer elements keep their tags: most short tuples mix types.
+/// The fewest elements that are packed into a row of untagged numbers. Most shorter tuples mix types anyway.
 const ROW_ELEMENTS_MIN: usize = 8;
 
 /// Appends `value` to `out`. After an error, `out` ends in garbage.
@@ -61,7 +61,7 @@ struct Writer<'a> {
     levels: DepthBudget,
     /// The value that `is_human_readable` returns.
     is_readable: bool,
-    /// Whether the `Serialize` that runs has asked, and was told `false`.
+    /// Whether the current `Serialize` has called `is_human_readable`, and got `false`.
     queried_readable: Cell<bool>,
 }
 
@@ -165,7 +165,7 @@ impl<'w> Writer<'w> {
         Ok(())
     }
 
-    /// Begins a sequence, tuple or map. A type's word for its length is not trusted.
+    /// Begins a sequence, tuple or map. The `claimed_count` length is corrected at the end if it is wrong.
     #[inline]
     fn begin_elements(&mut self, tag: Tag, claimed_count: usize) -> Result<Elements<'_, 'w>> {
         self.levels.enter()?;

@@ -1,8 +1,6 @@
 //! The *shape* of a type: the digest by which releases up to 0.1.1 told result types apart, in cache keys and in detached jobs.
 //!
-//! It is needed to find and check what they have stored, and must stay as it is. They ran the type's `Deserialize` against made-up
-//! values (zero, "", one element, each variant in turn), and noted what it asked for. A type may refuse those, as a date does,
-//! and hide its further parts. So this also finds out how far the digest can be trusted.
+//! The digest is needed to find and check what those releases have stored, and must not change. It is computed by running the type's `Deserialize` on dummy values (zero, "", one element, each variant in turn), and recording what it requests. A type may reject those values, as a date does, which hides its remaining parts. So this also determines how far the digest can be trusted.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -25,11 +23,11 @@ const STEPS_MAX: u32 = 4096;
 /// The most walks of one type. Each walk takes the next variant of every enum.
 const WALKS_MAX: u32 = 64;
 
-/// What is known of a type.
+/// The digest of a type, and how far it can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Shape {
     pub(crate) digest: Digest,
-    /// Whether a result that those releases have stored under this digest is read rightly, or found not to fit.
+    /// Whether a result that an old release has stored under this digest is either read correctly, or detected as incompatible.
     pub(crate) is_sound: bool,
     /// Whether the digest changes with every change of the type, so that a result under it need not be checked.
     pub(crate) is_exact: bool,
@@ -71,13 +69,12 @@ thread_local! {
     static SILENCE_PANICS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Keeps panics over made-up values from the program's panic hook.
+/// A guard that hides panics caused by dummy values from the program's panic hook.
 struct PanicSilencer(bool);
 
 impl PanicSilencer {
     fn begin() -> Self {
-        // The program may have set another hook since the last time. A thread that unwinds must not. If a panic ends the
-        // program, its message is needed.
+        // The hook is installed each time, since the program may have replaced it. That is not allowed while unwinding. With `panic = "abort"`, a panic ends the program, so its message must be shown.
         if cfg!(panic = "unwind") && !std::thread::panicking() {
             let before = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
@@ -96,19 +93,19 @@ impl Drop for PanicSilencer {
     }
 }
 
-/// A field, element or variant: the visitor of the whole, and its number there.
+/// Identifies a field, element or variant by the type name of its parent's visitor, and its index in the parent.
 type Part = (&'static str, usize);
 
 /// What all walks have seen.
 #[derive(Default)]
 struct Observations {
     digest: u128,
-    /// The parts that the type has, and those that are in the digest.
+    /// `parts` are all parts that the type declares. `reached` are those that the digest covers.
     parts: BTreeSet<Part>,
     reached: BTreeSet<Part>,
     /// Whether it has an enum other than `Result`.
     has_enum: bool,
-    /// Whether it has an option of something that CBOR may write as it writes `None`.
+    /// Whether the type has an `Option` whose content CBOR may write as null, just like `None`.
     has_null_in_option: bool,
 }
 
@@ -151,7 +148,7 @@ impl serde::de::Error for Stop {
 struct Probe<'a, 'w> {
     walk: &'a mut Walk<'w>,
     depth: u8,
-    /// What this value is of the one around it.
+    /// Which part of its parent this value is.
     part: Option<Part>,
 }
 
@@ -164,7 +161,7 @@ impl<'a, 'w> Probe<'a, 'w> {
         seen.reached.extend(self.part);
     }
 
-    /// Notes that the value of the visitor `of` has `count` parts.
+    /// Records that the value which the visitor `of` reads has `count` parts.
     fn record_parts(&mut self, of: &'static str, count: usize) {
         // The handle of a shared array is a released format, and does not change.
         let is_ours =
@@ -180,7 +177,7 @@ impl<'a, 'w> Probe<'a, 'w> {
         self.walk.seen.has_null_in_option |= is_in_option && !self.walk.is_error;
     }
 
-    /// Goes to the only part of the value of the visitor `of`.
+    /// Descends into the single part of the value that the visitor `of` reads.
     fn enter(mut self, of: &'static str) -> Self {
         self.record_parts(of, 1);
         Self { depth: self.depth + 1, part: Some((of, 0)), ..self }
@@ -307,7 +304,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         let (of, Self { walk, depth, part }) = (type_name::<V>(), self);
         let elements = Probe { walk: &mut *walk, depth, part }.elements(of, len, len)?;
         let value = visitor.visit_seq(elements)?;
-        // Aliases are among a struct's fields, and nobody asks for them.
+        // serde lists aliases among a struct's fields. They are never visited, so count them as reached.
         walk.seen.reached.extend((0..len).map(|number| (of, number)));
         Ok(value)
     }

@@ -43,7 +43,7 @@ impl<'a, 'de> Elements<'a, 'de> {
 impl<'de> SeqAccess<'de> for &mut Elements<'_, 'de> {
     type Error = Error;
 
-    // serde's own is not inlined, and would return each field through memory. A debug build keeps its frames small.
+    // serde's default method is not inlined, and would return each field through memory. Debug builds do not inline, to keep stack frames small.
     #[cfg_attr(not(debug_assertions), inline(always))]
     fn next_element<T: Deserialize<'de>>(&mut self) -> Result<Option<T>> {
         self.next_element_seed(PhantomData)
@@ -156,7 +156,7 @@ impl<'a, 'de> Variant<'a, 'de> {
         let (name, has_content) = match (tag, parser.layout_of(tag)?) {
             (_, Some(mut layout)) if !layout.is_struct() || layout.number == 1 => {
                 let name = layout.names.name()?;
-                // `#[serde(other)]` would take an unknown name without a word.
+                // `#[serde(other)]` would silently accept an unknown name.
                 let matches_name = |known: &&str| known.as_bytes() == name;
                 let at_same_index = variants.get(layout.number as usize);
                 if at_same_index.is_some_and(|known| !matches_name(known)) && !variants.iter().any(matches_name) {

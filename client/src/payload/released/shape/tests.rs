@@ -1,4 +1,4 @@
-//! Which shapes can be trusted.
+//! Tests for which types the shape's digest can be trusted.
 
 #![expect(dead_code, reason = "only the types are looked at")]
 

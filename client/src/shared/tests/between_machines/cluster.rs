@@ -1,5 +1,4 @@
-//! A cluster in one process: each coordinator on a runtime of its own, each worker on a thread of its own, so
-//! that they can be killed; and sessions.
+//! A test cluster and its sessions in one process. Each coordinator has its own runtime, and each worker its own thread, so that they can be killed.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;

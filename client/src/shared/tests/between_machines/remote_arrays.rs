@@ -1,4 +1,4 @@
-//! Handles on what lies with workers: what travels, how long it stays, and what becomes of it when its holder ends.
+//! Tests of handles on arrays that workers store: which bytes are transferred, how long they are kept, and what happens when their holder ends.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
