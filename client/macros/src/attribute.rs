@@ -176,7 +176,7 @@ fn depends_on(meta: &ParseNestedMeta<'_>) -> syn::Result<Vec<Path>> {
 }
 
 fn group(meta: &ParseNestedMeta<'_>) -> syn::Result<LitStr> {
-    /// As in `allhands_common::policy`.
+    /// This must match the limit in `allhands_common::policy`.
     const GROUP_BYTES_MAX: usize = 128;
 
     let name: LitStr = meta.value()?.parse()?;
@@ -223,7 +223,7 @@ fn wait(meta: &ParseNestedMeta<'_>) -> syn::Result<Wait> {
     Ok(Wait::Only(names.into_iter().collect()))
 }
 
-/// `codec = "..."` has no effect, but for its place in the digest, and so in the keys of cached results.
+/// `codec = "..."` has no effect, except that it is part of the digest, and so of the keys of cached results.
 fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().as_str() {
@@ -233,7 +233,7 @@ fn codec(meta: &ParseNestedMeta<'_>) -> syn::Result<String> {
 }
 
 fn backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
-    /// As in `allhands_common::policy::Backoff::default()`.
+    /// This must match `allhands_common::policy::Backoff::default()`.
     const DEFAULT: (u64, u64) = (100, 30_000);
 
     if meta.input.peek(Token![=]) {

@@ -77,8 +77,7 @@ fn function(item: Tokens, message: &str) -> syn::Result<ItemFn> {
     }
 }
 
-/// Generates a function with the same name and return type, which runs `first` and then what `last` makes of a call of the
-/// original.
+/// Generates a wrapper with the same name and return type. It runs `first`, and then the code that `last` builds around the call of the original function.
 fn wrap_function(
     function: &ItemFn,
     outer: &Tokens,

@@ -10,7 +10,7 @@ use syn::{
     Type, TypeImplTrait, TypeReference, parse_quote,
 };
 
-/// The most parameters, as in `allhands::Function`.
+/// The maximum number of parameters, as in `allhands::Function`.
 const PARAMETERS_MAX: usize = 8;
 
 /// One parameter of a task.

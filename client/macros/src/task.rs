@@ -1,6 +1,4 @@
-//! Generates the items that `#[task]` adds beside the unchanged function `heavy`. An empty enum `heavy` carries
-//! `heavy::delayed`; it does not clash with the function, because types have their own namespace. An unnamed constant
-//! holds the task's record, its registration and the checks of its types.
+//! Generates the items that `#[task]` adds beside an unchanged function `f`. An empty enum `f` carries `f::delayed`; it does not clash with the function, because types have their own namespace. An unnamed constant holds the task's record, its registration and the checks of its types.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{quote, quote_spanned};

@@ -15,7 +15,7 @@ pub(crate) struct Cache {
     /// The span of `cache`, for errors.
     span: Span,
     version: Option<u32>,
-    /// `key = "program"`
+    /// Whether `key = "program"` was given, which makes each build a new version.
     is_keyed_by_program: bool,
     namespace: Option<LitStr>,
     max_age_ms: Option<u64>,
