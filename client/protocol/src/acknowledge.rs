@@ -10,40 +10,40 @@ use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 
 use super::{Action, Client, Peer, RESEND_WINDOW};
 
-/// Acknowledgements wait for another message to travel with, up to this many batches (a frame's worth).
+/// Acknowledgements are delayed so that they can travel with another message, until this many batches are waiting. That many fit in one frame.
 const WAITING_MAX: usize = 64;
 
-/// Acknowledgements stop waiting at this many consumed bytes. An eighth of the delivery window keeps outcomes flowing.
+/// Acknowledgements are sent at once when they cover this many bytes. An eighth of the delivery window keeps outcomes flowing.
 const WAITING_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
 
-/// Batches of one message: 16 bytes and a number each, in a command of the log.
+/// The maximum number of batches in one message. Each adds 16 bytes and a number to the log entry.
 const BATCHES_PER_MESSAGE_MAX: usize = 1024;
 
-/// Acknowledgements that are not sent, or may not be committed.
+/// Acknowledgements that are not sent yet, or that may not be committed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Acknowledgements {
     /// Batches whose acknowledgement is not sent.
     pub(crate) waiting: Vec<BatchId>,
-    /// Outcome bytes that those would acknowledge.
+    /// The bytes of outcomes that the waiting acknowledgements cover.
     pub(crate) bytes: usize,
-    /// Last acknowledgements of batches, with the time at which they were sent.
+    /// The final acknowledgements of finished batches, with the time at which each was sent.
     pub(crate) recent_final: VecDeque<(Instant, BatchId, u32)>,
 }
 
 impl Acknowledgements {
-    /// Whether they are worth a message of their own.
+    /// Whether enough acknowledgements are waiting to justify a message of their own.
     pub(crate) const fn are_due(&self) -> bool {
         self.waiting.len() >= WAITING_MAX || self.bytes >= WAITING_BYTES_MAX
     }
 
-    /// Forgets those that the leader is assumed to have committed.
+    /// Forgets the final acknowledgements that the leader is assumed to have committed.
     pub(crate) fn forget_old(&mut self, now: Instant) {
         while self.recent_final.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
             self.recent_final.pop_front();
         }
     }
 
-    /// Repeats the recent last acknowledgements for a new leader.
+    /// Resends the recent final acknowledgements to a new leader.
     pub(crate) fn resend(&mut self, now: Instant, peer: Peer, out: &mut Vec<Action>) {
         let mut again = Vec::with_capacity(self.recent_final.len());
         for (sent, batch, segments) in &mut self.recent_final {

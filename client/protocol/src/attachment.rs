@@ -102,7 +102,7 @@ impl Client {
         }
     }
 
-    /// A coordinator has the program.
+    /// Records that the coordinator `peer` has stored the program.
     pub(crate) fn on_program_stored(&mut self, peer: Peer, program: ProgramId, out: &mut Vec<Action>) {
         if program == self.config.program.id && self.attachment.program_holders.insert(peer) {
             out.push(Action::ProgramStored(self.attachment.program_holders.len()));
@@ -212,8 +212,7 @@ impl Client {
         self.read_more(out);
     }
 
-    /// Handles an expired lease. A session that was attached to another's job attaches again and reads on. A session that
-    /// opened a detached job loses it, unless that is for named runs: those get another.
+    /// Handles an expired lease. A session that was attached to another session's job reattaches and keeps reading. A session that opened a detached job loses it, except that a job for named runs is replaced by a new one.
     pub(crate) fn on_lease_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.job_kind, self.job) {
             (_, JobState::Refused) => {}

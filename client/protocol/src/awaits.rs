@@ -1,5 +1,4 @@
-//! Outcomes that must be asked for: those of other sessions' or tasks' batches, and forwarded ones. Each leader is asked once.
-//! A task of the session's own batch is asked for only after it is committed.
+//! Requests outcomes that the leader does not push: those in batches of other sessions or of tasks, and forwarded ones. Each request goes to each leader once. A task of the session's own batch is requested only after it is committed.
 
 use alloc::vec::Vec;
 

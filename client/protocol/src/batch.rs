@@ -24,6 +24,7 @@ use allhands_common::sorted::SortedMap;
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) sequence: u32,
+    /// The sequence number of the first batch of the same call.
     pub(crate) call: u32,
     pub(crate) spec: Arc<BatchSpec>,
     pub(crate) context: Bytes,
@@ -47,11 +48,11 @@ pub(crate) struct Batch {
 pub(crate) struct Outbox {
     /// Segments that are not known to be committed, in order.
     pub(crate) uncommitted: VecDeque<PendingSegment>,
-    /// How many of them were sent to the current leader.
+    /// How many of the uncommitted segments were sent to the current leader.
     pub(crate) sent: usize,
-    /// Tasks given by the caller.
+    /// The number of tasks that the caller has appended.
     pub(crate) appended: u32,
-    /// Tasks that are committed.
+    /// The number of tasks that are committed.
     pub(crate) committed: u32,
     /// The `order` of the last committed segment, plus one.
     pub(crate) committed_to: u64,
@@ -62,7 +63,7 @@ pub(crate) struct Outbox {
     pub(crate) cancel_state: SendState,
     /// Cancelled tasks that have no outcome.
     pub(crate) cancelled_tasks: RangeSet,
-    /// The part of `unwanted` that the current leader was not told of.
+    /// The part of `cancelled_tasks` that has not been sent to the current leader.
     pub(crate) unsent_cancels: RangeSet,
     /// Whether the batch is in the send queue.
     pub(crate) queued: bool,
@@ -140,7 +141,7 @@ pub(crate) struct Inbox {
     pub(crate) is_ack_queued: bool,
     /// The total number of segments, and the failure of the tasks that have no outcome.
     pub(crate) end: Option<(u32, Option<Failed>)>,
-    /// The caller was told of the end.
+    /// Whether the caller was told that the batch has ended.
     pub(crate) has_ended: bool,
 }
 
@@ -217,7 +218,7 @@ impl Outbox {
 }
 
 impl Inbox {
-    /// Accepts a segment, and passes all segments that are now in order to `hand_on`. Drops duplicates.
+    /// Accepts a segment, and passes all segments that are now in order to `deliver`. Drops duplicates.
     pub(crate) fn receive(
         &mut self,
         sequence: u32,

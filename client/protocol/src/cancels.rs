@@ -7,14 +7,14 @@ use allhands_common::wire::client::FromClient;
 
 use super::{Action, Client, Peer, RESEND_WINDOW};
 
-/// Cancels that are remembered, at most: some 60 bytes each.
+/// The maximum number of cancellations that are kept for resending. Each takes about 60 bytes.
 const CANCELS_MAX: usize = 1 << 12;
 
 /// A cancel that may have been lost with a leader.
 #[derive(Debug)]
 pub(crate) struct PendingCancel {
     message: FromClient,
-    /// The number of segments that callers had given before the cancel.
+    /// The number of segments that callers had appended before the cancellation.
     segments_before: u64,
     /// When it was sent to the current leader.
     sent_at: Option<Instant>,

@@ -23,14 +23,13 @@ use bytes::Bytes;
 use super::batch::{Batch, PendingSegment};
 use super::{Action, Client, JobState, Peer, JobKind};
 
-/// Most bytes of arguments that stay here. Further ones go to the coordinators' disks.
+/// The maximum size of all arguments that stay here. Further ones go to the coordinators' disks.
 const ARGUMENT_BYTES_MAX: usize = 256 << 20;
 
-/// Most bytes of outcomes that wait for their stubs: twice what one batch may have unread. Further ones are declined.
+/// The maximum size of all outcomes that wait for their stubs, twice what one batch may have unread. Further ones are declined.
 const OUTCOME_BYTES_MAX: usize = 512 << 20;
 
-/// A range fetches its arguments in one round trip, however few they are. That pays from this many bytes a task on, plus
-/// [`TASK_BYTES_PER_MS`] for each millisecond of the round trip.
+/// Fetching a range's arguments costs a round trip, however small they are. It is worth that if each task has this many bytes, plus [`TASK_BYTES_PER_MS`] for each millisecond of the round trip.
 const TASK_BYTES_MIN: usize = 512;
 const TASK_BYTES_PER_MS: usize = 256;
 
@@ -71,10 +70,10 @@ pub(crate) struct DirectLinks {
     outcome_bytes: usize,
 }
 
-/// The real segments of one batch. Each stays until all its tasks have an outcome.
+/// The segments that one batch's stubs stand for. Each stays until all its tasks have an outcome.
 #[derive(Debug, Default)]
 struct Segments {
-    /// By first task.
+    /// The argument segments, by the index of their first task.
     arguments: SortedMap<u32, StoredSegment>,
     outcomes: SortedMap<(u32, AttemptId), StoredSegment>,
     /// Tasks whose outcomes were delivered to the caller.
@@ -109,7 +108,7 @@ impl DirectLinks {
         self.first_link_deadline
     }
 
-    /// Takes committed outcomes, and returns their real segment. `None` if they are a stub of unknown bytes.
+    /// Returns the segment that committed outcomes stand for. Returns `None` for a stub whose segment has not arrived.
     pub(crate) fn resolve(
         &mut self,
         batch: BatchId,
@@ -228,7 +227,7 @@ impl Client {
         let Some(Batch { outbox, .. }) = self.batches.get_mut(&id).filter(may_bypass) else {
             return true;
         };
-        // Links that are set up while others are busy measure too much.
+        // Use the minimum, because a link that is set up while others are busy overestimates the round trip.
         let round_trip = direct.links.values().map(|(round_trip, _)| *round_trip).min();
         for pending in outbox.uncommitted.iter_mut().skip(outbox.sent) {
             if !direct.is_worth_keeping(pending, round_trip.unwrap_or_default()) {
@@ -261,7 +260,7 @@ impl Client {
         let (Some(worker), JobState::Open(job)) = (worker, self.job) else {
             return self.direct.first_link_deadline = None;
         };
-        // If no worker was reachable so far, this one should not have to wait until its dial has failed too.
+        // If all links so far are relayed, request the relay at once instead of waiting for the direct dial to fail.
         let links = &self.direct.links;
         if !links.is_empty() && links.values().all(|(_, is_relayed)| *is_relayed) {
             self.request_relay(worker.node.name.clone(), out);
@@ -269,7 +268,7 @@ impl Client {
         out.push(Action::Dial { job, worker });
     }
 
-    /// Asks for a link to `worker` through the relay. Without a leader, the worker asks again.
+    /// Requests a link to `worker` through the relay. Does nothing without a leader, since the worker will ask for a link again.
     pub(crate) fn request_relay(&mut self, worker: String, out: &mut Vec<Action>) {
         if let Some(peer) = self.leader {
             self.send(peer, FromClient::WantRelay { worker }, out);
@@ -300,7 +299,7 @@ impl Client {
                 }
                 return;
             }
-            // The shell prints it.
+            // The session's shell prints task output itself.
             WorkerEvent::Received(WorkerToClient::Printed(_)) => return,
             WorkerEvent::Received(WorkerToClient::WantArguments(wanted)) => {
                 ClientToWorker::Arguments(direct.arguments(wanted))
@@ -311,7 +310,7 @@ impl Client {
                     Some(batch_state) if !batch_state.is_wanted() => {
                         self.config.job_kind == JobKind::Ordinary
                     }
-                    // Those of a detached job must be there for a later reader.
+                    // The outcomes of a detached job must stay in the cluster for later readers.
                     Some(_) if self.config.job_kind != JobKind::Ordinary => false,
                     Some(_) => StoredSegment::parse(range, segment.bytes)
                         .is_some_and(|real| direct.keep_outcomes(batch, attempt, real)),

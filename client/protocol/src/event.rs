@@ -42,7 +42,7 @@ pub enum Event {
     LinkDown { peer: Peer },
     /// A message from a coordinator.
     Received { peer: Peer, message: ToClient },
-    /// A call begins.
+    /// The caller opens a batch.
     Open {
         /// Derived from `sequence`.
         batch: BatchId,
@@ -51,29 +51,29 @@ pub enum Event {
         /// The `sequence` of the call's first batch.
         call: u32,
         spec: Arc<BatchSpec>,
-        /// What `map_with` ships once.
+        /// The data that all tasks share, which `map_with` sends only once.
         context: Bytes,
         /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is released. Segments of kept
         /// batches are sent in the order in which they were given.
         kept: bool,
     },
-    /// A call goes on: the tasks that follow those of the last `Append`.
+    /// The caller adds tasks to a batch, after those of the last `Append`.
     Append {
         batch: BatchId,
         tasks: u32,
-        /// Their arguments.
+        /// The encoded arguments of the tasks.
         segment: Bytes,
-        /// The tasks that they refer to.
+        /// The other tasks that these tasks depend on.
         dependencies: Vec<Dependency>,
-        /// The data that they map.
+        /// The blobs that the tasks map.
         needs: Option<Box<SegmentNeeds>>,
     },
-    /// A call has all its tasks.
+    /// The caller will add no more tasks to the batch.
     Seal { batch: BatchId },
     /// The caller has taken the first `segments` outcome segments.
     Consumed {
         batch: BatchId,
-        /// The total so far.
+        /// The total number of segments consumed so far.
         segments: u32,
     },
     /// The caller cancels a batch.
@@ -88,13 +88,13 @@ pub enum Event {
     CancelGroup { group: String },
     /// Nobody in this process has an execution of a kept batch any more.
     Release { batch: BatchId },
-    /// Nobody in this process has an execution of this task any more, which has left so many bytes on workers.
+    /// The process has dropped its last handle on this task, whose value takes `bytes` on workers.
     DropValue { task: TaskId, bytes: u64 },
     /// Fetch a resident value. It is urgent if a caller waits for it.
     FetchValue { value: Resident, is_urgent: bool },
     /// The value need not be fetched after all.
     CancelValueFetch(ValueId),
-    /// The process waits for these outcomes, which are not delivered unasked.
+    /// The process waits for these outcomes, which the leader sends only on request.
     Await(Vec<Awaited>),
     /// The process no longer waits for these outcomes.
     StopAwaiting(Vec<Awaited>),
@@ -152,22 +152,22 @@ pub enum Event {
 pub enum Action {
     /// Send a message to a coordinator.
     Send { peer: Peer, message: FromClient },
-    /// Hand outcomes to the caller. Each task once; segments in the order of their commit.
+    /// Deliver outcomes to the caller. Each task is delivered once, and segments come in commit order.
     Deliver {
         batch: BatchId,
         range: TaskRange,
-        /// Their outcomes.
+        /// The encoded outcomes of the tasks in `range`.
         segment: Bytes,
     },
     /// Open a direct link to a worker, unless there is one.
     Dial { job: JobId, worker: Holder },
-    /// Likewise, through the relay.
+    /// Open a direct link to a worker through the relay, unless there is one.
     DialRelay { job: JobId, relay: Holder, worker: String },
     /// Send a message on a direct link.
     SendToWorker { link: WorkerLink, message: ClientToWorker },
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
-    /// Nothing more will come of a batch.
+    /// A batch has ended, and delivers no more outcomes.
     End { batch: BatchId, end: BatchEnd },
     /// The cluster's number of slots. Reported at each attach and each change.
     Slots(u32),
@@ -183,7 +183,7 @@ pub enum Action {
     CacheHits {
         batch: BatchId,
         range: TaskRange,
-        /// Their outcomes.
+        /// The encoded outcomes of the tasks in `range`.
         segment: Bytes,
     },
     /// A response from the result cache.

@@ -75,7 +75,7 @@ use send::{SendQueue, QueueEntry};
 
 use allhands_common::sorted::SortedMap;
 
-/// The longest silence towards the leader.
+/// The client sends the leader a message at least this often.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// A leader is assumed to have committed final acknowledgements and cancels after this long. Until then, a new

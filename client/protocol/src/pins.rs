@@ -1,5 +1,4 @@
-//! Tells workers, through each new leader, which results to keep because this process has handles on them. Also tells them
-//! which results are fetched and can go.
+//! Pins the results that this process has handles on, so that workers keep them. The pins are resent to each new leader. Also reports which results have been fetched, so that workers can delete them.
 
 use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::vec::Vec;
@@ -11,7 +10,7 @@ use allhands_common::wire::client::{FromClient, KeepRequest};
 
 use super::{Action, Client, Peer};
 
-/// Task ranges of one message: 16 KiB at most.
+/// The maximum number of task ranges in one message, which then has at most 16 KiB.
 const FETCHED_RANGES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -99,7 +98,7 @@ impl Client {
         }
     }
 
-    /// Sends the full list to a new leader, which may know none of it, or entries released since.
+    /// Sends the full list of pins to a new leader, whose own list may be empty or stale.
     pub(crate) fn resend_pins(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.pins.is_used {
             let keeps: Vec<KeepRequest> = self.pins.blobs.values().map(|kept| kept.keep).collect();

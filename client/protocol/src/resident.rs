@@ -16,7 +16,7 @@ use crate::{Action, Client, JobState, Peer, WorkerLink};
 
 #[derive(Debug, Default)]
 pub(crate) struct ResidentValues {
-    /// Whether a leader has allowed them. All later ones do.
+    /// Whether a leader has allowed resident values. All later leaders then allow them too.
     pub(crate) is_allowed: bool,
     pub(crate) fetcher: Fetcher,
     /// The address of each replica that the leader was asked about.
@@ -55,7 +55,7 @@ impl Client {
         let residents = &mut self.residents;
         match message {
             ToReader::Allow => residents.is_allowed = true,
-            // A link belongs to a job.
+            // A direct link can only be opened for an open job.
             ToReader::Address(worker, Some(address)) if matches!(self.job, JobState::Open(_)) => {
                 residents.addresses.insert(worker, address.clone());
                 match residents.link_of(worker) {
@@ -124,7 +124,7 @@ impl Client {
         }
     }
 
-    /// Repeats for a new leader what the last one may not have passed on.
+    /// Queues the value requests and the dropped values again for a new leader, since the previous one may not have forwarded them.
     pub(crate) fn resume_values(&mut self) {
         self.residents.fetcher.leader_changed();
         let dropped = self.batches.iter().filter(|(_, batch)| !batch.dropped.is_empty());

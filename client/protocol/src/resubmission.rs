@@ -1,4 +1,4 @@
-//! What is submitted again after a lease has expired, and the cluster has cancelled the program's calls.
+//! Plans what to resubmit after a lease has expired and the cluster has cancelled the program's calls.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -6,12 +6,12 @@ use core::time::Duration;
 use allhands_common::policy::Policy;
 use allhands_common::range::{RangeSet, TaskRange};
 
-/// A new batch for neighbouring tasks of a cancelled one. So a task's old index is its new one plus `tasks.start`.
+/// A new batch for consecutive tasks of a cancelled batch. A task's old index is its new one plus `tasks.start`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resubmission {
     pub tasks: TaskRange,
     pub policy: Policy,
-    /// If not, it gets the tasks that the caller has yet to give.
+    /// An unsealed batch receives the tasks that the caller has not submitted yet.
     pub is_sealed: bool,
 }
 
@@ -31,7 +31,7 @@ impl Resubmission {
         let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(age_ms));
         let policy = Policy { deadline_ms, ..policy.clone() };
         let open = next.map(|next| {
-            // The caller counts whole ranges from its first task, and would wait for one that this batch never fills.
+            // The caller aligns ranges to its original first task. If this batch is not aligned with them, the caller would wait for a range that never fills.
             let batch_size = policy.batch_size.filter(|size| next.is_multiple_of(*size));
             let policy = Policy { batch_size, ..policy.clone() };
             Self { tasks: TaskRange::new(next, next), policy, is_sealed: false }

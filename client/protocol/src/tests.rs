@@ -1,5 +1,4 @@
-//! The core against a small model of a cluster: three coordinators that share what is committed, of
-//! which one leads.
+//! Tests the client against a small model of a cluster: three coordinators that share the committed state, one of which leads.
 
 mod attaching;
 mod cancels;

@@ -1,4 +1,4 @@
-//! Cancels of what tasks have called, and of groups: said again to a leader that comes soon after.
+//! Cancellations of groups and of calls made by tasks are resent to a leader that takes over soon afterwards.
 
 use alloc::borrow::ToOwned as _;
 use alloc::vec;

@@ -1,4 +1,4 @@
-//! A cluster as small as the protocol allows, and faults.
+//! A minimal model of a cluster, with fault injection.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! What tasks map, as it is said to a leader.
+//! How the client tells a leader which blobs its tasks map.
 
 use alloc::boxed::Box;
 use alloc::vec;

@@ -1,4 +1,4 @@
-//! Telling leaders what workers are to keep.
+//! How the client tells leaders which results are pinned.
 
 use alloc::vec;
 use alloc::vec::Vec;
