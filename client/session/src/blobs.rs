@@ -1,4 +1,4 @@
-//! The blobs that a program puts for its tasks, and those that tasks leave for it.
+//! The blobs that a program stores for its tasks, and those that tasks produce for it.
 
 use std::fmt::Debug;
 use std::io::Read;
@@ -18,7 +18,7 @@ use crate::holdings::LocalPutError;
 pub trait LocalWorker: Debug + Send + Sync {
     fn store(&self) -> Result<Store>;
 
-    /// Takes over a blob that `task` has left.
+    /// Takes ownership of a blob that `task` has produced.
     fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob>;
 
     /// Lets tasks map a file where it is.

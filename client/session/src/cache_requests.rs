@@ -11,7 +11,7 @@ use allhands_protocol::Event;
 
 use super::Session;
 
-/// A hit ends for the cluster with the next log entry. One that takes longer is being computed after all.
+/// How long to wait for cache hits to be committed. That takes one log entry, so a call that takes longer is being computed after all.
 const HIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The open requests of this process.

@@ -40,16 +40,16 @@ use trees::Trees;
 /// The timeout for connecting to one address of a worker. A live worker takes a few milliseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Most workers being dialled at a time.
+/// The maximum number of workers that are dialled at a time.
 const DIALS_MAX: usize = 64;
 
-/// Most workers waiting to be dialled. A worker whose request is dropped asks again.
+/// The maximum number of workers that wait to be dialled. A worker whose request is dropped asks again.
 const DIAL_QUEUE_MAX: usize = 1024;
 
 /// How long the node may take to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An order to connect to a worker, or to the relay.
+/// A request to connect to a worker, or to the relay.
 #[derive(Debug)]
 pub(super) struct DialRequest {
     pub(super) node: Holder,
@@ -61,7 +61,7 @@ pub(super) struct DialRequest {
 #[derive(Debug)]
 pub struct DataPlane {
     session: Arc<Session>,
-    /// With `places`, needed to bind a second socket.
+    /// The identity and the coordinators' addresses are needed to bind the data plane's own socket.
     identity: Identity,
     places: Vec<HostPort>,
     started: Mutex<Option<(Holdings, Node)>>,
@@ -209,7 +209,7 @@ impl Drop for Node {
 #[derive(Debug)]
 struct LocalPeers {
     neighbours: Neighbours,
-    /// Holds the socket on which they reach this process.
+    /// Contains the socket on which local peers reach this process.
     _directory: Directory,
 }
 
@@ -281,7 +281,7 @@ async fn serve(
         .await;
 }
 
-/// Why a worker cannot be reached: by address.
+/// Why a worker cannot be reached, with one cause for each of its addresses.
 type Causes = Vec<String>;
 
 /// Connections to workers.

@@ -19,10 +19,10 @@ use allhands_common::outputs::Outputs;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{Segment, SegmentError};
 
-/// Most concurrent fetches: enough to keep that many workers busy, few enough for the leader to track all of them.
+/// The maximum number of concurrent fetches: enough to keep that many workers busy, and few enough for the leader to track.
 pub(super) const FETCHES_MAX: usize = 64;
 
-/// Most bytes of concurrent fetches, unless there is only one. Early results are thus delivered before the last ones arrive.
+/// The maximum total size of concurrent fetches, unless there is only one. Early results are thus delivered before the last ones arrive.
 pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
 /// Outcomes that wait for large results. `T` is a fetched result.
@@ -144,7 +144,7 @@ impl<T: Clone> Deliveries<T> {
         let (row, _) = rows.next()?;
         let names = segment.names(row).and_then(|names| ResultRefs::read(names).ok())?;
         let task = TaskId { batch, index: range.start + row };
-        // The files of a task are in place already, and another value might not go with them.
+        // The task's output files are already written, and a recomputed value might not match them.
         let has_files = Outputs::of_row(segment, row).is_some();
         let alone = needed.waiters.len() == 1 && rows.next().is_none() && !has_files;
         (!names.has_called).then_some((task, alone))

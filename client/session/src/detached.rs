@@ -62,14 +62,14 @@ struct Table {
 struct BatchReader {
     /// Tasks whose outcomes have not arrived.
     missing: RangeSet,
-    /// Outcome segments that were taken.
+    /// The number of outcome segments that the caller has consumed.
     consumed: u32,
 }
 
 /// Outcomes of a batch, or its end.
 #[derive(Debug)]
 enum Arrival {
-    /// Outcomes. Those of the first `row` tasks were taken.
+    /// A segment of outcomes, of which the caller has taken the first `row`.
     Outcomes {
         range: TaskRange,
         row: u32,
@@ -329,7 +329,7 @@ impl Session {
         // When the session ends, every batch being read gets its end first.
         let next = self.detached.wait(None, |table| {
             let next = table.take();
-            // Also before waiting: consumed outcomes give the leader credit to send more.
+            // Wake the loop even if this call goes on to wait: consumed outcomes give the leader credit to send more.
             if !table.events.is_empty() {
                 self.wake_loop.notify_one();
             }

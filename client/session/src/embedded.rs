@@ -1,7 +1,7 @@
 //! The embedded cluster: a coordinator and a worker on the session's own thread, with channels
 //! between them. Executors are real processes of this very program.
 //!
-//! Only cached results and the history survive the process: an acknowledgement means applied.
+//! Only cached results and the history survive the process. A change is acknowledged as soon as it is applied in memory.
 
 mod history;
 
@@ -136,7 +136,7 @@ pub(super) fn start(
     command.cache = std::path::absolute(&cache_directory).ok();
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
-        // Its calls bring the changes since now.
+        // Executors start with the current environment. Each call carries the variables that have changed since.
         command.environment = Environment::Cleared(std::env::vars_os().collect());
     }
     let worker = Config {
@@ -170,7 +170,7 @@ pub(super) fn start(
     let core = coordinator.abort_handle();
     spawn_local(async move {
         entrance.serve_worker("", workers_end.into()).await;
-        // Without its worker nothing would ever run.
+        // Stop the coordinator when its only worker is gone, since no task could run any more.
         core.abort();
     });
     let workers = Rc::clone(&why);

@@ -207,14 +207,14 @@ impl Shared {
     fn remove_unoffered(&self, mut inventory: MutexGuard<'_, Inventory>) {
         let mut removed = Vec::new();
         for blob in std::mem::take(&mut inventory.to_remove) {
-            // Its last guard dooms it again.
+            // Dropping the blob's last guard marks it for removal again.
             if inventory.received.contains_key(&blob) {
                 continue;
             }
             if inventory.puts_in_progress > 0 {
                 removed.extend(self.store.remove_unused(&blob));
                 if self.store.peek(&blob).is_some() {
-                    // When the put ends, the blob is either offered or still doomed.
+                    // Check again when the put ends, unless it has offered the blob by then.
                     inventory.to_remove.insert(blob);
                 }
                 continue;
@@ -261,7 +261,7 @@ impl ReceivedBlob {
             self.blob = match (stored, self.holdings.files(self.id).first()) {
                 (Some(stored), _) => Some(stored),
                 (None, Some(file)) => {
-                    // A file that has changed is another blob.
+                    // If the file has changed, the copy has a different id and is of no use.
                     let copy = shared.store.put(file.reader())?;
                     Some(copy).filter(|copy| copy.id() == self.id)
                 }

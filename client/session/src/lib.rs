@@ -1,4 +1,4 @@
-//! A session: this process's stay at a cluster, and the thread that runs it.
+//! A session: this process's connection to a cluster, and the thread that runs it.
 //!
 //! [`Client`](allhands_protocol::Client) decides what to send. The loop ([`run`]) owns links and clocks,
 //! and carries out the client's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
@@ -80,14 +80,13 @@ use crate::notice::notice;
 pub struct EmbeddedConfig {
     /// 128 random bits.
     pub cluster: ClusterId,
-    /// Tasks at once.
+    /// How many tasks run at once.
     pub slots: u32,
     /// The directory of the result cache.
     pub cache: PathBuf,
     /// The size limit of the result cache.
     pub cache_bytes: u64,
-    /// Arguments with which this program becomes an executor: its own, or those that make a test
-    /// binary run just the test that enters.
+    /// The arguments for starting this program as an executor: its own or, in a test binary, those that select a single `#[allhands::test]`.
     pub arguments: Vec<OsString>,
 }
 
@@ -102,7 +101,7 @@ pub struct Session {
     wake_loop: Notify,
     /// Wakes threads that wait for the first attach, or for its failure.
     attached: Condvar,
-    /// Slots of the cluster, as last heard.
+    /// The cluster's number of slots, as the leader last reported it.
     slots: AtomicU32,
     /// Tells the worker of an embedded cluster how many slots to have.
     wanted_slots: watch::Sender<u32>,
@@ -143,15 +142,15 @@ struct State {
     direct: Vec<(WorkerLink, DirectEvent)>,
     /// Tells the data plane which results to fetch.
     fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
-    /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
+    /// Events that start and end queries to the leader for a blob's holders, in order.
     holder_queries: Vec<Event>,
     /// New handles on blobs that workers keep.
     pins: Vec<KeepRequest>,
-    /// Dropped handles on such blobs.
+    /// Dropped handles on blobs that workers keep.
     unpins: Vec<BlobId>,
     /// Finished fetches that the loop has not seen.
     fetched: Vec<(BlobId, Result<Arc<ReceivedBlob>, LoadError>)>,
-    /// What the thread that writes outputs has finished, and the loop has not seen.
+    /// Arrivals whose output files have been written, and which the loop has not seen.
     written: Vec<outputs::Arrival>,
     /// Lost blobs to recompute, each with the channel for the response.
     lost: Vec<(BlobId, SyncSender<RecomputeResult>)>,
@@ -161,7 +160,7 @@ struct State {
     closing: bool,
     /// How the program ends, if that was known when the session was closed.
     exit: Option<Exit>,
-    /// Why the loop has ended. Once this is set, `notes` is never read again.
+    /// Why the loop has ended. Once this is set, `changed_outboxes` is never read again.
     ended: Option<BatchEnd>,
     /// A leader has accepted the session at least once.
     attached: bool,
@@ -269,13 +268,13 @@ impl Session {
         state.fetching.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
     }
 
-    /// Asks the leader for the holders of a blob. `pass_on`: the holders named so far are unreachable.
+    /// Asks the leader for the holders of a blob. Set `via_relay` if the holders named so far are unreachable.
     fn request_holders(&self, blob: BlobRef, via_relay: bool) {
         self.state().holder_queries.push(Event::WantBlob { blob, via_relay });
         self.wake_loop.notify_one();
     }
 
-    /// Ends a query that `want` started.
+    /// Ends a query that `request_holders` has started.
     fn cancel_holder_request(&self, blob: BlobId) {
         self.state().holder_queries.push(Event::UnwantBlob { blob });
         self.wake_loop.notify_one();
@@ -300,7 +299,7 @@ impl Session {
         self.wake_loop.notify_one();
     }
 
-    /// Hands outcomes back to the loop, whose outputs are in place.
+    /// Hands outcomes back to the loop after their output files have been written.
     fn report_written(&self, arrival: outputs::Arrival) {
         let mut state = self.state();
         if state.ended.is_none() {
@@ -380,7 +379,7 @@ impl Session {
         }
     }
 
-    /// Slots of the cluster, as last heard.
+    /// The cluster's number of slots, as the leader last reported it.
     pub fn slots(&self) -> u32 {
         self.slots.load(Ordering::Relaxed)
     }

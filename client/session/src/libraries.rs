@@ -9,15 +9,14 @@ use allhands_store::tree::libraries::needed_by;
 
 static LOADED: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
-/// Asks the loader which files it has chosen. Call it before the program can change its directory, since their paths may be
-/// relative. An interpreter does not call it: its libraries are a part of its environment.
+/// Records which shared libraries the loader has loaded. Call this before the program can change its directory, since their paths may be relative. An interpreter does not call it: its libraries are a part of its environment.
 pub fn record_loaded() {
     LOADED.get_or_init(|| {
         loaded::libraries().iter().filter_map(|it| path::absolute(it).ok()).collect()
     });
 }
 
-/// Those that are not the machine's.
+/// The program's own libraries, without the system's.
 pub(crate) fn own() -> &'static [PathBuf] {
     static OWN: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
         LOADED.get().map(|loaded| needed_by(OWN_EXECUTABLE.as_ref(), loaded)).unwrap_or_default()

@@ -14,7 +14,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
 use bytes::Bytes;
 
-/// Most bytes of arguments in the lineage of one session. Stored arguments count with their weight.
+/// The maximum size of all arguments in one session's lineage, including those that are stored as blobs.
 const BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.

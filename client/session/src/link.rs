@@ -47,7 +47,7 @@ pub(super) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 /// How long a link may take to end.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The links to all coordinators. A task of this thread keeps each.
+/// The links to all coordinators. Each is maintained by a task on this thread.
 #[derive(Debug)]
 pub(super) struct Links {
     endpoint: Endpoint,

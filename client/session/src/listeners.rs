@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::wire::note::{Level, Line, Note, PRINTED_FIELD, TaskMessage};
 use allhands_os::printer::{Piece, Printer};
 
-/// Most notes queued for one callback, or for the printer. Further ones are dropped.
+/// The maximum number of notes queued for one callback, or for the printer. Further ones are dropped.
 const WAITING_MAX: usize = 1024;
 
 /// The callbacks of a session, and the thread that prints the tasks' output.
@@ -16,12 +16,12 @@ const WAITING_MAX: usize = 1024;
 pub struct Listeners {
     callbacks: Mutex<Vec<SyncSender<Note>>>,
     printer: Mutex<Option<Printer>>,
-    /// Each note that waits for the printer holds a clone.
+    /// Counts the notes that wait for the printer: each holds a clone.
     pending_prints: Arc<()>,
 }
 
 impl Listeners {
-    /// Calls `hear` with every note from now on, until the session ends.
+    /// Calls `callback` with every note from now on, until the session ends.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -49,7 +49,7 @@ impl Listeners {
         }
     }
 
-    /// Prints a note that has a task's output. Returns whether it is one.
+    /// Prints `note` if it carries a task's output. Returns whether it does.
     fn print_if_output(&self, note: &Note) -> bool {
         let (TaskMessage::Line(Line { text, .. }), Some(stream)) =
             (&note.said, note.field(PRINTED_FIELD).next())

@@ -1,5 +1,4 @@
-//! Compares what tasks on other machines have [looked for](allhands_calls::lookups) with what this program has, and words the
-//! warning if they lack something. It reads the disk, so it runs on the thread that writes outputs.
+//! Compares what tasks on other machines have [looked up](allhands_calls::lookups) with what this program has, and builds a warning if they lack something. It reads the disk, so it runs on the thread that writes outputs.
 
 use std::path::{Path, PathBuf};
 
@@ -11,14 +10,14 @@ use crate::data_plane::trees;
 use crate::libraries;
 use crate::program::SCRIPT;
 
-/// Variables that describe a machine, a terminal or a login. Libraries ask for many. `*` stands for any text.
+/// Variables that describe a machine, a terminal or a login. Libraries read many of them, so they cause no warning. `*` matches any text.
 const MACHINE_VARIABLES: &str = "_ BROWSER CI CLICOLOR* COLORTERM* COLUMNS CONDA* DBUS_* DISPLAY EDITOR \
     FORCE_COLOR JPY_* KMP_* LANG LANGUAGE LC_* LINES LNAME LOGNAME LSCOLORS LS_COLORS MAIL MAMBA_* \
     MPLBACKEND NO_COLOR OLDPWD PAGER PIP_* PYCHARM* PYDEVD* PYENV_* PYTEST_* PYTHON* PY_COLORS \
     RUST_* SHELL SHLVL SSH_* SSL_CERT_* TEMP TERM TERMINFO* TERM_* TMP TZ USERNAME UV_* \
     VIRTUAL_ENV* VISUAL VSCODE_* WAYLAND_DISPLAY *_CA_BUNDLE *_PROXY *_proxy";
 
-/// Returns the subject and the text of the warning that a lookup of a file deserves, if any. `is_output` knows the named outputs.
+/// Returns the subject and the text of the warning for a file lookup, if it needs one. `is_output` tells whether a path is a declared output.
 pub(crate) fn file_warning(
     lookup: &Lookup,
     is_output: impl Fn(&Path) -> bool,
@@ -89,7 +88,7 @@ pub(crate) fn file_warning(
     }
 }
 
-/// The warning for a variable that a task has read in vain, if this program has it.
+/// The warning for a variable that a task has found unset, if this program has it.
 pub(crate) fn variable_warning(name: &str) -> Option<String> {
     if name == "*" {
         return whole_environment_warning();
@@ -103,7 +102,7 @@ pub(crate) fn variable_warning(name: &str) -> Option<String> {
     })
 }
 
-/// The warning for a task that has read all variables. Whoever names some knows that the others stay, and is not told so.
+/// The warning for a task that has read its whole environment. Users who set `ALLHANDS_ENV` already know that other variables are not sent, and get no warning.
 fn whole_environment_warning() -> Option<String> {
     let assigned = variables::assigned();
     let inherited = std::env::vars_os().filter(|variable| !assigned.contains(variable));
@@ -127,7 +126,7 @@ fn is_machine_variable(name: &str) -> bool {
     variables::is_machine_specific(name.as_bytes()) || MACHINE_VARIABLES.split(' ').any(is_it)
 }
 
-/// A path as the program would write it.
+/// Makes `path` relative to the working directory, if it is inside it.
 fn display_path(path: &Path) -> PathBuf {
     let near = std::env::current_dir().ok().and_then(|here| path.strip_prefix(here).ok());
     near.filter(|near| *near != "").unwrap_or(path).into()

@@ -1,5 +1,4 @@
-//! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through it
-//! on their way to the caller, so a file is there before its result is. So is the warning about a file that a task has missed.
+//! The thread that writes the [outputs](allhands_calls::outputs) of tasks into the program's directory. Outcomes pass through it on their way to the caller, so a task's files and its warnings about missing files arrive before its result.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,7 +28,7 @@ pub(super) enum Arrival {
         segment: Segment,
         arrays: Vec<Arc<Mapping>>,
     },
-    /// An outcome that was asked for by itself.
+    /// A single outcome that was requested from the leader.
     Awaited(OutcomeReply, Vec<Arc<Mapping>>),
     /// The end of a batch, which must not overtake its outcomes.
     End(BatchId, BatchEnd),

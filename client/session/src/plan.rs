@@ -1,4 +1,4 @@
-//! How many tasks a program has called and knows that it will call, and how it ends. People see both beside its job.
+//! Tracks the total number of tasks that a program expects to submit, and how the program exits. Both are shown with its job.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -9,16 +9,17 @@ use super::Session;
 /// The sum of a session's plans.
 #[derive(Debug, Default)]
 pub(super) struct Plans {
-    /// Of the plans that are known, also those that were dropped. Wide enough for any number of them.
+    /// The total tasks of all plans of known size, including dropped ones. A `u128` cannot overflow.
     tasks: u128,
+    /// The number of plans of unknown size.
     open_ended: usize,
     /// Counts the session's jobs. It has a new one after its lease has expired.
     generation: u32,
-    /// Single calls of the jobs before.
+    /// The number of single calls that were submitted in earlier jobs.
     submitted_before: u64,
 }
 
-/// The tasks of one source of calls. They still count after it is dropped, unless they are unknown.
+/// The expected number of tasks from one source of calls. A known number still counts after the plan is dropped.
 #[derive(Debug)]
 pub struct Plan {
     session: Arc<Session>,
@@ -58,7 +59,7 @@ pub fn exit_with(exit: Option<Exit>) {
     *EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
 }
 
-/// How the program ends, if it is known to. A panic drops sessions before anybody can say so.
+/// How the program exits, if that is known. A panic is detected here, because it drops sessions before anything can call `exit_with`.
 pub(super) fn exit() -> Option<Exit> {
     let exit = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
     exit.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
@@ -69,12 +70,12 @@ impl Session {
         self.plans.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A plan of no tasks so far.
+    /// Creates a plan with zero tasks.
     pub fn plan(self: &Arc<Self>) -> Plan {
         Plan { session: Arc::clone(self), generation: self.plans().generation, tasks: Some(0) }
     }
 
-    /// Starts from nothing, for a new job.
+    /// Resets the plans for a new job.
     pub(super) fn reset_plans(&self) {
         let submitted_before = self.submits.total_calls();
         let mut plans = self.plans();

@@ -46,8 +46,7 @@ use crate::direct::LinkRequest;
 use crate::notice::notice;
 use crate::outputs::Arrival;
 
-/// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
-/// half of the 5 ms that a user would notice.
+/// The interval at which open segments are checked. It takes two checks to see that a segment is old and send it, so this is half of the 5 ms that a user would notice.
 const FLUSH_INTERVAL: Duration = Duration::from_micros(2_500);
 
 /// The deadline when no timer is due.
@@ -87,7 +86,7 @@ struct Shell {
     unfetched_reruns: BTreeMap<BlobId, BatchId>,
     /// Blobs of this process that calls made by tasks need.
     held_blobs: BTreeMap<BlobId, OfferGuard>,
-    /// Outboxes whose open segment is checked at the next beat.
+    /// Outboxes whose open segment is checked at the next flush.
     watched: Vec<Arc<Outbox>>,
     next_flush_at: Option<Instant>,
     /// When the last `Attach` was sent.
@@ -390,7 +389,7 @@ impl Shell {
                         Some(ActiveBatch::Call(PartBatch { outbox, first, .. })) => {
                             outbox.inbox.commit(outbox.part, tasks.saturating_add(*first));
                         }
-                        // A call of one task never waits for room for another.
+                        // Commits only matter for backpressure, which a call of one task does not need.
                         Some(ActiveBatch::Singles(_)) => {}
                         None => self.session.on_submits_committed(batch, tasks),
                     }
@@ -399,7 +398,7 @@ impl Shell {
                     let fatal_error = self.session.fatal_error();
                     self.end_in_order(batch, BatchEnd::Leaderless { waited, reached, fatal_error });
                 }
-                // `Renamed` follows, and decides.
+                // `SessionReplaced` follows, and its handler resubmits or ends the batch.
                 Action::End { batch, end: BatchEnd::Expired } if self.batches.contains_key(&batch) => {
                     self.session.close_batch(batch);
                 }

@@ -47,7 +47,7 @@ pub(super) use batch::copy_or_share;
 use requested::RequestedOutcomes;
 use open_batches::OpenBatch;
 
-/// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
+/// The maximum number of uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
 const UNCOMMITTED_CALLS_MAX: usize = 1 << 17;
 
 /// The submitted calls of a session.
@@ -62,7 +62,7 @@ pub struct Submits {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// Known once the session has begun.
+    /// Generates batch ids. It is set when the session begins.
     batch_ids: Option<BatchIdGenerator>,
     /// The kept batches.
     batches: BTreeMap<BatchId, KeptBatch>,
@@ -88,11 +88,11 @@ struct Table {
     running_calls: usize,
     /// All calls so far.
     total_calls: u64,
-    /// The number of threads that wait on `Submits::room`.
+    /// The number of threads that wait on `Submits::room_available`.
     waiting_for_room: usize,
     /// Whether the user was told that a call waits for batches to end.
     has_warned: bool,
-    /// The number of threads that wait on `Submits::ended`.
+    /// The number of threads that wait on `Submits::calls_ended` for all calls.
     waiting_for_all: usize,
     waiting_for_hits: usize,
     /// Why the loop has ended. Once this is set, `events` is never read again.
@@ -322,7 +322,7 @@ impl Session {
     /// Settles promises with cached outcomes, before their tasks are committed.
     pub(super) fn settle_cache_hits(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
-        // Files are written when their outcomes come the usual way.
+        // Hits with output files wait for the committed outcomes, whose delivery writes the files.
         if Outputs::all(&segment).next().is_some() {
             return;
         }
@@ -473,7 +473,7 @@ impl Session {
         self.notify_loop(table);
     }
 
-    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is counted.
+    /// Returns the existing promise for `of`. If there is none, the error says whether a new promise counts as a reference to its batch.
     pub fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&of.task.batch) else { return Err(false) };

@@ -31,7 +31,7 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the last handle waits for the thread to detach and end its executors.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for an interpreter, whose executors run exit handlers.
+/// The shutdown timeout for an interpreter, whose executors also run exit handlers.
 #[cfg(feature = "embedded")]
 const SCRIPT_SHUTDOWN_TIMEOUT: Duration = allhands_worker::SHUTDOWN_TIMEOUT.saturating_add(Duration::from_secs(1));
 #[cfg(not(feature = "embedded"))]
@@ -40,13 +40,13 @@ const SCRIPT_SHUTDOWN_TIMEOUT: Duration = SHUTDOWN_TIMEOUT;
 /// Where the coordinators are.
 #[derive(Debug)]
 pub enum ClusterLocation {
-    /// At these addresses, for the holder of this identity.
+    /// The coordinators are at `places`, and the session authenticates with `identity`.
     Remote { identity: Identity, places: Vec<HostPort>, job: JobSpec },
     /// In this process.
     Embedded(EmbeddedConfig),
 }
 
-/// The name and purpose of a session's job.
+/// The name and kind of a session's job.
 #[derive(Debug)]
 pub struct JobSpec {
     /// The job's name. Defaults to the program's name.
@@ -55,7 +55,7 @@ pub struct JobSpec {
 }
 
 impl JobSpec {
-    /// A job of its own.
+    /// An ordinary job, which ends with its session.
     pub const ORDINARY: Self = Self { name: None, job_kind: JobKind::Ordinary };
 }
 
@@ -81,7 +81,7 @@ pub struct RunningSession {
     /// The session's blobs.
     pub data: SessionBlobs,
     pub timeouts: SessionTimeouts,
-    /// The session of its named runs, which ends with it. Arrays in their results need it until then.
+    /// The separate session for named runs. It lives as long as this one, because arrays in their results need it.
     named_runs: Mutex<Option<Arc<Self>>>,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
@@ -169,7 +169,7 @@ impl RunningSession {
     pub fn end(&self) {
         let named_runs = self.named_runs().take();
         named_runs.iter().for_each(|named_runs| named_runs.end());
-        // A program that has said how it ends reads nothing more.
+        // A program that is already exiting reads no more values.
         if crate::plan::exit().is_none() {
             self.session.fetch_unread();
         }
@@ -310,7 +310,7 @@ async fn run_over_channel(
     run(session, LoopParameters { config, executable, data, peers: 1, links }).await;
 }
 
-/// Starts a session against a coordinator that a test plays.
+/// Starts a session against a fake coordinator, for tests.
 #[cfg(any(test, feature = "played"))]
 #[expect(clippy::unwrap_used, reason = "a test that cannot set up its session fails")]
 pub fn start_with_fake<F: Future<Output = ()> + 'static>(

@@ -11,10 +11,10 @@ use crate::lookups::{file_warning, variable_warning};
 use crate::notice::notice;
 use crate::program::SCRIPT;
 
-/// Most warnings of a session about files. Nobody reads more.
+/// The maximum number of warnings about files in one session.
 const WARNINGS_MAX: usize = 16;
 
-/// Most variables that are checked in a session.
+/// The maximum number of variables that are checked in one session.
 const VARIABLES_MAX: usize = 4096;
 
 static PENDING: Mutex<Vec<Pending>> = Mutex::new(Vec::new());
@@ -30,12 +30,12 @@ pub(crate) struct Warnings {
 #[derive(Debug)]
 enum Pending {
     Warning(String),
-    /// A task has read this variable in vain. An interpreter sets variables without Rust's lock, so only its thread may read them.
+    /// A task has found this variable unset. The check is deferred to the interpreter's thread, because an interpreter sets variables without Rust's lock.
     Variable(String),
 }
 
 impl Warnings {
-    /// Warns, unless the subject `about` has had its warning.
+    /// Warns, unless there was already a warning on the subject `about`.
     pub(crate) fn warn(&self, about: String, text: String) {
         if insert_bounded(&self.subjects, about, WARNINGS_MAX) {
             add(Pending::Warning(text));
@@ -54,7 +54,7 @@ impl Warnings {
         all
     }
 
-    /// Warns of the files that only this program has. `is_output` knows the named outputs. Blocks.
+    /// Warns about files that only this program has. `is_output` tells whether a path is a declared output. Blocks.
     pub(crate) fn check(&self, lookups: &[Lookup], is_output: impl Fn(&Path) -> bool) {
         let warnings = lookups.iter().filter_map(|lookup| file_warning(lookup, &is_output));
         warnings.for_each(|(about, text)| self.warn(about, text));

@@ -28,10 +28,10 @@ use sources::Source;
 pub(crate) use sources::named_files;
 pub use sources::{digest_files, environment, files, resolved};
 
-/// Most trees whose blobs a session keeps. An older one is packed again if a worker asks for it.
+/// The maximum number of trees whose blobs a session keeps. An older tree is packed again if a worker asks for it.
 const TREES_MAX: usize = 8;
 
-/// Most threads that pack one tree. Together they fill 10 Gbit/s.
+/// The maximum number of threads that pack one tree. Together they saturate 10 Gbit/s.
 const THREADS_MAX: usize = 4;
 
 /// How long to wait for each worker's response to a probe.
@@ -60,7 +60,7 @@ struct State {
     failure: Option<String>,
     threads: usize,
     progress: Progress,
-    /// Gets whether a worker sees the files, and how many were asked.
+    /// The channel for probe responses. Each says whether one worker sees the files, and how many workers were probed.
     probe: Option<Sender<(bool, u32)>>,
 }
 
@@ -140,8 +140,7 @@ impl DataPlane {
         })
     }
 
-    /// Adds the program's shared libraries to the trees of a batch. In a detached job, has workers keep them all, and notes the
-    /// listings by which they find them.
+    /// Adds the program's shared libraries to the trees of a batch. For a detached job, it also persists the trees on workers, and records the listing of each tree.
     ///
     /// # Errors
     /// A file cannot be read, or there is no room for the blobs.
@@ -172,7 +171,7 @@ impl ServedTree {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes blobs until none is waited for.
+    /// Packs queued packs into blobs until the queue is empty.
     fn pack_queued(&self, plane: &DataPlane) {
         let mut state = self.state();
         while let Some(id) = state.to_pack.pop_front() {
@@ -203,7 +202,7 @@ impl ServedTree {
         plane.session().slots() > 0 && same.any(|is_last| is_last)
     }
 
-    /// Packs all files, and has workers keep the blobs. Returns that of the listing.
+    /// Packs all files, and persists the blobs on workers. Returns the blob of the listing.
     fn persist(&self, plane: &DataPlane) -> Result<BlobRef, String> {
         let scan = self.source.scan()?;
         let mut state = self.state();

@@ -44,7 +44,7 @@ pub enum PlacementError {
 }
 
 impl Persistence {
-    /// The blobs that failed to reach workers. With `at_once`, only those for which waiting cannot help.
+    /// The blobs that failed to reach workers. With `only_permanent`, only those for which waiting cannot help.
     fn stuck(&self, only_permanent: bool) -> Vec<(BlobId, Placement)> {
         let is_stuck = |placement: &Placement| match placement {
             Placement::Refused(_) | Placement::TooMany => true,
@@ -100,7 +100,7 @@ impl Session {
         Ok(())
     }
 
-    /// What the next job of named runs needs to go on without this process.
+    /// The event that persists all blobs again when the job of named runs is replaced, so that the new job can outlive this process too.
     pub(crate) fn persist_again(&self) -> Option<Event> {
         let table = self.detached.table();
         let blobs: Vec<_> = table.persistence.blobs.values().map(|persisted| persisted.request).collect();

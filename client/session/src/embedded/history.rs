@@ -1,7 +1,6 @@
 //! The history of a program without a cluster: one file in the user's cache directory, and a socket for requests while it runs.
 //!
-//! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked while the program runs. Its name
-//! has the number by which people know the job, which in this process is job 0. A thread writes it, so tasks never wait for it.
+//! The file has the [frames](allhands_store::frames) of a coordinator's history, and is locked while the program runs. Its name contains the job number that users see; inside this process the job is always job 0. A separate thread writes the file, so tasks never wait for it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -24,7 +23,7 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The programs whose history is kept, beside those that still run.
+/// How many programs' histories are kept, besides those of programs that still run.
 const PROGRAMS_MAX: usize = 100;
 
 /// Limit on the details of one program: some 40,000 attempts.
@@ -33,7 +32,7 @@ const DETAILS_BYTES_MAX: usize = 4 << 20;
 /// Records that may wait for the disk. Further ones are dropped.
 const QUEUED_MAX: usize = 256;
 
-/// The least pause between two interim summaries. It grows with the program's age, so that they stay few.
+/// The minimum interval between two interim summaries. The interval grows with the program's age, to limit their number.
 const INTERIM_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// How long an ending program waits for the disk.
@@ -46,7 +45,7 @@ const OWN_JOB: JobId = JobId(0);
 #[derive(Debug)]
 enum Record {
     Summary(Summary),
-    /// What stands if the program is killed.
+    /// A provisional summary, which is used if the program is killed.
     Interim(Summary),
     Report(Report),
     Details(Details),
@@ -54,7 +53,7 @@ enum Record {
     End(#[expect(dead_code, reason = "its drop is the message")] oneshot::Sender<()>),
 }
 
-/// The way to the thread that writes.
+/// A handle on the thread that writes the history.
 #[derive(Debug, Clone)]
 pub(super) struct History(SyncSender<Record>);
 
@@ -111,7 +110,7 @@ impl History {
         _ = timeout(FLUSH_TIMEOUT, end).await;
     }
 
-    /// `None` if the job is over.
+    /// Queues an interim summary. Returns `None` if the job has finished.
     async fn add_interim(&self, server: &ServerHandle) -> Option<()> {
         let live = query(server, AdminRequest::LiveJob(OWN_JOB)).await?.into_live()?;
         self.add(Record::Interim(live.summary));
@@ -199,7 +198,7 @@ fn write(directory: &Path, socket: &Path, records: &Receiver<Record>) -> io::Res
             Record::End(_) => break,
         }
     }
-    // A process that the program has forked would keep the lock.
+    // Unlock explicitly, because a forked child would keep the lock after the file is closed.
     file.unlock()
 }
 
@@ -223,7 +222,7 @@ fn create(directory: &Path) -> io::Result<(JobId, File)> {
     file.lock()?;
     for old in numbers.iter().rev().skip(PROGRAMS_MAX - 1).map(|number| path(*number)) {
         if !frames::is_being_written(&old) {
-            // Another program may have been quicker.
+            // Another program may have removed the file already.
             _ = fs::remove_file(old);
         }
     }

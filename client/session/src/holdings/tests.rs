@@ -1,4 +1,4 @@
-//! What a program holds, offers and receives, and when it goes.
+//! Tests which blobs a program holds, offers and receives, and when they are removed.
 
 use std::fs;
 

@@ -22,7 +22,7 @@ use super::{ActiveBatch, Shell};
 use crate::append::append;
 use crate::notice::notice;
 
-/// A batch of a part.
+/// A batch that belongs to one part of a `Parallel`.
 pub(super) struct PartBatch {
     pub(super) outbox: Arc<Outbox>,
     spec: Arc<BatchSpec>,
@@ -32,7 +32,7 @@ pub(super) struct PartBatch {
     pub(super) first: u32,
     /// The index of its next task in the part. `None` once it is sealed.
     next: Option<u32>,
-    /// By their indices in the part.
+    /// The tasks without an outcome, by their indices in the part.
     unfinished: RangeSet,
     /// The number of delivered outcome segments, if they count as consumed at once.
     consumed: Option<u32>,
@@ -40,7 +40,7 @@ pub(super) struct PartBatch {
     has_dependencies: bool,
 }
 
-/// The batches that have replaced a part's own, by the address of its outbox. An open one is last.
+/// The batches that have replaced each part's original batch, keyed by the address of the part's outbox. An unsealed batch comes last.
 pub(super) type Replacements = BTreeMap<usize, Vec<BatchId>>;
 
 /// Argument segments, each with its number of tasks.
@@ -62,7 +62,7 @@ impl PartBatch {
         Self { outbox, spec, context, opened_at, first, next, unfinished, consumed, has_dependencies }
     }
 
-    /// The same with one unfinished task, and no more to come.
+    /// Turns this into a sealed batch with one unfinished task.
     pub(super) fn with_single_task(self) -> Self {
         Self { next: None, unfinished: RangeSet::of(TaskRange::new(0, 1)), ..self }
     }
@@ -189,7 +189,7 @@ impl Shell {
             calls.into_iter().for_each(|it| parts.entry(outbox_key(&it.outbox)).or_default().push(it));
         }
         self.replacements.clear();
-        // A detached job goes on, and takes no more calls.
+        // A detached job keeps running after the expiry but accepts no more calls, so nothing is resubmitted to it.
         let is_allowed = matches!(self.session.job_kind(), JobKind::Ordinary | JobKind::NamedRuns);
         let mut tasks = 0;
         for (address, mut calls) in parts {

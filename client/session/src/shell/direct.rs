@@ -18,7 +18,7 @@ use crate::direct::{DirectEvent, LinkRequest};
 pub(super) struct DirectLinks {
     /// The send queue of each link. It has at most one answer for each of the worker's requests.
     out: BTreeMap<WorkerLink, UnboundedSender<ClientToWorker>>,
-    /// The number of the last piece of each stream that executors print.
+    /// For each output stream of an executor, the number of the last piece that was printed.
     printed: BTreeMap<u64, u64>,
 }
 

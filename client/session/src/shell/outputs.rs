@@ -1,4 +1,4 @@
-//! Prepares batches for other machines, and sends outcomes that have files by way of the [thread](crate::outputs) that writes those.
+//! Prepares batches for other machines, and routes outcomes with output files through the [thread](crate::outputs) that writes them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::Shell;
 use crate::outputs::{self, Arrival, WriterCommand};
 use crate::warnings::Warnings;
 
-/// The loop's side of that thread.
+/// The loop's handle on the thread that writes outputs.
 #[derive(Debug)]
 pub(super) struct OutputWriter {
     /// The value of [`SESSION`].
@@ -25,11 +25,11 @@ pub(super) struct OutputWriter {
     /// `None` until the thread is needed.
     commands: Option<Sender<WriterCommand>>,
     has_outputs: bool,
-    /// How many arrivals of each batch are with the thread.
+    /// How many arrivals of each batch the thread has yet to return.
     waiting: BTreeMap<BatchId, usize>,
-    /// How many lists of lookups are.
+    /// How many lists of lookups the thread has yet to return.
     pending_lookups: usize,
-    /// The number of each executor's next list.
+    /// The sequence number of the next list of lookups from each executor.
     next_lists: BTreeMap<u64, u64>,
     warnings: Arc<Warnings>,
 }
@@ -73,7 +73,7 @@ impl Shell {
         }
         for at in 0..self.events.len() {
             let Event::Open { batch, spec, .. } = &mut self.events[at] else { continue };
-            // One that is submitted again has it.
+            // A resubmitted batch already has the variable.
             if spec.options.variable(SESSION).is_none() {
                 let spec = Arc::make_mut(spec);
                 spec.options.env.push((SESSION.into(), self.output_writer.session.clone()));

@@ -1,5 +1,4 @@
-//! Keeps the arrays that outcomes refer to. This must happen before the outcomes are acknowledged, because workers release
-//! the arrays when the batch ends.
+//! Pins the arrays that outcomes refer to. This must happen before the outcomes are acknowledged, because workers release the arrays when the batch ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,8 +20,7 @@ use crate::outputs::Arrival;
 use crate::remote::{Producer, RemoteArray};
 
 impl Shell {
-    /// Keeps the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot
-    /// be kept gets an error as its outcome.
+    /// Pins the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot be pinned gets an error as its outcome.
     ///
     /// # Errors
     /// The rewritten segment is invalid.
@@ -37,13 +35,13 @@ impl Shell {
         let rows = segment.ranges_with_names().flat_map(|rows| rows.start..rows.end);
         for row in rows {
             let names = segment.names(row).map(ResultRefs::read);
-            // An unrecorded handle is not found when it is decoded, which is an error of its task.
+            // If the list of arrays is unreadable, the task's result fails later, when its handles are decoded.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
             let producer = Producer { worker: names.worker, batch, task: task.index };
             // The large result of an execution passes between tasks like an array.
             let is_kept = || self.data.data_plane().is_some() && self.session.is_kept_batch(batch);
-            // A task that gets only the result could not find the arrays in it.
+            // A result that contains arrays must be fetched: a task that gets only the result's blob could not find them.
             let is_left = || self.leaves_large_results(batch) && names.contents.is_empty();
             let large = large_result_of(&segment, row).filter(|_| is_kept() || is_left());
             let made_any = large.is_some() || names.contents.iter().any(|(_, made)| *made);

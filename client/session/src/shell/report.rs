@@ -42,7 +42,7 @@ impl Shell {
         }
     }
 
-    /// Sends the plan if the leader lacks it. Called after each step: those of heartbeats find what has changed quietly.
+    /// Sends the plan if the leader lacks it. This runs after each step, so heartbeats pick up changes that did not wake the loop.
     pub(super) fn report_plan(&mut self) {
         self.reporting.is_check_pending = false;
         let Some(leader) = self.leader_with_history() else { return };

@@ -25,7 +25,7 @@ use super::{ActiveBatch, Shell};
 #[derive(Debug)]
 pub(super) struct SingleCalls {
     spec: Arc<BatchSpec>,
-    /// By task index, from `first` on.
+    /// The outbox of each call, by task index from `first` on.
     calls: VecDeque<Option<Arc<Outbox>>>,
     first: u32,
     /// The number of delivered outcome segments.

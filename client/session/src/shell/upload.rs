@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use crate::notice::notice;
 use crate::program::Executable;
 
-/// Once so much is sent, the user is told why nothing runs yet.
+/// Once this many bytes are sent, the user is told that an upload delays the tasks.
 const SILENT_BYTES_MAX: u64 = 32 << 20;
 
 /// The executable, and how much of it was sent.
@@ -29,7 +29,7 @@ impl Upload {
         Arc::new(Self { executable, sent_bytes: 0.into(), has_saved_copy: false.into() })
     }
 
-    /// Sends a piece soon. The coordinator asks for few at a time.
+    /// Sends a piece from a blocking thread. The coordinator requests only a few at a time, which limits the threads.
     pub(super) fn send(self: &Arc<Self>, piece: Piece, out: UnboundedSender<FromClient>) {
         let upload = Arc::clone(self);
         spawn_blocking(move || upload.send_blocking(piece, &out));

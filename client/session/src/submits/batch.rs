@@ -27,17 +27,17 @@ use super::unobserved::{UnobservedFailures, root_cause};
 /// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another would leave hundreds of large results in the cluster.
 const RESULT_BYTES_MAX: u64 = 4 << 20;
 
-/// A longer outcome is not copied out of its segment, and keeps the segment alive.
+/// The largest outcome that is copied out of its segment. A larger one shares the segment, and keeps it alive.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 /// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
 #[derive(Debug)]
 pub(super) struct KeptBatch {
     pub(super) group: Option<String>,
-    /// Its tasks so far.
+    /// The number of tasks submitted so far.
     pub(super) tasks: u32,
     result_bytes: u64,
-    /// Arguments of tasks that have not ended, for their errors.
+    /// The arguments of unfinished tasks, kept for error messages.
     pub(super) arguments: PendingArguments,
     /// Promises of tasks without an outcome, from `first` on.
     promises: VecDeque<Weak<Promise>>,
@@ -46,9 +46,9 @@ pub(super) struct KeptBatch {
     /// Uncommitted calls, in order.
     uncommitted: VecDeque<UncommittedCall>,
     committed: u32,
-    /// Outcome segments that have come.
+    /// The number of outcome segments that have arrived.
     pub(super) delivered: u32,
-    /// Tasks that have ended.
+    /// The number of tasks that have ended.
     pub(super) ended: u32,
     /// Tasks whose outcome is here, or that this process has cancelled.
     pub(super) settled: RangeSet,
@@ -56,11 +56,11 @@ pub(super) struct KeptBatch {
     pub(super) uncommitted_hits: RangeSet,
     /// The number of live counted promises.
     pub(super) live_promises: usize,
-    /// The same for each task.
+    /// The number of live counted promises of each task.
     live_promises_by_task: Vec<u32>,
     /// The bytes that each task has left on workers, until its last promise is dropped.
     bytes_on_workers: BTreeMap<u32, u64>,
-    /// Calls may join it.
+    /// Whether calls may still join the batch.
     pub(super) is_open: bool,
     /// The loop was told that no execution of the batch is left.
     pub(super) is_released: bool,
@@ -76,7 +76,7 @@ struct UncommittedCall {
     dependencies: Vec<Arc<Promise>>,
 }
 
-/// Calls that no longer take room. Drop this while no lock is held: it may hold the last reference to a promise.
+/// Calls that were just committed, and so free their share of the submit window. Drop this while no lock is held: it may hold the last reference to a promise.
 #[derive(Debug, Default)]
 pub(super) struct CommittedCalls {
     pub(super) calls: usize,

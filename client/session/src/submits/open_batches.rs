@@ -19,24 +19,23 @@ use super::batch::KeptBatch;
 use crate::Session;
 use crate::append::append;
 
-/// Most open batches, one per key in current use.
+/// The maximum number of open batches. There is one for each key in current use.
 pub(super) const OPEN_MAX: usize = 16;
 
 /// A batch that no call joins is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not
 /// appear to run for ever.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Far from the cluster, the loop collects calls for this part of a round trip before it sends more. Otherwise each call of a
-/// slow loop, as in Python, is an entry of the log.
+/// On a link with high latency, the loop collects calls for a round trip divided by this number before it sends more. Otherwise each call of a slow loop, as in Python, would be its own log entry.
 const PAUSES_IN_ROUND_TRIP: u32 = 8;
 
-/// A pause that would be shorter is left out: a timer cannot keep it.
+/// A shorter pause is skipped, because timers are not that precise.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
-/// Most appends to one batch. Each leaves a record in the state until its tasks have ended.
+/// The maximum number of appends to one batch. Each leaves a record in the replicated state until its tasks have ended.
 const APPENDS_MAX: u32 = 512;
 
-/// Most tasks in one batch. The cluster keeps all outcomes of a kept batch while any one execution is held.
+/// The maximum number of tasks in one batch. The cluster keeps all outcomes of a kept batch while any one execution is held.
 const TASKS_MAX: u32 = 1 << 13;
 
 /// A batch that calls may join.
@@ -153,7 +152,7 @@ impl Table {
         self.release_if_unused(id);
     }
 
-    /// Lets no call join a batch that has ended.
+    /// Stops calls from joining a batch, because it has ended.
     pub(super) fn close(&mut self, id: BatchId) {
         self.open.retain(|open| open.id != id);
     }
@@ -169,7 +168,7 @@ impl Session {
         self.submits.table().add_call(&mut call, spec, false)
     }
 
-    /// Lets no call join a batch that has ended.
+    /// Stops calls from joining a batch, because it has ended.
     pub(crate) fn close_batch(&self, id: BatchId) {
         self.submits.table().close(id);
     }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::Table;
 use crate::Session;
 
-/// A session that ends waits for unread values as long as one arrives within this time.
+/// While a session ends, how long it waits for each unread value before it gives up.
 const FINAL_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resident values that promises lack, by task.
@@ -38,7 +38,7 @@ impl UnfetchedValues {
 }
 
 impl Table {
-    /// Lists a promise that is about to be settled, if that is with a resident value.
+    /// Registers `promise` as waiting for a fetch, if `settled` refers to a resident value. Call this before settling the promise.
     pub(super) fn expect_value(
         &mut self,
         promise: &Arc<Promise>,

@@ -1,4 +1,4 @@
-//! What callers do, and what the loop would see of it: there is none here.
+//! Tests the events that callers queue for the session's loop, without running the loop.
 
 use allhands_calls::promise::referenced::ReferencedExecution;
 use allhands_common::execution::DependencyKind;

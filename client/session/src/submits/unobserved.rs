@@ -5,7 +5,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, Segment, is_value};
 
-/// Most calls recorded in detail. Further ones are only counted.
+/// The maximum number of calls that are recorded in detail. Further ones are only counted.
 const EXAMPLES_MAX: usize = 64;
 
 /// Calls that failed after their last handle was dropped.

@@ -1,4 +1,4 @@
-//! Tells the user that a tree is on its way: by a bar on a terminal, and by one line elsewhere.
+//! Shows the progress of sending a tree: a bar on a terminal, and a single line otherwise.
 
 use std::io::IsTerminal;
 
@@ -7,10 +7,10 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 
 use crate::notice::notice;
 
-/// Less than this is there before anybody wonders.
+/// Transfers up to this size are too quick to be worth reporting.
 const SILENT_BYTES_MAX: u64 = 32 << 20;
 
-/// It follows the first worker that lacks much. The others get their chunks from that one, or it from them.
+/// Tracks the first worker that lacks more than [`SILENT_BYTES_MAX`]. Workers share chunks with each other, so one stands for all.
 #[derive(Debug, Default)]
 pub(super) struct Progress(Option<(WorkerId, ProgressBar)>);
 

@@ -1,4 +1,4 @@
-//! The trees that this process has named. Any of its sessions may be asked for them.
+//! The registry of this process's trees. Workers may request them through any of its sessions.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
@@ -13,7 +13,7 @@ use allhands_common::net::random;
 use allhands_store::tree::scan::{Scan, of_libraries, scan};
 use allhands_store::tree::{Kind, Selection, contents, digest, stamp};
 
-/// Most trees that are remembered. Each version of the listed files is one.
+/// The maximum number of registered trees. Each version of the listed files counts as one.
 const SOURCES_MAX: usize = 256;
 
 /// The maximum number of output subdirectories that are created for tasks in advance. Tasks must create any others.
@@ -30,7 +30,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// What people call it.
+    /// The tree's name in messages to the user.
     pub(super) fn name(&self) -> &'static str {
         match self.selection.library_path {
             Some(_) => "the Python environment",
@@ -44,7 +44,7 @@ impl Source {
             && self.selection.library_path.is_none()
     }
 
-    /// The first call blocks.
+    /// Returns the scan of the tree's files. The first call blocks while it scans them.
     pub(super) fn scan(&self) -> Result<&Scan, String> {
         let scanned =
             self.scan.get_or_init(|| scan(&self.selection).map_err(|error| error.to_string()));
@@ -63,7 +63,7 @@ pub fn environment(selection: Selection) -> io::Result<String> {
     Ok(stamp)
 }
 
-/// Names the shared libraries of a Rust program, as they are at its first call. `None` if it has none.
+/// Registers the shared libraries of a Rust program, as they are at its first call. Returns their stamp, or `None` if there are none.
 pub(super) fn libraries() -> Result<Option<String>, Error> {
     static STAMP: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
         let paths = crate::libraries::own();
@@ -165,7 +165,7 @@ fn add(source: Source) {
     let mut all = SOURCES.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|other| other.id != source.id);
     if all.len() == SOURCES_MAX {
-        // An environment is named once, and needed to the end.
+        // Evict user files first: an environment is registered only once, and is needed until the program ends.
         let oldest = all.iter().position(|other| other.is_user_files());
         all.remove(oldest.unwrap_or(0));
     }
